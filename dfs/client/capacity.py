@@ -1,17 +1,15 @@
-"""What a client asks the cluster about itself now and then: a newer map, and free space.
+"""Polling the cluster for a newer map and for its free space.
 
-Space runs out in two ways.  File data needs W chunkservers with room; names, attributes and small
-files need a majority of the volume's homes whose disks are not at their limit (`dfs.base.disk_limits`).  What
-is left below the limit is for what gives space back, so a client that sees too few of them stops
-adding (`FileSystem.refuse`): a write then fails before it is acknowledged, while deleting, renaming
-and committing what was acknowledged go on.  That ends when not a byte is left for the homes'
-journals (`stalled_by_disks`).  A server that does not answer counts as one with room; it is not
-known to be full.
+File data needs W chunkservers with free space. Names, attributes and inline data need a majority of
+the volume's replicas whose disks are below their limit (`dfs.base.disk_limits`). The space above
+that limit is kept for operations that free space. A client that sees too few such servers therefore
+refuses growth (`FileSystem.refuse`). New writes then fail before they are acknowledged, while
+deletes, renames and commits of acknowledged data continue until the journals cannot be written at
+all (`stalled_by_disks`). An unresponsive server counts as having space.
 
-Deleted data and history make room where it is needed, so a client that is told "full" waits as long
-as the collector finds any.  That it finds none counts only if its round began after the disks were
-full, and after the client deleted something last (`freed`): what became garbage meanwhile is found
-by the next one.
+The garbage collector frees deleted data and history on demand, so a refused write waits while it
+finds any. A GC cycle that finds nothing ends the wait only if it started after the disks became
+full and after this client's last deletion (`freed`). Only such a cycle has seen all the garbage.
 """
 
 import contextlib
@@ -33,32 +31,27 @@ from dfs.rpc.latency import latencies_of
 
 log = logging.getLogger(__name__)
 
-MAP_INTERVAL = 5.0  # seconds between looks for a newer map
-SPACE_INTERVAL = 30.0
+MAP_INTERVAL = 5.0  # seconds between polls for a newer map
+SPACE_INTERVAL = 30.0  # seconds between polls of the free space
 NEAR_INTERVAL = 1.0  # the same while a disk is near its limit
 SELDOM = 4  # while nodes are slow, the first two intervals are up to so many times longer
 TIMEOUT = 5.0
-STALL_TIMEOUT = 0.5  # seconds that homes are given to say whether they can write
-LOOK_PATIENCE = 0.5  # seconds to wait for servers to say how full their disks are
-# Fields of `node.status`: whether the collector there gives something back (None: it is elsewhere);
-# its rounds so far, and the last if it found nothing (`dfs.metadata.collector.Collector.searched`).
+STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they can write
+LOOK_PATIENCE = 0.5  # seconds that `tell_now` waits for the first poll
+# Fields of `node.status`: whether the node's garbage collector is freeing space (None: it runs on
+# another node), and (GC cycles started, the last cycle that found nothing).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
 ENOUGH = 4 << 20  # bytes: a chunkserver with less room may refuse the next chunk
 
 
 class Refuse(Protocol):
-    """Told why nothing is added, and why no file data is; "": it is."""
+    """Receives the reasons for refusing all growth and new file data; "" allows it."""
 
     def __call__(self, full: str, full_of_data: str, /, *, coming: bool) -> None:
-        """`coming`: the collector is making room."""
-        ...
+        """`coming`: the garbage collector is freeing space."""
 
 
 Statuses = dict[tuple[str, int], dict[str, Any]]  # (role, node number) -> `node.status`
-
-
-def _ignore(_full: str, _full_of_data: str, /, *, coming: bool) -> None:
-    """Nobody wants to know yet."""
 
 
 def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
@@ -71,28 +64,31 @@ def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
 
 
 class ClusterWatch:
-    """Follows a cluster's map and capacity; `capacity()` is what `statfs` shows."""
+    """Tracks the map and the free space of a cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
-        """Know nothing yet."""
         self._cluster = cluster
         self._statuses: Statuses = {}
-        self._told: tuple[str, str, bool] = ("", "", False)
-        self._begun: dict[int, int] = {}  # rounds by node when room was missed: they prove nothing
+        self._reported: tuple[str, str, bool] = ("", "", False)
+        self._cycles_when_full: dict[int, int] = {}  # node -> GC cycles started before that
         self._volume = b""
-        self._refuse: Refuse = _ignore
-        self._looked = trio.Event()
-        self._wanted = trio.Event()  # a look, now
-        self.copies: Callable[[], int] = lambda: 0  # that the volume asks for, 0: as the cluster
+        self._subscriber: Refuse | None = None
+        self._polled = trio.Event()
+        self._poll_now = trio.Event()
+        self.copies: Callable[[], int] = lambda: 0  # see `use_copies`
+
+    def use_copies(self, copies: Callable[[], int]) -> None:
+        """Count space for a volume's replication factor; 0 stands for the cluster's default."""
+        self.copies = copies
 
     def capacity(self) -> tuple[int, int]:
-        """(total, free) bytes for file data, copies accounted for; zeros if nobody said yet.
+        """Return the (total, free) bytes for file data after replication; zeros before any reply.
 
-        What a server keeps free for itself is no client's, so it is left out of both.  What only
-        history keeps is free: it goes before a write fails.
+        The servers' own reserves are excluded. Space that only history uses counts as free, because
+        history expires before a write fails.
         """
         total = free = stored = 0
-        share = 0.0  # of what is stored that is given up where room is needed
+        share = 0.0  # the fraction of stored bytes that expiring history would free
         for (role, _), status in self._statuses.items():
             if role == CHUNK:
                 unused = int(status.get("disk_free", 0))
@@ -107,43 +103,41 @@ class ClusterWatch:
         return total // copies, free // copies
 
     def tell(self, volume: bytes, refuse: Refuse) -> None:
-        """Call `refuse` whenever it changes whether the volume, or file data, may grow."""
-        self._volume, self._refuse = volume, _accepting_coming(refuse)
+        """Subscribe `refuse` to changes in whether the volume and its file data may grow."""
+        self._volume, self._subscriber = volume, _accepting_coming(refuse)
         if self._statuses:
-            self._judge(self._cluster.get_map())
+            self._update_refusal(self._cluster.get_map())
 
     async def tell_now(self, volume: bytes, refuse: Refuse) -> None:
-        """As `tell`, and wait for the first look; who does not answer at once is listened to later.
-
-        So what a cluster without room could not keep is refused from the beginning.
-        """
+        """`tell`, then briefly wait for the first poll, so that even the first write is checked."""
         self.tell(volume, refuse)
         with trio.move_on_after(LOOK_PATIENCE):
-            await self._looked.wait()
+            await self._polled.wait()
 
     async def wait_looked(self) -> None:
-        """Until `capacity` knows."""
-        await self._looked.wait()
+        """Wait for the first poll, after which `capacity` is known."""
+        await self._polled.wait()
 
     def look(self) -> None:
-        """Look at the disks now."""
-        self._wanted.set()
+        """Poll the free space now."""
+        self._poll_now.set()
 
     def freed(self) -> None:
-        """Something was deleted: room may be coming until a later round finds none."""
-        self._begun.clear()
-        self._told = full, full_of_data, coming = *self._told[:2], True
-        self._refuse(full, full_of_data, coming=coming)
+        """Report a deletion. Space then counts as coming until a later GC cycle finds nothing."""
+        self._cycles_when_full.clear()
+        self._reported = *self._reported[:2], True
+        if self._subscriber is not None:
+            self._subscriber(*self._reported[:2], coming=True)
         self.look()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Poll until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_map)
             nursery.start_soon(self._follow_space)
 
-    async def _rest(self, seconds: float, wanted: trio.Event) -> None:
-        """Wait between two looks, or until one is `wanted`; longer while the nodes are slow."""
+    async def _sleep(self, seconds: float, wanted: trio.Event) -> None:
+        """Sleep between two polls, or until `wanted` is set; longer while the nodes are slow."""
         for _ in range(SELDOM):
             with trio.move_on_after(seconds):
                 await wanted.wait()
@@ -151,10 +145,10 @@ class ClusterWatch:
                 return
 
     async def _follow_map(self) -> None:
-        """Ask one node after the other for its epoch; fetch the map when it is newer."""
+        """Ask the nodes in turn for their epoch, and fetch the map if it is newer."""
         turn = 0
         while True:
-            await self._rest(MAP_INTERVAL, trio.Event())
+            await self._sleep(MAP_INTERVAL, trio.Event())
             known = self._cluster.get_map()
             nodes = [n.number for n in known.nodes if n.metadata_addr]
             turn += 1
@@ -167,76 +161,78 @@ class ClusterWatch:
                 log.debug("the request for a newer cluster map failed: %s", e)
 
     async def _follow_space(self) -> None:
-        """Look at the disks of the servers that answer; more often when one is nearly full."""
+        """Poll the disks of all servers, more often while one is nearly full."""
         while True:
             found: Statuses = {}
             known = self._cluster.get_map()
             async with trio.open_nursery() as nursery:
                 for node in known.nodes:
                     for role in (CHUNK, METADATA):
-                        nursery.start_soon(self._look, known, node, role, found)
+                        nursery.start_soon(self._poll, known, node, role, found)
             self._statuses = found
-            self._judge(known)
-            self._looked.set()
-            await self._want_room(known)
+            self._update_refusal(known)
+            self._polled.set()
+            await self._request_gc(known)
             near = {s.get("disk_level", DiskLevel.OK.label) for s in found.values()} - {
                 DiskLevel.OK.label
             }
             if near:
                 with trio.move_on_after(NEAR_INTERVAL):
-                    await self._wanted.wait()
+                    await self._poll_now.wait()
             else:
-                await self._rest(SPACE_INTERVAL, self._wanted)
-            self._wanted = trio.Event()
+                await self._sleep(SPACE_INTERVAL, self._poll_now)
+            self._poll_now = trio.Event()
 
-    async def _look(self, known: ClusterMap, node: ClusterNode, role: str, found: Statuses) -> None:
+    async def _poll(self, known: ClusterMap, node: ClusterNode, role: str, found: Statuses) -> None:
         if node.chunk_addr if role == CHUNK else node.metadata_addr:
-            await _look(self._cluster, known, node, role, found, TIMEOUT)
+            await _fetch_status(self._cluster, known, node, role, found, TIMEOUT)
 
-    def _judge(self, known: ClusterMap) -> None:
-        """Tell when it has changed whether things may be added."""
-        if not self._volume:
+    def _update_refusal(self, known: ClusterMap) -> None:
+        """Decide whether the volume may grow, and notify the subscriber of a change."""
+        if self._subscriber is None:
             return
-        homes = known.volume_replicas(self._volume)
+        replicas = known.volume_replicas(self._volume)
         servers = [n.number for n in known.nodes if n.chunk_addr]
         least = self.copies() // 2 + 1 if self.copies() else known.w
-        full = self._full(known, METADATA, homes, len(homes) // 2 + 1)
-        full_of_data = self._full(known, CHUNK, servers, min(least, len(servers)))
-        told = full, full_of_data, self._comes(missed=bool(full or full_of_data))
-        if told != self._told:
-            before, self._told = self._told, told
-            for why in told[:2]:
+        full = self._why_full(known, METADATA, replicas, len(replicas) // 2 + 1)
+        full_of_data = self._why_full(known, CHUNK, servers, min(least, len(servers)))
+        state = full, full_of_data, self._space_coming(full_now=bool(full or full_of_data))
+        if state != self._reported:
+            before, self._reported = self._reported, state
+            for why in state[:2]:
                 if why and why not in before:
                     log.warning("%s", why)
-            if any(before[:2]) and not any(told[:2]):
+            if any(before[:2]) and not any(state[:2]):
                 log.warning("disk space is available again")
-            self._refuse(*told[:2], coming=told[2])
+            self._subscriber(*state[:2], coming=state[2])
 
-    def _comes(self, *, missed: bool) -> bool:
-        """Whether room is coming, which somebody has missed or not yet."""
-        if not missed:
-            self._begun.clear()
+    def _space_coming(self, *, full_now: bool) -> bool:
+        """Whether the garbage collector is expected to free space."""
+        if not full_now:
+            self._cycles_when_full.clear()
         answers: set[bool | None] = set()
         for (_, number), status in self._statuses.items():
             if GIVES_BACK not in status:
                 continue
-            said = status[GIVES_BACK]
-            begun, in_vain = status.get(SEARCHED, (0, 0))
-            if missed and begun:  # the node counts anew after a restart
-                before = self._begun[number] = min(begun, self._begun.get(number, begun))
-                said = in_vain <= before
-            answers.add(said)
-        # Of a collector that died nobody speaks until it has a successor.
+            coming = status[GIVES_BACK]
+            begun, fruitless = status.get(SEARCHED, (0, 0))
+            if full_now and begun:  # the count restarts with the node
+                before = self._cycles_when_full[number] = min(
+                    begun, self._cycles_when_full.get(number, begun)
+                )
+                coming = fruitless <= before
+            answers.add(coming)
+        # If no node runs the collector, it has failed and a successor will take over.
         return True in answers or answers == {None}
 
-    async def _want_room(self, known: ClusterMap) -> None:
-        """While room is missed and comes, tell who collects that somebody waits."""
-        *missed, coming = self._told
-        if not (any(missed) and coming):
+    async def _request_gc(self, known: ClusterMap) -> None:
+        """Notify the garbage collector while this client is waiting for space."""
+        *full_now, coming = self._reported
+        if not (any(full_now) and coming):
             return
         for (_, number), status in self._statuses.items():
             if SEARCHED in status and status.get(GIVES_BACK) is not None:
-                with contextlib.suppress(DfsError):  # rounds begin by themselves, too
+                with contextlib.suppress(DfsError):  # GC cycles also start without a request
                     await self._cluster.rpc.call(
                         known.address(METADATA, number),
                         "gc.wanted",
@@ -244,8 +240,8 @@ class ClusterWatch:
                         priority=Priority.BACKGROUND,
                     )
 
-    def _full(self, known: ClusterMap, role: str, numbers: Iterable[int], wanted: int) -> str:
-        """Why too few of some servers have room, "" if enough have."""
+    def _why_full(self, known: ClusterMap, role: str, numbers: Iterable[int], wanted: int) -> str:
+        """Return a message if fewer than `wanted` of the servers have space, otherwise ""."""
         numbers = list(numbers)
         full = [n for n in numbers if is_full(role, self._statuses.get((role, n), {}))]
         if len(numbers) - len(full) >= wanted:
@@ -261,7 +257,7 @@ class ClusterWatch:
         )
 
 
-async def _look(
+async def _fetch_status(
     cluster: Cluster,
     known: ClusterMap,
     node: ClusterNode,
@@ -269,7 +265,7 @@ async def _look(
     found: Statuses,
     timeout: float,
 ) -> None:
-    """Put what a server says of itself into `found`, if it answers."""
+    """Put a server's status into `found` if it replies."""
     try:
         (status,), _ = await cluster.rpc.call(
             known.address(role, node.number),
@@ -284,10 +280,7 @@ async def _look(
 
 
 async def chunkservers(cluster: Cluster) -> dict[str, dict[str, Any]]:
-    """What chunkservers say of themselves, by the names of their nodes, but for those away.
-
-    Who is away learns nothing wrong by what others can do.
-    """
+    """Return the status of each chunkserver that replies, by node name."""
     addresses = {n.name: n.chunk_addr for n in cluster.get_map().nodes if n.chunk_addr}
 
     async def ask(name: str) -> dict[str, Any]:
@@ -295,43 +288,45 @@ async def chunkservers(cluster: Cluster) -> dict[str, dict[str, Any]]:
         return dict(status)
 
     answers = await all_answers(addresses, ask)
-    return {name: said for name, said in answers.items() if not isinstance(said, DfsError)}
+    return {name: reply for name, reply in answers.items() if not isinstance(reply, DfsError)}
 
 
 async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
-    """Why no majority of the volume's homes can write an entry to its disk, "" if one can.
+    """Return a message if full disks keep a majority of the volume's replicas from writing.
 
-    Only what the homes say themselves counts, so "" when they do not answer.
+    Only replies count, so the result is "" if the replicas are unresponsive.
     """
     known = cluster.get_map()
-    homes, latencies = known.volume_replicas(volume), latencies_of(cluster.rpc, cluster.clock)
+    replicas, latencies = known.volume_replicas(volume), latencies_of(cluster.rpc, cluster.clock)
     found: Statuses = {}
     async with trio.open_nursery() as nursery:
-        for number in homes:
+        for number in replicas:
             timeout = latencies.of(known.address(METADATA, number)).stretch(STALL_TIMEOUT)
-            nursery.start_soon(_look, cluster, known, known.node(number), METADATA, found, timeout)
-    full = [n for n in homes if found.get((METADATA, n), {}).get("journals_full")]
-    if len(homes) - len(full) > len(homes) // 2:
+            nursery.start_soon(
+                _fetch_status, cluster, known, known.node(number), METADATA, found, timeout
+            )
+    full = [n for n in replicas if found.get((METADATA, n), {}).get("journals_full")]
+    if len(replicas) - len(full) > len(replicas) // 2:
         return ""
     names = ", ".join(
         f"{known.node(n).name} {found[METADATA, n].get('disk_path', '')}".strip() for n in full
     )
     return (
-        f"{len(full)} of {len(homes)} metadata nodes of the volume cannot write because their disks"
-        f" are full: {names}; writes resume when you free space there (`dfs cluster status`)"
+        f"{len(full)} of {len(replicas)} metadata nodes of the volume cannot write because their"
+        f" disks are full: {names}; writes resume when you free space there (`dfs cluster status`)"
     )
 
 
 @contextlib.asynccontextmanager
 async def watching(cluster: Cluster) -> AsyncIterator[ClusterWatch]:
-    """A `ClusterWatch` that runs for the length of the block."""
+    """Run a `ClusterWatch` for the duration of a `with` block."""
     watch = ClusterWatch(cluster)
     error: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
         try:
             yield watch
-        except Exception as e:  # as it is, not wrapped in a group
+        except Exception as e:  # re-raised below, without an exception group
             error = e
         nursery.cancel_scope.cancel()
     if error is not None:
@@ -339,7 +334,7 @@ async def watching(cluster: Cluster) -> AsyncIterator[ClusterWatch]:
 
 
 def is_full(role: str, status: dict[str, Any]) -> bool:
-    """Whether a server that says this of itself takes nothing from clients, or hardly anything."""
+    """Whether a server with this status accepts no data from clients, or almost none."""
     if role == CHUNK and status.get("disk_room", ENOUGH) < ENOUGH:
         return True
     return bool(status.get("disk_level") == DiskLevel.FULL.label)

@@ -1,20 +1,18 @@
-"""`FileSystem`: the VFS of dfs, defined here and only here.
+"""`FileSystem`: the POSIX file system of one volume, accessed by inode and handle.
 
-An inode-based POSIX file system on one session at one volume: no FUSE types, no paths (see
-`dfs.client.paths`), no permission checks (the kernel does those for a mount; a library client has
-the rights of its credentials).  Names are bytes, times nanoseconds, errors `FsError`.
+It knows nothing of FUSE or of paths (see `dfs.client.paths`), and it does not check permissions.
+The kernel does that for a mount, and a library client has the rights of its credential. Names are
+bytes, times are nanoseconds, and errors are `FsError`.
 
-Every operation on names or attributes is committed before it returns; under the volume's delegation
-it is committed here, and `fsync` makes it durable (`dfs.client.session.write_lease`).  File data is
-written back: it is committed by `flush`, `fsync`, `release`, or a second after it was written (see
-`dfs.client.data.files`).  Looking (`lookup`, `getattr`, `readdir`) answers from the session's view,
-at most 1.5 s old; `open` first brings the view up to date, so that it sees whatever was closed
-before, on any client.  All of it stands in one module so that there is one place to look it up.
+An operation on names or attributes is committed before it returns. Under the write lease that
+commit is local, and `fsync` makes it durable (`dfs.client.session.write_lease`). File data is
+buffered, and committed by `flush`, `fsync` or `release`, or after one second (`dfs.client.data`).
+`lookup`, `getattr` and `readdir` use the session's view, which is at most 1.5 s old. `open` first
+updates the view, so it sees every file that was closed before, on any client.
 """
 
 import builtins
 import errno
-import logging
 from collections.abc import Callable, Collection, Container
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -24,6 +22,7 @@ import trio
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
 from dfs.base.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
+from dfs.client.capacity import ClusterWatch
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
@@ -31,15 +30,14 @@ from dfs.client.data.filelocks import FileLocks, LockClaim
 from dfs.client.data.files import Files
 from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
 from dfs.client.data.openfile import OpenFile
-from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
-from dfs.client.data.write_errors import WriteErrors
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
+from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
 from dfs.volume import items
@@ -47,17 +45,15 @@ from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.locks import RangeLock
 from dfs.volume.view import Txn
 
-log = logging.getLogger(__name__)
-
 ROOT = Caller(0, 0)
-ROOM_INTERVAL = 0.5  # seconds between attempts of an unmount that waits for room
-NEWS = 1_500_000_000  # nanoseconds, for which a view may be old (`dfs.client.session.freshness`)
-HELD = 4096  # orphans that are named to the home; if there are more, it is told of any
-SCAN = 256  # entries that one look into a directory reads
+ROOM_INTERVAL = 0.5  # seconds between the attempts of an unmount that waits for free space
+NEWS = 1_500_000_000  # nanoseconds by which a view may lag (`dfs.client.session.freshness`)
+HELD = 4096  # open orphans that are listed to the leader; with more, it must assume any
+SCAN = 256  # directory entries per read
 
 
 class FsStats(NamedTuple):
-    """What `statfs` shows, in bytes and inodes; 0 in a total = no limit known."""
+    """The result of `statfs`, in bytes and inodes. A total of 0 means that no limit is known."""
 
     total: int
     free: int
@@ -67,13 +63,17 @@ class FsStats(NamedTuple):
 
 
 class FileSystem:
-    """The file system of one volume; see the module's docstring.
+    """The file system operations on a running session.
 
-    `clear_privileges`: whether a change clears set-ID bits and file capabilities here; a FUSE mount
-    decides that by the caller.  `kernel_times`: whether a write leaves the times of its
-    file alone; a kernel with a writeback cache writes later than the program did, and sets them.
-    `copy_writes`: whether `write` and `append` copy mutable buffers.  A caller that turns this off
-    must pass flat byte buffers and must never change them afterwards.
+    - `clear_privileges`: changes clear set-ID bits and file capabilities. A mount turns this off
+      and decides for each caller.
+    - `kernel_times`: writes leave the file's times alone. A kernel with a writeback cache sends
+      writes late and sets the times itself.
+    - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
+      pass flat byte buffers and never change them afterwards.
+    - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
+    - `cluster_watch`: lets writes wait while the garbage collector frees space in a full cluster.
+    - `recorder`, `purge_after`: for crash recovery; see `ChangeRecorder` and `OrphanPurger.run`.
     """
 
     def __init__(
@@ -87,89 +87,89 @@ class FileSystem:
         copy_writes: bool = True,
         hash_bits: int = items.HASH_BITS,
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
+        cluster_watch: ClusterWatch | None = None,
+        recorder: ChangeRecorder | None = None,
+        purge_after: trio.Event | None = None,
     ) -> None:
-        """Compose on a running session; `capacity` returns (total, free) bytes of the cluster."""
-        params = session.params
         self.session = session
         self.read_only = session.mode != "rw"
-        self.quota = quota = Quota(params, session)
-        self.namespace = Namespace(params["salt"], bits=hash_bits, quota=quota)
+        self.loss: BaseException | None = None  # the last error that `shut_down` raised
+        self.quota = Quota(session.params, session, cluster_watch)
+        self.namespace = Namespace(session.params["salt"], bits=hash_bits, quota=self.quota)
         self.handles = HandleTable()
         self.files = Files(
             session,
             chunks,
             self.namespace,
-            quota,
+            self.quota,
+            self.handles,
+            recorder or ChangeRecorder(),
             cache_bytes=cache_bytes,
             clear_privileges=clear_privileges,
             kernel_times=kernel_times,
         )
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
+        self._writeback = self.files.writeback
+        self._commits = self.files.commits
+        self._errors = self.files.errors
+        self._removals = PendingRemovals(session, self.files.table)
         self._capacity = capacity
         self._chunks = chunks
-        self._encrypted = False  # known once it runs, unless it is read-only
+        self._encrypted = False  # set by `run`, unless the volume is read-only
         self._copy_writes = copy_writes
         self._clear_privileges = clear_privileges
-        self._removals = removals = PendingRemovals(session, self.files.is_open)
-        self._leaving = removals.leaving  # inodes that are gone once a commit is answered
-        self._orphans = (
-            None if self.read_only else OrphanPurger(session, self.namespace, self.files)
-        )
-        self.purge_after: trio.Event | None = None  # see `OrphanPurger.run`; set it before `run`
-        session.holds(self._holding)
-        self.files.commits.lost = self.handles.lose
-        self._untold = WriteErrors(session, self.files, quota)
-        self._room_until: float | None = None  # when the end stops waiting for room
-        self.loss: BaseException | None = None  # what `shut_down` raised last
+        self._purge_after = purge_after
+        self._shutdown_deadline: float | None = None
+        session.set_open_orphans_source(self._open_orphans)
         self._time_ns = session.cluster.clock.time_ns
+        if recorder is not None:
+            session.set_change_recorder(recorder)
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
-        """See `dfs.client.data.quota.Quota.refuse`; the cluster is full or is not any more."""
-        self.namespace.quota.refuse(full, full_of_data, coming=coming)
+        """Refuse or allow growth when the cluster's free space changes; see `Quota.refuse`."""
+        self.quota.refuse(full, full_of_data, coming=coming)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Background work (write-back, read-ahead, orphans); until cancelled."""
+        """Run write-back, read-ahead and the purging of orphans until cancelled."""
         if not self.read_only:
             secret = await self.session.read(lambda txn: txn.get(items.SECRET_KEY))
             if secret is not None:
-                self._encrypted, self.files.commits.inline = True, False
+                self._encrypted = True
+                self._commits.disable_inline()
         async with trio.open_nursery() as nursery:
             await nursery.start(self.files.run)
             if not self.read_only:
-                self.session.on_flush(self.files.commit_all)
-            if self._orphans is not None:
-                self.quota.make_room = self._orphans.make_room
-                nursery.start_soon(self._orphans.run, self.purge_after)
+                self.session.on_flush(self._writeback.commit_all)
+                nursery.start_soon(self.files.orphans.run, self._purge_after)
             task_status.started()
 
     async def shut_down(self) -> None:
-        """Commit all dirty data; raises the first error after having tried everything.
+        """Commit all dirty files. Tries all of them, then raises the first error.
 
-        Whoever is told that the homes' disks are full cannot try again, so it waits for room as
-        long as for a quorum, the first time.
+        The caller cannot retry after an unmount. If the metadata disks are full, this therefore
+        waits for space, until the session's deadline has passed since the first call.
         """
         clock = self.session.cluster.clock
-        if self._room_until is None:
-            self._room_until = clock.monotonic() + self.session.deadline
+        if self._shutdown_deadline is None:
+            self._shutdown_deadline = clock.monotonic() + self.session.deadline
         while True:
             try:
                 try:
-                    await self.files.flush_all()
+                    await self._writeback.flush_all()
                 finally:
                     await self.session.commit_pending()
             except FsError as e:
                 self.loss = e
-                if e.errno != errno.ENOSPC or not self.session.full:
-                    raise
-                if clock.monotonic() > self._room_until:
+                disks_full = e.errno == errno.ENOSPC and self.session.disk_full_reason
+                if not disks_full or clock.monotonic() > self._shutdown_deadline:
                     raise
                 await trio.sleep(ROOM_INTERVAL)
             else:
                 return
 
     def statistics(self) -> dict[str, Any]:
-        """Counters for people."""
+        """Return counters for metrics and tests."""
         return {
             "session": self.session.statistics(),
             "files": self.files.statistics(),
@@ -177,24 +177,24 @@ class FileSystem:
         }
 
     def is_orphan(self, ino: int) -> bool:
-        """Whether a file is open here and has no name any more."""
-        return ino in self.files.orphans
+        """Whether this client has the file open and the file has no name."""
+        return ino in self.files.table.open_orphans
 
-    def _holding(self) -> tuple[int, ...]:
-        """Files without a name that are open here; see `Session.holds`."""
-        held = self.files.orphans
-        if self.files.unsure or len(held) > HELD:
+    def _open_orphans(self) -> tuple[int, ...]:
+        """List this client's open orphans for the leader; inode 0 stands for any."""
+        table = self.files.table
+        if table.orphans_uncertain or len(table.open_orphans) > HELD:
             return (0,)
-        return (*held, *self._removals.kept)
+        return (*table.open_orphans, *self._removals.orphaning)
 
-    def _writable(self, *inodes: int) -> None:
-        """Raise EROFS if the volume is read-only, or one of the inodes is of a past state."""
+    def _require_writable(self, *inodes: int) -> None:
+        """Raise EROFS if the volume is read-only, or an inode belongs to a restore point."""
         if self.read_only or max(inodes) >= HISTORY_INO:
             raise fs_error(errno.EROFS)
 
-    def _may_write_data(self, ino: int) -> None:
-        """`_writable`, and raise ENOKEY if file data would be stored as plain text by mistake."""
-        self._writable(ino)
+    def _require_data_writable(self, ino: int) -> None:
+        """Also raise ENOKEY if data of an encrypted volume would be stored as plain text."""
+        self._require_writable(ino)
         if self._encrypted and not self._chunks.encrypts:
             raise FsError(
                 "the volume is encrypted, and this file system does not have its key: open the"
@@ -205,7 +205,7 @@ class FileSystem:
     # ------------------------------------------------------------------ attributes
 
     async def getattr(self, ino: int) -> Attr:
-        """Attributes, with what this client wrote and has not committed yet."""
+        """Return the attributes, including the effects of this client's uncommitted writes."""
         attr = await self.session.read(lambda txn: attributes.get_attr(txn, ino))
         return self.files.overlay(attr)
 
@@ -222,18 +222,20 @@ class FileSystem:
         ctime: int | None = None,
         through: int | None = None,
     ) -> Attr:
-        """chmod, chown, truncate and utimens; None leaves a field as it is.
+        """chmod, chown, truncate and utimens in one call. None leaves a field unchanged.
 
-        Whatever is asked for changes ctime, nothing at all (a chown to -1, -1) included.
-        `through`: the handle by which a file is truncated, if it is.
+        Every call changes ctime, even one that sets nothing, such as a chown to (-1, -1). `through`
+        is the handle of an ftruncate(2).
         """
-        self._writable(ino)
+        self._require_writable(ino)
         if size is not None:
             h = None if through is None else self.handles.file(through)
-            await self.files.truncate(ino, size, partial(self.locks.check, h) if h else None)
+            await self.files.truncator.truncate(
+                ino, size, partial(self.locks.check, h) if h else None
+            )
         if size is None or not (mode is uid is gid is atime is mtime is ctime is None):
             if mtime is not None or mode is not None:
-                await self.files.commit(ino)
+                await self._commits.commit_inode(ino)
             now = self._time_ns()
 
             def change(txn: Txn) -> items.Inode:
@@ -253,14 +255,14 @@ class FileSystem:
                 return inode
 
             inode = await self.session.transact(change)
-            if mtime is not None:
-                self.files.timed(ino)
+            if mtime is not None and (file := self.files.table.files.get(ino)):
+                self.files.predictor.times_set(file)
             return self.files.overlay(Attr(ino, inode))
         return await self.getattr(ino)
 
     async def statfs(self) -> FsStats:
-        """Size and use of the volume: its quota, or else the cluster's capacity."""
-        quota = self.namespace.quota
+        """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
+        quota = self.quota
         value, limits = await self.session.read(
             lambda txn: (txn.get(items.USAGE_KEY), quota.limits(txn.get))
         )
@@ -291,76 +293,74 @@ class FileSystem:
         *,
         groups: Container[int] | None = None,
     ) -> None:
-        """Set an extended attribute; `flags` as of setxattr(2).
+        """Set an extended attribute, with the `flags` of setxattr(2).
 
-        `groups`: of a caller that may not give files to others; None = it may do everything.
+        `groups` are the groups of an unprivileged caller, or None for a privileged one.
         """
-        self._writable(ino)
+        self._require_writable(ino)
         now, value = self._time_ns(), bytes(immutable(value))
         if self._clear_privileges and name == privileges.CAPABILITY:
-            await self.files.commit(ino)  # or earlier writes would remove it
+            await self._commits.commit_inode(ino)  # otherwise an earlier write would remove it
         await self.session.transact(
             lambda txn: attributes.set_xattr(txn, ino, name, value, now, flags, groups)
         )
 
     async def removexattr(self, ino: int, name: bytes) -> None:
         """Remove an extended attribute; raises ENODATA."""
-        self._writable(ino)
+        self._require_writable(ino)
         now = self._time_ns()
         await self.session.transact(lambda txn: attributes.remove_xattr(txn, ino, name, now))
 
     # ------------------------------------------------------------------ names
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
-        """What a name stands for; raises ENOENT, ENOTDIR."""
+        """Return the attributes of a directory entry. Raises ENOENT or ENOTDIR."""
         attr = await self.find(parent, name)
         if attr is None:
             raise fs_error(errno.ENOENT, repr(name))
         return attr
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
-        """What a name stands for, None if nothing; raises ENOENT, ENOTDIR for the directory.
+        """Like `lookup`, but return None if the directory has no such name.
 
-        Where others write, a name is only absent after a look at the newest state: who has been
-        told that a file is there must find it.  So it is with what somebody else has just made, who
-        may have set its mode or owner since: a program that is copied here can be run there.
+        If other clients can write, a missing name is confirmed against the newest state, because a
+        program may have learned of the file in another way. A file that another client has just
+        created is confirmed too. Its mode or owner may have changed since, as when a program is
+        copied on one host and run on another.
         """
         session, lookup = self.session, self.namespace.lookup
         try:
             attr = await session.read(lambda txn: lookup(txn, parent, name))
         except FsError as e:
-            if e.errno != errno.ENOENT or session.alone:
+            if e.errno != errno.ENOENT or session.view_is_current:
                 raise
             attr = None
-        if (attr is None or self._is_news(attr)) and not session.alone:
+        if (attr is None or self._just_created_elsewhere(attr)) and not session.view_is_current:
             await session.refresh()
             attr = await session.read(lambda txn: lookup(txn, parent, name))
         return self.files.overlay(attr) if attr is not None else None
 
-    def _is_news(self, attr: Attr) -> bool:
-        """Whether another client has made this a moment ago, as far as clocks agree."""
+    def _just_created_elsewhere(self, attr: Attr) -> bool:
+        """Whether another client has just created the file, as far as the clocks agree."""
         recent = abs(self._time_ns() - attr.btime) < NEWS
         return recent and attr.ino >> COUNTER_BITS != self.session.sid
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
-        """`find`, and count a regular file as open: it outlives the removal of its name from here.
-
-        `files.close` gives up the file that is returned.
-        """
+        """`find`, and open a regular file so that it outlives an unlink; see `Files.close`."""
         while True:
             attr = await self.find(parent, name)
             if attr is None or attr.kind != REG:
                 return attr, None
-            leaving = self._leaving.get(attr.ino)
-            if leaving is None:
+            removal = self._removals.deleting.get(attr.ino)
+            if removal is None:
                 return attr, self.files.open(attr.ino)
-            await leaving.wait()
+            await removal.wait()
 
     async def readlink(self, ino: int) -> bytes:
         """Target of a symbolic link."""
         return await self.session.read(lambda txn: attributes.get_target(txn, ino))
 
-    async def _make(
+    async def _create_inode(
         self,
         parent: int,
         name: bytes,
@@ -373,13 +373,20 @@ class FileSystem:
         ino: int = 0,
         umask: int = 0,
     ) -> Attr:
-        self._writable(parent)
+        self._require_writable(parent)
         ino, now = ino or self.session.mint_ino(), self._time_ns()
         create = self.namespace.create
 
         def op(txn: Txn) -> Attr:
             return create(
-                *(txn, parent, name, kind, mode, ino, caller, now),
+                txn,
+                parent,
+                name,
+                kind,
+                mode,
+                ino,
+                caller,
+                now,
                 rdev=rdev,
                 target=target,
                 umask=umask,
@@ -388,15 +395,15 @@ class FileSystem:
         try:
             return await self.session.transact(op)
         except FsError as e:
-            if e.errno != errno.EDQUOT or not await self.quota.reclaim():
+            if not await self.files.orphans.free_quota(e):
                 raise
         return await self.session.transact(op)
 
     async def mkdir(
         self, parent: int, name: bytes, mode: int, caller: Caller = ROOT, *, umask: int = 0
     ) -> Attr:
-        """Make a directory; `umask` counts where no access control list is inherited."""
-        return await self._make(parent, name, DIR, mode, caller, umask=umask)
+        """Create a directory. `umask` applies unless the parent has a default ACL."""
+        return await self._create_inode(parent, name, DIR, mode, caller, umask=umask)
 
     async def mknod(
         self,
@@ -408,42 +415,42 @@ class FileSystem:
         *,
         umask: int = 0,
     ) -> Attr:
-        """Make a file, FIFO, socket or device; the type is in `st_mode`."""
+        """Create a file, FIFO, socket or device. The type is in `st_mode`."""
         kind = (st_mode >> 12) or REG
         if kind not in items.KINDS or kind in (DIR, LNK):
             raise fs_error(errno.EINVAL, f"type of file {kind}")
-        return await self._make(
+        return await self._create_inode(
             parent, name, kind, st_mode & 0o7777, caller, rdev=rdev, umask=umask
         )
 
     async def symlink(self, parent: int, name: bytes, target: bytes, caller: Caller = ROOT) -> Attr:
-        """Make a symbolic link."""
+        """Create a symbolic link."""
         target = bytes(immutable(target))
-        return await self._make(parent, name, LNK, 0o777, caller, target=target)
+        return await self._create_inode(parent, name, LNK, 0o777, caller, target=target)
 
     async def link(self, ino: int, parent: int, name: bytes) -> Attr:
-        """Give a file one more name, or its first one if it was made without."""
-        self._writable(ino, parent)
+        """Create a hard link, or give a file from `create_unnamed` its first name."""
+        self._require_writable(ino, parent)
         now, unnamed = self._time_ns(), self.files.is_unnamed(ino)
         attr = await self.session.transact(
             lambda txn: self.namespace.link(txn, ino, parent, name, now, unnamed=unnamed)
         )
         if unnamed:
-            self.files.named(ino)
+            self.files.mark_linked(ino)
         return self.files.overlay(attr)
 
     async def unlink(self, parent: int, name: bytes) -> Attr:
-        """Remove a name; an open file lives on until its last handle is closed, on any client.
+        """Remove a name, and return the attributes that the file had before.
 
-        Returns the attributes of what the name stood for, as they were.
+        The file exists until its last handle is closed, on any client.
         """
-        self._writable(parent)
+        self._require_writable(parent)
         now = self._time_ns()
         unlink = self.namespace.unlink
         removal = PendingRemoval(self._removals)
         try:
             attr = await self.session.transact(
-                lambda txn: unlink(txn, parent, name, now, removal.within(txn))
+                lambda txn: unlink(txn, parent, name, now, partial(removal.may_be_open, txn))
             )
             self.files.overlay(attr)
             await self.files.check_unlinked(attr.ino)
@@ -452,8 +459,8 @@ class FileSystem:
         return attr
 
     async def rmdir(self, parent: int, name: bytes) -> Attr:
-        """Remove an empty directory; returns its attributes, as they were."""
-        self._writable(parent)
+        """Remove an empty directory, and return the attributes that it had."""
+        self._require_writable(parent)
         now = self._time_ns()
         return await self.session.transact(lambda txn: self.namespace.rmdir(txn, parent, name, now))
 
@@ -466,22 +473,22 @@ class FileSystem:
         flags: int = 0,
         known: tuple[int, int] = (0, 0),
     ) -> tuple[int, int]:
-        """rename(2); flags RENAME_NOREPLACE = 1, RENAME_EXCHANGE = 2.
+        """rename(2), with the flags RENAME_NOREPLACE = 1 and RENAME_EXCHANGE = 2.
 
-        `known`: what the caller takes both names for, 0 if he does not care; raises `Misled` if
-        what he moves, or exchanges, is something else.
-        Returns (inode moved, inode replaced or exchanged or 0).
+        Returns (moved inode, replaced or exchanged inode or 0). `known` are the inodes that the
+        caller expects under both names, or 0 for any. Raises `Misled` if another inode would be
+        moved or exchanged.
         """
-        self._writable(parent, new_parent)
+        self._require_writable(parent, new_parent)
         now = self._time_ns()
         removal = PendingRemoval(self._removals)
+
+        def op(txn: Txn) -> tuple[int, int]:
+            is_open, rename = partial(removal.may_be_open, txn), self.namespace.rename
+            return rename(txn, parent, name, new_parent, new_name, now, is_open, flags, known)
+
         try:
-            moved, other = await self.session.transact(
-                lambda txn: self.namespace.rename(
-                    *(txn, parent, name, new_parent, new_name, now),
-                    *(removal.within(txn), flags, known),
-                )
-            )
+            moved, other = await self.session.transact(op)
             if other and not flags & namespace.RENAME_EXCHANGE:
                 await self.files.check_unlinked(other)
             return moved, other
@@ -502,15 +509,15 @@ class FileSystem:
         readable: bool = True,
         umask: int = 0,
     ) -> tuple[Attr, int]:
-        """Make a file and open it for writing; returns (attributes, handle).
+        """Create a file and open it for writing. Returns (attributes, handle).
 
-        Not `exclusive`: an existing regular file is opened instead, and truncated if asked.
+        Without `exclusive`, an existing regular file is opened instead, and truncated on request.
         """
-        self._may_write_data(parent)
+        self._require_data_writable(parent)
         ino = self.session.mint_ino()
-        file = self.files.open(ino)  # from now on: others may remove it before we know it is there
+        file = self.files.open(ino)  # first, because an unlink may arrive before the commit's reply
         try:
-            attr = await self._make(parent, name, REG, mode, caller, ino=ino, umask=umask)
+            attr = await self._create_inode(parent, name, REG, mode, caller, ino=ino, umask=umask)
         except BaseException as e:
             await self.files.close(file)
             if not isinstance(e, FsError) or exclusive or e.errno != errno.EEXIST:
@@ -529,16 +536,16 @@ class FileSystem:
     async def create_unnamed(
         self, parent: int, mode: int, caller: Caller = ROOT, *, umask: int = 0
     ) -> tuple[Attr, int]:
-        """Make a file without a name and open it; it is gone when it is closed, unless `link`ed.
+        """Create and open a file without a name (O_TMPFILE). Closing deletes it unless linked.
 
-        It gets its group and access list from a directory, and counts in the quota.
+        The file inherits its group and ACL from `parent`, and counts towards the quota.
         """
-        self._may_write_data(parent)
+        self._require_data_writable(parent)
         ino, now = self.session.mint_ino(), self._time_ns()
-        file = self.files.open_unnamed(ino)
+        file = self.files.open_orphan(ino, unnamed=True)
         create = self.namespace.create_unnamed
         try:
-            attr = await self.quota.with_room(
+            attr = await self.files.orphans.retry_on_quota(
                 lambda: self.session.transact(
                     lambda txn: create(txn, parent, mode, ino, caller, now, umask)
                 )
@@ -557,63 +564,63 @@ class FileSystem:
         truncate: bool = False,
         refreshed: bool = False,
     ) -> int:
-        """Open a regular file after bringing the view up to date; raises ESTALE when it is gone.
+        """Update the view, then open a regular file. Raises ESTALE if the file is deleted.
 
-        `refreshed`: somebody did that for this open already.
+        `refreshed`: the caller has already updated the view for this open.
         """
         if writable or truncate:
-            self._may_write_data(ino)
+            self._require_data_writable(ino)
         if not refreshed:
             await self.session.refresh()
         while True:
             attr = await self.session.read(lambda txn: attributes.get_attr(txn, ino))
-            leaving = self._leaving.get(ino)
-            if leaving is None:
+            removal = self._removals.deleting.get(ino)
+            if removal is None:
                 break
-            await leaving.wait()  # its last name is being removed: then it is gone, or stays
+            await removal.wait()  # the file is being deleted, unless that commit fails
         if attr.kind == DIR:
             raise fs_error(errno.EISDIR)
         if not attr.nlink and not self.files.is_open(ino):  # it may be purged at any moment
             raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
-        handle = self._open(ino, readable=readable, writable=writable)
-        if truncate:  # an empty file too: its times change
+        file = self.files.open(ino)
+        handle = self.handles.add(FileHandle(file, readable=readable, writable=writable))
+        if truncate:  # even an empty file, because its times change
             try:
-                await self.files.truncate(ino, 0)
+                await self.files.truncator.truncate(ino, 0)
             except FsError:
                 await self.release(handle)
                 raise
         return handle
 
-    def _open(self, ino: int, *, readable: bool, writable: bool) -> int:
-        file = self.files.open(ino)
-        return self.handles.add(FileHandle(file, readable=readable, writable=writable))
-
     def open_file(self, handle: int) -> tuple[Session, FileHandle]:
-        """An open file, and the session that has its locks; raises EBADF."""
+        """Return the session that has a handle's locks, and the handle. Raises EBADF."""
         return self.session, self.handles.file(handle)
 
     async def read(self, handle: int, offset: int, length: int) -> Buffer:
-        """Up to `length` bytes; shorter only at the end of the file."""
+        """Read up to `length` bytes. The result is shorter only at the end of the file."""
         h = self.handles.file(handle)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
         if h.locks_lost:
             self.locks.check(h)
         data = await self.files.read(h, offset, length)
-        if h.locks_lost:  # meanwhile
+        if h.locks_lost:  # during the read
             self.locks.check(h)
         return data
 
     def read_whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
-        """All of a file of up to `limit` bytes, without a wait; None where it is not as simple.
+        """Return a whole file of up to `limit` bytes if that needs no wait, otherwise None.
 
-        Which is: nobody else has it open here, all is committed, and all of it is at hand.  `held`:
-        how often it is by `find_held`, which does not count.
+        The file must be clean and have no other handles on this client, except `held` from
+        `find_held`.
         """
-        return self.files.read_whole_nowait(self.handles.file(handle), limit, held)
+        file = self.handles.file(handle).file
+        if file.handles != 1 + held:
+            return None
+        return self.files.reader.read_whole_nowait(file, limit)
 
     async def write(self, handle: int, offset: int, data: Buffer) -> int:
-        """Write all of `data`; returns its length in bytes.  The caller may then reuse the buffer.
+        """Buffer all of `data` and return its length. The caller may then reuse the buffer.
 
         Raises the error of an earlier write-back of the file, once.
         """
@@ -623,27 +630,28 @@ class FileSystem:
         if h.locks_lost:
             self.locks.check(h)
         if h.loss_unreported:
-            self._untold.tell(h)
+            self._errors.raise_handle_loss(h)
         if self._copy_writes:
             data = immutable(data)
         try:
-            written = await self.files.write(h.file, offset, data)
+            written = await self._writeback.write(h.file, offset, data)
         except FsError:
-            h.loss_unreported = False  # that was it, if it has been lost meanwhile
+            h.loss_unreported = (
+                False  # this error also reports a loss that occurred during the write
+            )
             raise
-        if h.locks_lost:  # meanwhile: others may have written there
-            self.files.give_up(h.file.ino)
+        if h.locks_lost:  # during the write; another client may own the range now
+            self._errors.discard_writes(h.file.ino)
             self.locks.check(h)
         return written
 
     async def append(self, handle: int, data: Buffer, *, at: int = -1, more: bool = False) -> int:
-        """`write` to the end of the file; returns where that seems to be.
+        """`write` to the end of the file, and return the provisional offset of the data.
 
-        Of several clients that append at once each finds its place when it commits, and none
-        overwrites what another one wrote.  What is appended at once stays in one piece.
-
-        `at`: where the file ends, or where else it belongs, for who knows that nobody else writes.
-        `more`: the next call may bring the rest of the same piece; so may a moment pass.
+        The commit decides the final offset, so clients that append concurrently never overwrite
+        each other. The data of one call stays in one piece. A caller that is the only writer can
+        pass the offset as `at`. `more`: the next call may continue the same piece, so a commit
+        briefly waits for it.
         """
         h = self.handles.file(handle)
         if not h.writable:
@@ -651,55 +659,51 @@ class FileSystem:
         if h.locks_lost:
             self.locks.check(h)
         if h.loss_unreported:
-            self._untold.tell(h)
+            self._errors.raise_handle_loss(h)
         if self._copy_writes:
             data = immutable(data)
-        h.file.grower = h
+        h.file.appender = h
         try:
-            return await self.files.append(h.file, data, at=at, more=more)
+            return await self._writeback.append(h.file, data, at=at, more=more)
         except FsError:
-            h.loss_unreported = False  # likewise
+            h.loss_unreported = False  # as in `write`
             raise
 
     # ------------------------------------------------------------------ parts of files
 
     async def allocate(self, handle: int, end: int) -> None:
-        """Make a file `end` bytes long at least, with zeros; raises EDQUOT."""
-        file, check = self._written(handle)
+        """Extend a file with zeros to at least `end` bytes. Raises EDQUOT."""
+        file, check = self._file_to_change(handle)
         await self.ranges.clear(file, 0, 0, end, check)
 
     async def clear(self, handle: int, start: int, end: int, *, extend: bool = False) -> None:
-        """Make a hole of [start, end), which reads as zeros; `extend`: also beyond the end."""
-        file, check = self._written(handle)
+        """Punch the hole [start, end). With `extend`, the file grows to `end` if it is shorter."""
+        file, check = self._file_to_change(handle)
         await self.ranges.clear(file, start, end, end if extend else 0, check)
 
     async def copy(self, source: int, start: int, handle: int, at: int, length: int) -> int:
-        """Copy a part of an open file into one, or to another place; returns how much it was.
+        """Copy a range between open files, or within one, and return the number of bytes copied.
 
-        No bytes are moved: both refer to the same chunks from then on.  Raises EINVAL if the parts
-        overlap.
+        No data moves: both ranges then share the same chunks. Raises EINVAL if the ranges overlap.
         """
         h = self.handles.file(source)
         if not h.readable:
             raise fs_error(errno.EBADF, "not open for reading")
         if h.locks_lost:
             self.locks.check(h)
-        file, check = self._written(handle)
+        file, check = self._file_to_change(handle)
         return await self.ranges.copy(h.file, start, file, at, length, check)
 
     async def find_data(self, handle: int, start: int) -> int:
-        """Where the next data is, from `start` on; raises ENXIO if there is none."""
+        """Return the first offset from `start` on that has data (SEEK_DATA). Raises ENXIO."""
         return await self.ranges.find(self.handles.file(handle).file, start, find_data)
 
     async def find_hole(self, handle: int, start: int) -> int:
-        """Where the next hole is, which is at the end of the file if nowhere else; raises ENXIO."""
+        """Return the offset of the next hole, or the end of the file (SEEK_HOLE). Raises ENXIO."""
         return await self.ranges.find(self.handles.file(handle).file, start, find_hole)
 
-    def _written(self, handle: int) -> tuple[OpenFile, Callable[[], None]]:
-        """The file of a handle through which it is about to be changed.
-
-        And what raises when that may not be any more, because what was locked is lost.
-        """
+    def _file_to_change(self, handle: int) -> tuple[OpenFile, Callable[[], None]]:
+        """Return the file of a writable handle, and a check that its locks are not lost."""
         h = self.handles.file(handle)
         if not h.writable:
             raise fs_error(errno.EBADF, "not open for writing")
@@ -708,78 +712,100 @@ class FileSystem:
         return h.file, partial(self.locks.check, h)
 
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
-        """Commit what was written: close(2) reports what goes wrong here.
+        """Commit the file's writes for close(2), and raise any write error.
 
-        Under the delegation a few bytes are committed here, and sent later; fsync always waits.
-        `owner`: a process that closes the file, which ends its locks of ranges.
+        Under the write lease the commit may be only local; use `fsync` for durability. `owner` is
+        the closing process, whose fcntl(2) locks on the file are released.
         """
         h = self.handles.file(handle)
         if owner is not None:
             await self.locks.descriptor_closed(h, owner)
-        file = h.file
-        h.finish()
-        if not self.files.commits.commit_nowait(file):
-            await self._untold.during(h, self.files.flush(file))
+        h.end_append()
+        if not self._commits.commit_nowait(h.file):
+            try:
+                await self._writeback.flush(h.file)
+            except FsError:
+                self._errors.mark_handle_reported(h)
+                raise
         if h.loss_unreported and h.writable:
-            self._untold.tell(h)
+            self._errors.raise_handle_loss(h)
 
-    def _flush_here(self, h: FileHandle) -> bool:
-        """Commit what was written under the delegation, for who is about to settle; or not."""
-        self.locks.check(h)
-        h.file.whole()
-        self.files.synced(h.file)
-        return self.files.commits.commit_nowait(h.file, settling=True)
+    async def fsync(self, handle: int) -> None:
+        """Commit the file's writes, and wait until they are durable on a majority of the replicas.
+
+        dfs/client/session/README.md describes the route of an fsync and its fast paths.
+        """
+        h = self.handles.file(handle)
+        committed = self._begin_fsync(h)
+        try:
+            if not committed:
+                await self._writeback.flush(h.file)
+            await self._sync_session(h.file.ino)
+        except FsError:
+            self._errors.mark_handle_reported(h)
+            raise
+        if h.loss_unreported:
+            self._errors.raise_handle_loss(h)
+        self._errors.raise_inode_loss(h.file.ino)
 
     def fsync_with_callback(self, handle: int, then: Callable[[bool], None]) -> bool:
-        """`fsync` without a task that waits; whether it was begun.
+        """Fast path of `fsync` that needs no task, for inline data under the write lease.
 
-        If so `then` is called once, perhaps before this returns, in the step in which the outcome
-        is known: with True, or with False if `fsync` has to find out.
+        If this returns False, call `fsync`. Otherwise `then` is called once, possibly before this
+        returns. Its argument is True on success, and False if `fsync` must determine the error.
         """
         h = self.handles.file(handle)
 
-        def settled(answer: bool | DfsError) -> None:
-            then(answer is True and not (h.loss_unreported or self.files.has_loss(h.file.ino)))
+        def synced(result: bool | DfsError) -> None:
+            lost = h.loss_unreported or h.file.ino in self._errors.lost_inodes
+            then(result is True and not lost)
 
-        return self._flush_here(h) and self.session.sync_with_callback(settled)
+        return self._begin_fsync(h) and self.session.sync_with_callback(synced)
 
-    async def fsync(self, handle: int) -> None:
-        """Commit what was written; on return it is on stable storage of a majority."""
-        h = self.handles.file(handle)
-        file = h.file
-        if not self._flush_here(h):
-            await self._untold.during(h, self.files.flush(file))
-        await self._untold.during(h, self._untold.settle(file.ino))
-        if h.loss_unreported:
-            self._untold.tell(h)
-        self.files.raise_loss(file.ino)
+    def _begin_fsync(self, h: FileHandle) -> bool:
+        """Do the part of an fsync that needs no wait. Returns whether the writes are committed."""
+        self.locks.check(h)
+        h.file.end_append()
+        self.files.predictor.synced(h.file)
+        return self._commits.commit_nowait(h.file, syncing=True)
+
+    async def _sync_session(self, ino: int) -> None:
+        """Wait until all local commits are durable. An error counts as the inode's loss report."""
+        try:
+            await self.session.sync()
+        except FsError as e:
+            self._errors.mark_reported(ino)
+            will_retry = self.session.statistics()["pending"]
+            if e.errno != errno.ENOSPC and self.quota.full and will_retry:
+                raise fs_error(errno.ENOSPC, self.quota.full) from e
+            raise
 
     async def release(self, handle: int) -> None:
-        """Close a handle; commits what is left, whose errors are logged, not raised."""
+        """Close a handle and commit the remaining writes. Errors are logged, not raised."""
         h = self.handles.pop(handle)
         if isinstance(h, FileHandle):
             if h.locks:
-                await self.locks.closed(h)
+                await self.locks.handle_closed(h)
             await self.files.close(h.file)
 
     async def lock(
         self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True
     ) -> None:
-        """Lock a file or a part of it, on all clients; see `FileLocks.lock`."""
+        """Lock a file or a byte range against all clients; see `FileLocks.lock`."""
         await self.locks.lock(self.handles.file(handle), claim, shared=shared, wait=wait)
 
     def unlock_nowait(self, handle: int, claim: LockClaim) -> bool:
-        """`unlock` without a wait; see `FileLocks.unlock_nowait`."""
+        """Fast path of `unlock`. If it returns False, call `unlock`."""
         return self.locks.unlock_nowait(self.handles.file(handle), claim)
 
     async def unlock(self, handle: int, claim: LockClaim) -> None:
-        """Commit what was written and unlock; see `FileLocks.unlock`."""
+        """Commit the file's writes, then unlock; see `FileLocks.unlock`."""
         await self.locks.unlock(self.handles.file(handle), claim)
 
     async def find_lock(
         self, handle: int, claim: LockClaim, *, shared: bool = False
     ) -> RangeLock | None:
-        """What would be in the way of a lock; see `FileLocks.find`."""
+        """Return the first lock that conflicts with the claim; see `FileLocks.find`."""
         return await self.locks.find(self.handles.file(handle), claim, shared=shared)
 
     # ------------------------------------------------------------------ directories
@@ -794,24 +820,28 @@ class FileSystem:
         self.handles.pop(handle)
 
     async def fsyncdir(self, handle: int) -> None:
-        """Wait until all operations on names are on stable storage of a majority.
+        """Wait until all operations on names are durable on a majority of the replicas.
 
-        Raises EIO, once, when changes of the directory were lost since they were acknowledged.
+        Raises EIO once if acknowledged changes to the directory were lost.
         """
         h = self.handles.directory(handle)
         if h.loss_unreported:
-            self._untold.tell(h)
-        self.files.raise_loss(h.ino)
-        await self._untold.during(h, self._untold.settle(h.ino))
+            self._errors.raise_handle_loss(h)
+        self._errors.raise_inode_loss(h.ino)
+        try:
+            await self._sync_session(h.ino)
+        except FsError:
+            self._errors.mark_handle_reported(h)
+            raise
 
     async def readdir(
         self, handle: int, cookie: int = 0, limit: int = SCAN
     ) -> builtins.list[Entry]:
-        """Entries after a cookie, in order of the cookies, without `.` and `..`; empty at the end.
+        """Return the entries after `cookie` in cookie order, without `.` and `..`; none at the end.
 
-        Every name that is there throughout is returned exactly once, however the directory changes.
-        Call `returned(handle, name, cookie)` for each entry that the reader took, so that it can be
-        stopped between names of one bucket.
+        A name that exists throughout the listing is returned exactly once, however the directory
+        changes. Call `returned` for each entry that the reader consumes, so that the listing can
+        resume between names with the same cookie.
         """
         h = self.handles.directory(handle)
         return await self.list(h.ino, cookie, limit, h.names if cookie == h.cookie else ())
@@ -819,7 +849,7 @@ class FileSystem:
     async def readdir_names(
         self, handle: int, cookie: int = 0, limit: int = SCAN
     ) -> builtins.list[Name]:
-        """As `readdir`, without attributes: reads none of the inodes."""
+        """Like `readdir`, but without attributes, so that no inodes are read."""
         h = self.handles.directory(handle)
         ino, taken = h.ino, h.names if cookie == h.cookie else ()
 
@@ -830,7 +860,7 @@ class FileSystem:
         return await self.session.read(op)
 
     def returned(self, handle: int, name: bytes, cookie: int) -> None:
-        """Note that the reader of a directory took an entry."""
+        """Record that the reader of a directory has consumed an entry."""
         h = self.handles.directory(handle)
         if cookie != h.cookie:
             h.cookie = cookie
@@ -841,7 +871,7 @@ class FileSystem:
     async def list(
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
     ) -> builtins.list[Entry]:
-        """Entries of a directory after `cookie`, or at it and not in `taken` if that is given."""
+        """Return the entries after `cookie`. With `taken`, also the other names at `cookie`."""
 
         def op(txn: Txn) -> list[Entry]:
             self.namespace.directory(txn, ino)
@@ -852,6 +882,11 @@ class FileSystem:
         for entry in entries:
             overlay(entry[2])
         return entries
+
+    # COMPAT(0.2): the released names of these methods.
+    fsync_soon = fsync_with_callback
+    unlock_here = unlock_nowait
+    whole_nowait = read_whole_nowait
 
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]

@@ -1,4 +1,4 @@
-"""A `FileSystem` for the length of a block: its session, its chunk client, and its last commit."""
+"""Context managers that start a `FileSystem` with its session and chunk client, and stop them."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable
@@ -27,12 +27,10 @@ async def open_filesystem(
     warm: bool = False,
     **options: Any,
 ) -> AsyncIterator[FileSystem]:
-    """A `FileSystem` for the length of the block; at its end dirty data is committed.
-
-    Opens a session and goes on as `filesystem_of`.
-    """
+    """Open a session on a volume, and run a `FileSystem` on it as `filesystem_of` does."""
     session = Session(
-        *(cluster, volume),
+        cluster,
+        volume,
         mode=mode,
         name=name,
         deadline=deadline,
@@ -52,11 +50,11 @@ async def filesystem_of(
     make: Callable[..., FileSystem] = FileSystem,
     **options: Any,
 ) -> AsyncIterator[FileSystem]:
-    """A `FileSystem` on a session that runs for the length of the block.
+    """Run a session and its `FileSystem` in a `with` block. Leaving the block commits dirty data.
 
-    `chunks(session)` makes the chunk client (whose `run` is started here).  `warm`: for long, so
-    what will be looked at is fetched before (`dfs.client.session.warmup`).  `options` go to
-    `make`.  Errors are raised as they are, not wrapped in a group; so is a failed last commit.
+    `chunks(session)` creates the chunk client. `warm` prefetches tree nodes for a long-lived client
+    (`dfs.client.session.warmup`). `options` are passed to `make`. Errors, including that of the
+    final commit, are raised without an exception group.
     """
     error: BaseException | None = None
     async with trio.open_nursery() as nursery:
@@ -71,9 +69,9 @@ async def filesystem_of(
             try:
                 yield fs
             except trio.Cancelled:
-                raise  # the tasks that would commit are cancelled too: this is a crash
+                raise  # the tasks that would commit are cancelled too, as in a crash
             except BaseException as e:
-                if e is not fs.loss:  # that was the end already, with all its patience
+                if e is not fs.loss:  # otherwise the block has already called `shut_down`
                     await fs.shut_down()
                 raise
             await fs.shut_down()

@@ -1,4 +1,4 @@
-"""Opening a volume: the way in for programs, for the command line and for mounts alike."""
+"""Finding and opening volumes by name, for programs, the command line and mounts."""
 
 import contextlib
 import os
@@ -32,7 +32,7 @@ from dfs.volume import items
 if TYPE_CHECKING:
     from dfs.client.encryption import KeyCache
 
-TIMEOUT = 20.0  # seconds; a client that was killed holds others up for 15
+TIMEOUT = 20.0  # seconds; a killed client can block others for 15
 REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
 
 
@@ -40,10 +40,10 @@ REQUIRE_ENCRYPTION = "DFS_REQUIRE_ENCRYPTION"
 async def registry(
     cluster: Cluster, *, mode: str = "rw", timeout: float = TIMEOUT
 ) -> AsyncIterator[Registry]:
-    """The registry of volumes, opened within `timeout` seconds.
+    """Open the registry of volumes within `timeout` seconds.
 
-    When a volume that was found in it has no quorum in the block, the error names it, and the nodes
-    that are silent.
+    If a volume that the block has looked up loses its quorum, the error names that volume and the
+    unresponsive nodes.
     """
     opening = open_registry(cluster, mode=mode, deadline=timeout)
     what = "the registry of volumes"
@@ -68,7 +68,7 @@ async def registry(
 
 
 async def list_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> list[VolumeInfo]:
-    """All volumes; for a user those that were granted, of which less is known."""
+    """List all volumes. A restricted user gets only the granted ones, with fewer details."""
     granted = await granted_volumes(cluster, timeout=timeout)
     if granted is None:
         async with registry(cluster, mode="ro", timeout=timeout) as volumes:
@@ -80,7 +80,7 @@ async def list_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> list[Vo
 async def find_volume(
     cluster: Cluster, volume: str, *, at: When | None = None, timeout: float = TIMEOUT
 ) -> tuple[VolumeInfo, State | None]:
-    """The volume of a name, and its state at a time; raises as `open_volume`.
+    """Return the volume with this name, and its restore point `at`. Raises as `open_volume` does.
 
     A user with grants cannot open the registry, so the name is looked up in the grants.
     """
@@ -166,64 +166,64 @@ async def open_volume(
     async with contextlib.AsyncExitStack() as stack:
         if not isinstance(cluster, Cluster):
             cluster = await stack.enter_async_context(reached(Path(cluster)))
-        follows: ClusterWatch | None = None
+        cluster_watch: ClusterWatch | None = None
         mode = mode if at is None else "ro"
         if mode != "ro" if watch is None else watch:
-            follows = await stack.enter_async_context(watching(cluster))
-            options.setdefault("capacity", follows.capacity)
+            cluster_watch = await stack.enter_async_context(watching(cluster))
+            options.setdefault("capacity", cluster_watch.capacity)
+            options["cluster_watch"] = cluster_watch
         info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
-        made: list[ChunkClient] = []
-        wanted: list[ReplicationFactor] = []
+        clients: list[ChunkClient] = []  # both are created once the session is open
+        factors: list[ReplicationFactor] = []
 
-        def client(session: Session) -> ChunkClient:
+        def make_client(session: Session) -> ChunkClient:
             if mode != "ro":
-                wanted.append(ReplicationFactor(session))
-            made.append(
-                chunks(
-                    *(cluster.rpc, cluster.get_map, cluster.clock),
-                    salt=session.params["salt"],
-                    compress=session.params.get("compress", True),
-                    copies=wanted[0] if wanted else lambda: 0,
-                    random=cluster.random,
-                )
+                factors.append(ReplicationFactor(session))
+            client = chunks(
+                cluster.rpc,
+                cluster.get_map,
+                cluster.clock,
+                salt=session.params["salt"],
+                compress=session.params.get("compress", True),
+                copies=factors[0] if factors else lambda: 0,
+                random=cluster.random,
             )
-            return made[0]
+            clients.append(client)
+            return client
 
+        name = make_session_name(user or "a program", cluster.clock.time_ns())
         if state is not None:
-            by = make_session_name(user or "a program", cluster.clock.time_ns())
-            await stack.enter_async_context(reading(cluster, info, state, by=by))
-            fixed = FixedSession(
-                *(cluster, info.volume_id, info.params, state.root, state.seq),
-                time=state.time,
-                deadline=timeout,
-            )
-            fs = await stack.enter_async_context(filesystem_of(fixed, client, **options))
-            await _unlock(fs, made[0], info, key_cache, required=required)
-            yield Volume(fs, made[0])
+            await stack.enter_async_context(reading(cluster, info, state, by=name))
+            version = info.volume_id, info.params, state.root, state.seq
+            fixed = FixedSession(cluster, *version, time=state.time, deadline=timeout)
+            fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **options))
+            await _load_key(fs, clients[0], info, key_cache, required=required)
+            yield Volume(fs, clients[0])
             return
         opening = open_filesystem(
-            *(cluster, info.volume_id, client),
+            cluster,
+            info.volume_id,
+            make_client,
             mode=mode,
-            name=make_session_name(user or "a program", cluster.clock.time_ns()),
+            name=name,
             deadline=timeout,
             succession=succession,
             **options,
         )
-        what = f"volume {volume}"
         fs = await stack.enter_async_context(
-            answered(cluster, what, info.volume_id, opening, timeout)
+            answered(cluster, f"volume {volume}", info.volume_id, opening, timeout)
         )
-        await _unlock(fs, made[0], info, key_cache, required=required)
-        for copies in wanted:
-            await copies.read()
-        if follows is not None:
-            follows.copies = wanted[0] if wanted else follows.copies
-            fs.quota.look, fs.quota.tell_freed = follows.look, follows.freed
-            await follows.tell_now(info.volume_id, fs.refuse)
-        yield Volume(fs, made[0])
+        await _load_key(fs, clients[0], info, key_cache, required=required)
+        for factor in factors:
+            await factor.read()
+            if cluster_watch is not None:
+                cluster_watch.use_copies(factor)
+        if cluster_watch is not None:
+            await cluster_watch.tell_now(info.volume_id, fs.refuse)
+        yield Volume(fs, clients[0])
 
 
-async def _unlock(
+async def _load_key(
     fs: FileSystem,
     chunks: ChunkClient,
     info: VolumeInfo,
@@ -231,10 +231,10 @@ async def _unlock(
     *,
     required: bool,
 ) -> None:
-    """Have an encrypted volume read and written with its key; raises `ConfigError`, `Forbidden`.
+    """Give the chunk client the key of an encrypted volume. Raises `ConfigError` or `Forbidden`.
 
-    Everything that says whether a volume is encrypted comes from the servers, so only `required`
-    protects against servers that lie.  The parameters reveal a key that was lost by accident.
+    Only the servers say whether a volume is encrypted, so only `required` protects against
+    dishonest servers. The volume's parameters reveal a key that was lost by accident.
     """
     if await fs.session.read(lambda txn: txn.get(items.SECRET_KEY)) is None:
         if SEALED_KEY in info.params or SEALED_KEY in fs.session.params:
@@ -249,8 +249,8 @@ async def _unlock(
                 " require-encryption, or by a key for this volume in dfs.toml"
             )
         return
-    from dfs.client.encryption import unlock  # what few need takes time to import
+    from dfs.client.encryption import unlock  # slow to import, and rarely needed
 
     if (sealer := await unlock(fs.session, info.name, cache)) is not None:
         chunks.encrypt(sealer)
-        fs.files.commits.inline = False
+        fs.files.commits.disable_inline()

@@ -1,15 +1,15 @@
-"""Paths on top of `FileSystem`: what a command line needs, in terms of inodes.
+"""Path lookup, directory traversal and whole-file copies on top of `FileSystem`.
 
-Paths are bytes, `/` separates, symbolic links are followed inside the volume (an absolute target
-starts at the volume's root).  Nothing here is atomic beyond what the single operations are.
+Paths are bytes. Symbolic links are followed inside the volume, and an absolute target starts at the
+volume's root. A function that needs several file system operations is not atomic.
 """
 
 import errno
+import io
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 from typing import Any, Protocol
 
-from dfs.base.codec import Buffer
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import ROOT, FileSystem
 from dfs.client.posix.attributes import Attr, fs_error
@@ -21,50 +21,47 @@ from dfs.volume.view import Txn
 MAX_LINKS = 40
 BLOCK = 1 << 20
 
-OnError = Callable[[bytes, FsError], None]  # the path and what is wrong with it
+OnError = Callable[[bytes, FsError], None]  # gets the path and its error
 
 
 def split(path: bytes) -> list[bytes]:
-    """Names of a path."""
+    """Return the names in a path."""
     return [name for name in path.split(b"/") if name]
 
 
 class Tree(Protocol):
-    """What paths lead through: a `FileSystem` will do."""
+    """The methods that path lookup needs. `FileSystem` has them."""
 
     async def getattr(self, ino: int) -> Attr:
         """Attributes of an inode."""
-        ...
 
     async def lookup(self, parent: int, name: bytes) -> Attr:
         """The inode of a name; raises ENOENT, ENOTDIR."""
-        ...
 
     async def readlink(self, ino: int) -> bytes:
-        """Where a symbolic link leads to."""
-        ...
+        """The target of a symbolic link."""
 
 
 async def resolve(
     fs: FileSystem, path: bytes, *, follow: bool = True, start: int = ROOT_INO
 ) -> Attr:
-    """The inode a path leads to; `follow`: through a symbolic link at its end, too.
+    """Return the attributes of a path. Raises ENOENT, ENOTDIR or ELOOP.
 
-    Raises ENOENT, ENOTDIR, ELOOP.
+    `follow=False` does not follow a symbolic link at the end of the path.
     """
     attr, _ = await _resolve(fs, path, follow=follow, start=start)
     return attr
 
 
 async def real_path(fs: Tree, path: bytes) -> bytes:
-    """Where a path leads to, without links and `..`; raises as `resolve`."""
+    """Return the path without symbolic links and `..`. Raises as `resolve` does."""
     _, names = await _resolve(fs, path, follow=True, start=ROOT_INO)
     return b"/" + b"/".join(names)
 
 
 async def _resolve(fs: Tree, path: bytes, *, follow: bool, start: int) -> tuple[Attr, list[bytes]]:
-    """(the inode, the names that lead there from the root or from `start`)."""
-    left = split(path)[::-1]  # the next one last
+    """Return the attributes, and the names that lead to them from the root or from `start`."""
+    left = split(path)[::-1]  # a stack
     attr = await fs.getattr(ROOT_INO if path.startswith(b"/") else start)
     names: list[bytes] = []
     links = 0
@@ -104,7 +101,7 @@ async def resolve_parent(fs: FileSystem, path: bytes) -> tuple[int, bytes]:
 
 
 async def exists(fs: FileSystem, path: bytes) -> bool:
-    """Whether a path leads anywhere, without following a symbolic link at its end."""
+    """Whether a path exists. A symbolic link at its end is not followed."""
     try:
         await resolve(fs, path, follow=False)
     except FsError as e:
@@ -130,10 +127,9 @@ async def list_directory(fs: FileSystem, ino: int) -> AsyncIterator[tuple[bytes,
 async def walk(
     fs: FileSystem, path: bytes, attr: Attr, on_error: OnError | None = None
 ) -> AsyncGenerator[tuple[bytes, Attr], None]:
-    """Everything at and below a path, directories before their content, names sorted.
+    """Yield everything at and below a path, with sorted names and parents first.
 
-    `on_error` is told which directories cannot be listed, and the walk goes on; without it, that
-    is raised.
+    If a directory cannot be listed, the walk calls `on_error` and continues, or raises without it.
     """
     pending = [(path, attr)]
     while pending:
@@ -173,10 +169,10 @@ async def make_directories(
 async def disk_usage(
     fs: FileSystem, path: bytes, attr: Attr | None = None, on_error: OnError | None = None
 ) -> tuple[int, int, int]:
-    """(bytes in regular files, files and other nodes, directories) at and below a path.
+    """Return (bytes in regular files, non-directories, directories) at and below a path.
 
-    A file with several names counts once.  `attr`: what is there, if it is known; `on_error`: see
-    `walk`.
+    A file with several names counts once. `attr` saves the lookup of `path`. See `walk` for
+    `on_error`.
     """
     size = nodes = directories = 0
     seen: set[int] = set()
@@ -198,19 +194,17 @@ async def disk_usage(
 
 
 class Source(Protocol):
-    """Where `put_file` reads: an open binary file will do."""
+    """The input of `put_file`, such as an open binary file."""
 
     def read(self, size: int, /) -> bytes:
         """The next bytes, empty at the end."""
-        ...
 
 
 class Sink(Protocol):
-    """Where `get_file` writes: an open binary file will do."""
+    """The output of `get_file`, such as an open binary file."""
 
     def write(self, data: Any, /) -> Any:
-        """Take bytes."""
-        ...
+        """Write all of the bytes."""
 
 
 async def put_file(fs: FileSystem, path: bytes, source: Source, mode: int = 0o644) -> int:
@@ -243,35 +237,22 @@ async def get_file(fs: FileSystem, path: bytes, sink: Sink) -> int:
 
 
 async def read_path(fs: FileSystem, path: bytes) -> bytes:
-    """Content of a file, as one value."""
-    parts: list[Buffer] = []
-
-    class Parts:
-        def write(self, data: Buffer) -> None:
-            parts.append(data)
-
-    await get_file(fs, path, Parts())
-    return b"".join(parts)
+    """Return the contents of a file."""
+    sink = io.BytesIO()
+    await get_file(fs, path, sink)
+    return sink.getvalue()
 
 
 async def write_path(fs: FileSystem, path: bytes, data: bytes, mode: int = 0o644) -> None:
-    """Make a file hold exactly these bytes."""
-    rest = memoryview(data)
-
-    class Rest:
-        def read(self, size: int) -> bytes:
-            nonlocal rest
-            part, rest = rest[:size], rest[size:]
-            return bytes(part)
-
-    await put_file(fs, path, Rest(), mode)
+    """Create or overwrite a file with these bytes."""
+    await put_file(fs, path, io.BytesIO(data), mode)
 
 
 async def path_of(fs: FileSystem, ino: int) -> bytes | None:
-    """A path that leads to an inode now; None if none does."""
+    """Return a current path of an inode, or None if it has none."""
     names: list[bytes] = []
     while ino != ROOT_INO:
-        found = await fs.session.read(partial(_named, ino=ino))
+        found = await fs.session.read(partial(_primary_name, ino=ino))
         if found is None:
             return None
         ino, name = found
@@ -279,7 +260,7 @@ async def path_of(fs: FileSystem, ino: int) -> bytes | None:
     return b"/" + b"/".join(reversed(names))
 
 
-def _named(txn: Txn, ino: int) -> tuple[int, bytes] | None:
+def _primary_name(txn: Txn, ino: int) -> tuple[int, bytes] | None:
     """(directory, name) of an inode's first name."""
     value = txn.get(items.inode_key(ino))
     if value is None:

@@ -50,7 +50,6 @@ class File:
     """An open binary file with a position. `Volume.open` creates it."""
 
     def __init__(self, fs: FileSystem, handle: int, ino: int, *, appends: bool) -> None:
-        """Start at position 0."""
         self._guard = ForkGuard()
         self._filesystem = fs
         self._handle = handle
@@ -152,7 +151,6 @@ class Volume:
     """
 
     def __init__(self, fs: FileSystem, chunks: ChunkClient) -> None:
-        """Wrap a running file system."""
         self._guard = ForkGuard()
         self._filesystem = fs
         self.chunks = chunks
@@ -171,7 +169,7 @@ class Volume:
 
     @contextlib.asynccontextmanager
     async def _committed(self) -> AsyncIterator[None]:
-        """Commit the changes made in the block; under the delegation they are only local so far."""
+        """Commit the changes made in the block; under the write lease they are only local."""
         losses = self._losses
         yield
         await self.fs.session.sync()
@@ -194,7 +192,10 @@ class Volume:
         else:
             parent, name = await resolve_parent(self.fs, os.fsencode(path))
             attr, handle = await self.fs.create(
-                *(parent, name, 0o644, self._caller),
+                parent,
+                name,
+                0o644,
+                self._caller,
                 exclusive="x" in kind,
                 truncate="w" in kind,
                 readable=readable,

@@ -303,7 +303,7 @@ class VolumeController:
             VolumeAccess.of(capability)
         copies = parameters(request.parameters).get("copies", 0)
         async with connect_as_caller(self._file, {}) as cluster, watching(cluster) as watch:
-            watch.copies = lambda: copies
+            watch.use_copies(lambda: copies)
             with trio.move_on_after(CAPACITY_TIMEOUT):
                 await watch.wait_looked()
             return {"available_capacity": watch.capacity()[1]}

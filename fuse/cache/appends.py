@@ -41,7 +41,6 @@ class AppendTracker:
         self._handles: dict[int, int] = {}  # handle -> inode
         self._ends: dict[int, set[int]] = {}  # inode -> the sizes that the kernel may have for it
         self._moved: set[int] = set()  # inodes with pages at wrong offsets
-        fs.files.commits.moved = self._move
 
     def set_flags(self, handle: int, flags: int) -> None:
         """Update a handle's append mode from the open flags that come with a WRITE."""
@@ -83,7 +82,8 @@ class AppendTracker:
             if len(ends) > MAX_SIZES:
                 self._ends[ino] = {ANY, *sorted(ends)[-MAX_SIZES // 2 :]}
 
-    def _move(self, ino: int) -> None:
+    def moved(self, ino: int) -> None:
+        """Invalidate a file whose appended data was committed at another offset."""
         if ino in self._ends:
             self._moved.add(ino)
         self._invalidator.queue_inode(ino)
@@ -104,7 +104,7 @@ class AppendTracker:
         at = offset if right else -1
         more = not end % PAGE and (offset % PAGE > 0 or len(data) >= LONG_WRITE)
         if await self._fs.append(handle, data, at=at, more=more) != offset:
-            self._move(ino)
+            self.moved(ino)
         return len(data)
 
     def has_misplaced_pages(self, handle: int) -> bool:

@@ -89,7 +89,20 @@ class KernelCache:
         self._inherited_until = 0.0  # when the replies of the previous process have expired
         if not exclusive:
             fs.session.on_change(self._changed_elsewhere)
-            fs.files.dirty.dropped = invalidator.queue_inode
+        fs.files.add_listener(self)
+
+    def append_moved(self, ino: int) -> None:
+        """See `DataListener`."""
+        self.appends.moved(ino)
+
+    def writes_discarded(self, ino: int) -> None:
+        """See `DataListener`."""
+        if not self._exclusive:
+            self.invalidator.queue_inode(ino)
+
+    async def close_unlinked(self) -> bool:
+        """See `DataListener`."""
+        return await self.lingering.reclaim()
 
     def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
         """Invalidate the items that another session has changed; None stands for all items."""

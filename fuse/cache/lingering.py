@@ -12,7 +12,7 @@ only this mount's own removals linger there.
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import NamedTuple
 
 import trio
@@ -58,7 +58,6 @@ class LingeringFiles:
         self._closing = trio.Lock()
         self._closed = 0
         self._wake = trio.Event()
-        self._make_room: Callable[[], Awaitable[bool]] | None = None
         self._on_pin = on_pin
 
     def __contains__(self, ino: object) -> bool:
@@ -105,21 +104,16 @@ class LingeringFiles:
 
     async def run(self) -> None:
         """Purge the files that are released; until cancelled."""
-        quota = self._fs.quota
-        self._make_room, quota.make_room = quota.make_room, self._reclaim
         ask_at = trio.current_time() + AGAIN
-        try:
-            while True:
-                with trio.move_on_after(AGAIN if self._pins else float("inf")):
-                    await self._wake.wait()
-                await trio.sleep(PAUSE)
-                self._wake = trio.Event()
-                if trio.current_time() >= ask_at:
-                    ask_at = trio.current_time() + AGAIN
-                    self._prune_unused()
-                await self._close()
-        finally:
-            quota.make_room = self._make_room
+        while True:
+            with trio.move_on_after(AGAIN if self._pins else float("inf")):
+                await self._wake.wait()
+            await trio.sleep(PAUSE)
+            self._wake = trio.Event()
+            if trio.current_time() >= ask_at:
+                ask_at = trio.current_time() + AGAIN
+                self._prune_unused()
+            await self._close()
 
     def _prune_unused(self) -> None:
         """Have the kernel drop the inodes that only a stale name in its cache keeps."""
@@ -154,12 +148,11 @@ class LingeringFiles:
         if self._due or self._closing.locked():
             await self._close()
 
-    async def _reclaim(self) -> bool:
+    async def reclaim(self) -> bool:
         """Purge released files because the quota is exhausted; return whether space was freed."""
         before = self._closed
         await self.catch_up()
-        freed = self._closed > before
-        return (self._make_room is not None and await self._make_room()) or freed
+        return self._closed > before
 
     async def release_all(self) -> None:
         """Release everything: the kernel sends no FORGET when it unmounts."""

@@ -78,7 +78,7 @@ class Operations(binding.Operations):
         self.cache = cache
         self.locks = locks
         self.before_wait = before_wait
-        self.after_reply = fs.files.start_predicted_commits  # called by the transport
+        self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
         self.enable_acl = acls  # the kernel checks access control lists
         # The kernel may own written data, sizes and times if no other client can write.

@@ -199,7 +199,7 @@ class LoggedChanges(ChangeRecorder):
                 log.warning("cannot replay the operations of the previous mount process: %s", e)
                 complete = False
         if unknown:  # the appended data may or may not be in these files
-            fs.files.record_loss(unknown, dirty=False)
+            fs.files.errors.record_loss(drop_dirty=False, inos=unknown)
         if missing or pieces:
             log.info(
                 "the previous mount process left %d operations and %d writes uncommitted",

@@ -99,12 +99,11 @@ class LoggedHandles(OpenInodes):
             file = fs.files.open(old.ino)
             file.unnamed = file.unnamed or old.unnamed
             handles[old.number] = FileHandle(file, readable=readable, writable=mode != os.O_RDONLY)
-        fs.handles.resume(handles, self._base)
+        fs.handles.resume(handles, self._base, self)
         for number in self._handoff.numbers(RecordKind.UNREPORTED_LOSS):
             if number in handles:
                 handles[number].loss_unreported = True
                 self._unreported[number] = handles[number]
-        fs.handles.on_lost = self._lost
 
     async def reopen_history(self) -> None:
         """Open the handles in `.snapshots`, once the file system runs."""
@@ -134,7 +133,8 @@ class LoggedHandles(OpenInodes):
             self._handoff.drop(RecordKind.UNREPORTED_LOSS, handle)
         super().released(handle)
 
-    def _lost(self, number: int, handle: FileHandle | DirHandle) -> None:
+    def handle_lost(self, number: int, handle: FileHandle | DirHandle) -> None:
+        """Record a loss that the handle has yet to report; see `HandleLossListener`."""
         self._unreported[number] = handle
         self._handoff.put(RecordKind.UNREPORTED_LOSS, number)
 

@@ -85,10 +85,7 @@ class MountRecovery:
         """A factory whose `FileSystem` records its changes and has the inherited files open."""
 
         def make_recorded(*args: Any, **options: Any) -> FileSystem:
-            fs = make(*args, **options)
-            fs.files.dirty.unsaved = self._changes
-            fs.purge_after = self._restored
-            fs.session.set_change_recorder(self._changes)
+            fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
             self.handles.reopen(fs)
             self._inodes = LoggedInodes(self.log, fs)
             return fs

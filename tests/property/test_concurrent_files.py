@@ -15,13 +15,15 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data import commits, contents, dirty, files, reader, writebuffer
+from dfs.client.data import commits, contents, dirty, reader, writeback, writebuffer
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
-from dfs.client.data.orphans import REST
+from dfs.client.data.orphans import INTERVAL
 from dfs.client.data.quota import Quota
 from dfs.client.data.sync_prediction import SyncPredictor
+from dfs.client.data.truncation import Truncator
+from dfs.client.data.writeback import WriteBack
 from dfs.client.data.writebuffer import WriteBuffer
 from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.testing.client.fake_chunks import FakeChunks
@@ -78,12 +80,12 @@ CHOICES = [name for name, weight in OPS.items() for _ in range(weight)]
 @pytest.fixture(autouse=True)
 def small(monkeypatch):
     """A few writes fill a window, and the budget of what is not committed."""
-    monkeypatch.setattr(files, "WINDOW", WINDOW)
+    monkeypatch.setattr(writeback, "WINDOW", WINDOW)
     monkeypatch.setattr(writebuffer, "WINDOW", WINDOW)
-    monkeypatch.setattr(files, "MAX_DIRTY", LIMIT)
+    monkeypatch.setattr(writeback, "MAX_DIRTY", LIMIT)
     monkeypatch.setattr(dirty, "MAX_DIRTY", LIMIT)
-    monkeypatch.setattr(commits, "LOOK", 2)
-    monkeypatch.setattr(contents, "CROWDED", 1)
+    monkeypatch.setattr(commits, "SCAN_EVERY", 2)
+    monkeypatch.setattr(contents, "FRAGMENTED", 1)
     monkeypatch.setattr(extents, "plan_compact", partial(extents.plan_compact, limit=2))
     logging.disable(logging.WARNING)
     yield
@@ -149,7 +151,7 @@ class Crowd:
         self.names = {}
         self.naming = trio.Lock()  # the kernel has one for each directory
         self.stamp = 0
-        self.witness = fs.files._foresight = Witness()
+        self.witness = fs.files.predictor = fs.files.writeback._predictor = Witness()
         fs.session.on_fenced(self.fenced)
 
     # ------------------------------------------------------------------ what may go wrong
@@ -455,7 +457,7 @@ class Crowd:
 
     async def quiet(self):
         fs = self.fs
-        fs.files._chunks.fails = 0.0
+        fs._chunks.fails = 0.0
         fs.rpc.lose_request = fs.rpc.lose_answer = 0.0
         for model in {h.model for h in self.handles}:
             for h in [h for h in self.handles if h.model is model]:
@@ -465,18 +467,18 @@ class Crowd:
             await self.close(h, h.model)
         lost = [FsError] if self.loses else []
         with contextlib.suppress(*lost):  # of those who have closed
-            await fs.files.flush_all()
+            await fs.files.writeback.flush_all()
         with contextlib.suppress(*lost):
             await fs.session.commit_pending()
         if self.rivals:  # they have ended without a word, and hold nothing after a while
             self.home.silent |= self.home.volumes[VOLUME].sessions.keys() - {fs.session.sid}
-            await trio.sleep(2 * REST)
+            await trio.sleep(2 * INTERVAL)
         await trio.sleep(20)  # compaction has ended too
         assert fs.session.statistics()["opens"] == 1 + self.loses
         assert fs.session.here == self.delegates or self.loses or self.rivals
         found = fs.files.statistics()
         assert [found[k] for k in ("open", "dirty", "uncommitted", "uploading")] == [0] * 4, found
-        assert not fs.files._files, "files that nobody has open are kept"
+        assert not fs.files.table.files, "files that nobody has open are kept"
         assert not fs.namespace.quota.reserved
         alive = [m for m in self.models if m.names]
         self.disk.look()
@@ -552,30 +554,30 @@ def forgets_later_writes(patch):
         for segment in committed:
             self.cut(segment.start, segment.end)
 
-    patch(WriteBuffer, "forget", forget)
+    patch(WriteBuffer, "remove_committed", forget)
 
 
 def commits_what_is_left(patch):
     """Of what was sent, only that is committed which was not written over meanwhile."""
-    real = FileCommitter._store
+    real = FileCommitter._store_chunks
 
     async def store(self, buffer):
         segments, oldest = await real(self, buffer)
         left = set(map(id, buffer))
         return [s for s in segments if id(s) in left], oldest
 
-    patch(FileCommitter, "_store", store)
+    patch(FileCommitter, "_store_chunks", store)
 
 
 def cuts_beside_commits(patch):
     """A truncation does not wait for a commit, nor a commit for a truncation."""
 
     async def truncate(self, ino, size, _check):
-        file = self._files.get(ino) or OpenFile(ino)
-        if file.cut < 0:
-            await self._truncation.cut(file, size)
+        file = self._table.files.get(ino) or OpenFile(ino)
+        if file.truncating_to < 0:
+            await self._truncate_locked(file, size, None)
 
-    patch(Files, "truncate", truncate)
+    patch(Truncator, "truncate", truncate)
 
 
 def cuts_what_is_dirty_only(patch):
@@ -589,20 +591,20 @@ def does_not_wait_for_cuts(patch):
 
     async def flush(self, file):
         if file.buffer:
-            await self.commits.commit(file)
-        self._raise_error(file)
+            await self._commits.commit(file)
+        self._errors.raise_file_error(file)
 
-    patch(Files, "flush", flush)
+    patch(WriteBack, "flush", flush)
 
 
 def commits_what_was_dropped(patch):
     """What was given up with the session is committed to the next one."""
-    real = FileCommitter._publication
+    real = FileCommitter._make_operation
 
     def publication(self, file, _buffer, *rest, **more):
         return real(self, file, file.buffer, *rest, **more)
 
-    patch(FileCommitter, "_publication", publication)
+    patch(FileCommitter, "_make_operation", publication)
 
 
 def loses_what_it_cut(patch):
@@ -615,7 +617,7 @@ def spends_errors(patch):
     real = Files.close
 
     async def close(self, file):
-        file.error, file.lost = None, False
+        file.error = None
         await real(self, file)
 
     patch(Files, "close", close)
@@ -623,7 +625,7 @@ def spends_errors(patch):
 
 def counts_twice(patch):
     """What a commit added is used and held for a while."""
-    patch(Quota, "recount", lambda *_: None)
+    patch(Quota, "trim_reservations", lambda *_: None)
 
 
 def does_not_reserve(patch):
@@ -632,11 +634,11 @@ def does_not_reserve(patch):
     async def reserve(self, file, end):
         await trio.lowlevel.checkpoint()
 
-    async def hold(self, file, end):
-        await real(self, file, end)
+    async def reserve_for_write(self, file, end):
+        await self._orphans.retry_on_quota(partial(real, self._quota, file, end))
 
     real = Quota.reserve
-    patch(Quota, "hold", hold)
+    patch(WriteBack, "_reserve", reserve_for_write)
     patch(Quota, "reserve", reserve)
 
 
@@ -645,10 +647,10 @@ def leaves_orphans(patch):
     real = Files.check_unlinked
 
     async def unlinked(self, ino):
-        if ino in self._files:
+        if ino in self.table.files:
             await real(self, ino)
 
-    patch(Files, "unlinked", unlinked)
+    patch(Files, "check_unlinked", unlinked)
 
 
 def syncs_nothing(patch):
@@ -667,7 +669,7 @@ def sets_times_back(patch):
     async def commit(self, ino):
         await trio.lowlevel.checkpoint()
 
-    patch(Files, "commit", commit)
+    patch(FileCommitter, "commit_inode", commit)
 
 
 # Each mutant with the mode and the seed that expose it, and the violation.

@@ -16,7 +16,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.orphans import REST
+from dfs.client.data.orphans import INTERVAL
 from dfs.client.session import write_lease
 from dfs.errors import FsError
 from dfs.testing.client.lease_mutants import broken
@@ -172,7 +172,7 @@ async def run(steps, bits, latency):
             await fs.release(handle)
         pair.handles.clear()
         home.silent |= home.volumes[VOLUME].sessions.keys() - {fs.session.sid}  # who only looked
-        await trio.sleep(2 * REST)  # until nothing of them is waited for
+        await trio.sleep(2 * INTERVAL)  # until nothing of them is waited for
         await pair.compare_all(fs)
         async with filesystem(home, seed=1, hash_bits=bits, delegate=True) as other:
             await pair.compare_all(other)

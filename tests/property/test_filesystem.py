@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.file_table import FileTable
 from dfs.client.data.files import Files
 from dfs.client.filesystem import Caller
 from dfs.client.posix import namespace
@@ -233,7 +234,7 @@ class Pair:
             elif node.kind == LNK:
                 assert await fs.readlink(self.ino(node)) == node.target
         self.fs = old
-        await fs.files.flush_all()  # what close left to the next commit
+        await fs.files.writeback.flush_all()  # what close left to the next commit
         stats = await fs.statfs()
         files = [n for n in self.nodes if id(n) in reached]
         assert stats.inodes == len(files)
@@ -342,7 +343,7 @@ def break_privileges(monkeypatch):
 
 
 def break_orphans(monkeypatch):
-    monkeypatch.setattr(Files, "is_open", lambda *_: False)
+    monkeypatch.setattr(FileTable, "is_open", lambda *_: False)
 
 
 # Each mutant with steps that find it.

@@ -100,8 +100,8 @@ async def test_a_quota_is_kept_exactly_and_no_commit_fails_for_it(seed, delegate
 class HoldsNothing(Quota):
     """A mutant: what was accepted is not held."""
 
-    def _hold(self, file, end, get):
-        super()._hold(file, end, get)
+    def _reserve(self, file, end, get):
+        super()._reserve(file, end, get)
         self.release(file)
 
 

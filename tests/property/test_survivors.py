@@ -103,7 +103,7 @@ async def live(seed):
             options = {"flush": False, "delegate": True, "succession": sessions}
             async with filesystem(home, seed=seed * 100 + life, **options) as fs:
                 changes = LoggedChanges(handoff)
-                fs.files.dirty.unsaved = changes
+                fs.files.dirty.recorder = changes
                 fs.session.set_change_recorder(changes)
                 restore = partial(
                     changes.restore,
@@ -112,7 +112,7 @@ async def live(seed):
                     lambda _, h=sessions: h.take_ownership(),
                 )
                 if life and random.random() < 0.25:
-                    fs.files.write = slow(fs.files.write, random)
+                    fs.files.writeback.write = slow(fs.files.writeback.write, random)
                     with trio.move_on_after(random.uniform(0, 4)):
                         await restore()
                     continue

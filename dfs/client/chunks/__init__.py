@@ -1,1 +1,1 @@
-"""Chunks to and from the chunkservers."""
+"""Writing chunks to the chunkservers and reading them back."""

@@ -1,15 +1,13 @@
-"""Writing chunks to their homes, and the barrier that makes them durable.
+"""The chunk client: writing chunks to their replicas, making them durable, and reading them.
 
-A put is sent to all its homes at once and returns when W servers have the chunk; the last copy
-finishes behind the caller's back, bounded by a byte budget.  A home that cannot take it is replaced
-by the next node of the preference list, which hands the chunk over later.  Puts are acknowledged
-from the page cache; `sync` is the barrier before a commit may name them: every server that
-acknowledged something is asked to sync, and answers with its `run_id`, the random number of its
-run. A server that restarted between put and sync may have lost the put, shows another run_id, and
-proves nothing: then the chunk is put again from the buffers, which are kept until W servers proved
-it.
+A put goes to all replicas in parallel and returns when W of them have the chunk. The remaining
+copies complete in the background, within a byte budget. See `dfs.client.chunks.put` for failures.
 
-Nothing here retries for ever; what fails names every server's answer.
+Servers acknowledge a put from their page cache, so a commit must wait for `sync`. This barrier asks
+every server that has acknowledged a put to sync. Each reply contains the server's `run_id`, which
+changes on a restart. A server with a new `run_id` may have lost the chunk and does not count. The
+client keeps each chunk's buffers until W servers have proven it durable, and sends it again if
+needed. All retries are bounded, and an error lists the reply of every server.
 """
 
 import logging
@@ -42,25 +40,30 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-INLINE = 64 << 10  # bytes encoded or verified in the loop rather than on a thread
-SHORT = 64 << 10  # bytes; pieces of a chunk that are shorter on average are copied into one
+INLINE = 64 << 10  # bytes that are encoded or verified in the event loop instead of on a thread
+SHORT = 64 << 10  # the pieces of a chunk are joined if their average size is below this
+THREADS = 2  # for hashing and compression
 IN_FLIGHT = 256 << 20  # bytes of puts that some server has not answered yet
-THREADS = 2  # that hash and compress
-PER_SERVER = 64 << 20  # the same for one server; one that is so far behind is passed over
-KEEP = 64 << 20  # bytes of un-synced buffers that start a barrier; at twice that, puts wait for it
-WRITE_TIMEOUT = 60.0  # of a put with all its attempts
-PATIENCE = 2.0  # seconds before a silent server is backed up by another
+PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
+KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
+WRITE_TIMEOUT = 60.0  # seconds for a put with all its attempts
+PATIENCE = 2.0  # seconds without a reply before another server stands in
 SYNC_TIMEOUT = 20.0
-AGAIN = 8  # chunks that a barrier puts again at once
+AGAIN = 8  # concurrent puts when a barrier has to send chunks again
 
 Offload = Callable[..., Awaitable[Any]]
 
 
 class ChunkClient:
-    """Puts and reads chunks of one volume family; see the module's docstring.
+    """Writes and reads the chunks of one volume and its clones.
 
-    Concurrency: any number of tasks may put, read and sync.  `sync` covers every put that returned
-    before it was called.  `put` copies mutable buffers; those given to `prepare` must not change.
+    Any number of tasks may put, read and sync. `sync` covers every put that returned before it was
+    called. `put` copies mutable buffers, but those given to `prepare` must not change.
+
+    - `copies`: returns the replication factor for new chunks, or 0 for the cluster's default.
+    - `host`: this client's host in the cluster map, whose chunkserver is preferred for reads.
+    - `offload`: runs the hashing and compression of large chunks; by default on two threads.
+    - `machine`: identifies this machine for short-circuit reads; b"" disables them.
     """
 
     reader_class: type[ChunkReader] = ChunkReader
@@ -79,12 +82,6 @@ class ChunkClient:
         offload: Offload | None = None,
         machine: bytes | None = None,
     ) -> None:
-        """`host`: name of our own host in the map, whose chunkserver is read first.
-
-        `copies`: how many there are to be of what is written now, 0: as many as the cluster keeps.
-        `offload`: how to run hashing and compression of large chunks; default: two threads.
-        `machine`: see `dfs.rpc.descriptors`; default: the real one, b"": read nothing directly.
-        """
         self.rpc = rpc
         self.get_map = get_map
         self.clock = clock
@@ -107,16 +104,16 @@ class ChunkClient:
             inline=INLINE,
             machine=this_machine() if machine is None else machine,
         )
-        # Chunks that no server has yet; who prepared them owns them.
+        # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
         self._unsynced: dict[bytes, ChunkPut] = {}
         self._unsynced_bytes = 0
         self._in_flight = 0
-        self._behind: dict[int, int] = {}  # node -> bytes sent to it and not answered
-        self._room = trio.lowlevel.ParkingLot()
+        self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
+        self._budget_freed = trio.lowlevel.ParkingLot()
         self._barrier = trio.Lock()
         self._nursery: trio.Nursery | None = None
-        self._background = False
+        self._syncing_in_background = False
         self._puts = self._put_bytes = self._syncs = self._reputs = 0
 
     @property
@@ -125,11 +122,11 @@ class ChunkClient:
         return self._sealer is not None
 
     def encrypt(self, sealer: "Sealer") -> None:
-        """Seal what is written from now on, and open what is read; before the first of either."""
+        """Encrypt and decrypt chunks with `sealer`. Call this before the first put or read."""
         self._sealer = self._reader.sealer = self._reader.short_circuit.sealer = sealer
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Home of the barriers that `put` starts in the background; nothing outlives it."""
+        """Host the background barriers and the short-circuit connections until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._reader.short_circuit.run)
@@ -145,10 +142,10 @@ class ChunkClient:
     # ------------------------------------------------------------------------------------ writing
 
     async def put(self, data: Buffer | Sequence[Buffer], *, durable: bool = False) -> bytes:
-        """Store plain data (1 byte to 4 MiB) as a chunk on >= W servers; returns its id.
+        """Store 1 byte to 4 MiB as a chunk on at least W servers, and return its ID.
 
-        Without `durable` the chunk may be named in a commit only after `sync`.  Raises `DiskFull`,
-        `NoQuorum` naming what each server said, `StaleEpoch` when the map stays too old.
+        Without `durable`, a commit may reference the chunk only after `sync`. Raises `DiskFull`,
+        `NoQuorum`, or `StaleEpoch` if the cluster map stays outdated.
         """
         pieces = [data] if isinstance(data, bytes | bytearray | memoryview) else data
         prepared = await self.prepare([immutable(piece) for piece in pieces])
@@ -167,16 +164,16 @@ class ChunkClient:
         else:
             pieces, chunk_id, buffers = await self._offload(partial(self._encode, pieces))
         chunk_id = with_copies(chunk_id, copies)
-        prepared = self._prepared.get(chunk_id)  # equal data under way already: one object for both
+        prepared = self._prepared.get(chunk_id)  # equal data shares one object
         if prepared is None:
             prepared = self._prepared[chunk_id] = PreparedChunk(chunk_id, buffers, pieces)
         return prepared
 
     def _encode(self, pieces: list[Buffer]) -> tuple[list[Buffer], bytes, list[Buffer]]:
-        """The pieces as they are kept from now on, the chunk's id and its buffers; on a thread."""
+        """Return the pieces to keep, the chunk ID and the encoded buffers. May run on a thread."""
         if len(pieces) > 1 and sum([len(p) for p in pieces]) < SHORT * len(pieces):
-            # Hundreds of buffers would be counted, cut and handed on for each of the servers.
-            pieces = [b"".join([_whole(p) for p in pieces])]
+            # Otherwise hundreds of small buffers would be handled once for each server.
+            pieces = [b"".join([_underlying_bytes(p) for p in pieces])]
         chunk_id, buffers = chunks.encode(
             pieces, self._salt, compress=self._compress, sealer=self._sealer
         )
@@ -185,105 +182,101 @@ class ChunkClient:
     async def put_prepared(
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
-        """Send a prepared chunk to >= W servers; see `put` for what that means and raises.
-
-        Returns the stamp of their copies, see `dfs.client.chunks.store.ChunkStore.put_prepared`.
-        """
+        """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
         put = ChunkPut(
             self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
         )
-        await self._wait_for_room(put)
+        await self._wait_for_budget(put)
         await self._send(put)
-        stamp = put.settled()
+        gc_epoch = put.fix_gc_epoch()
         self._prepared.pop(prepared.chunk_id, None)
         self._puts += 1
         self._put_bytes += put.size
         if not durable:
-            self._keep(put)
-            await self._limit()
-        return stamp
+            self._keep_until_synced(put)
+            await self._limit_unsynced()
+        return gc_epoch
 
     def has_room(self, node: int) -> bool:
-        """Whether the server is not too far behind to be sent more."""
-        return self._behind.get(node, 0) < PER_SERVER
+        """Whether the server's backlog allows another put."""
+        return self._backlog.get(node, 0) < PER_SERVER
 
     def sent(self, node: int, size: int) -> None:
-        """Account for bytes sent to a server (or answered by it, then negative)."""
-        self._behind[node] = self._behind.get(node, 0) + size
+        """Add bytes to a server's backlog. `size` is negative when the server has replied."""
+        self._backlog[node] = self._backlog.get(node, 0) + size
         if size < 0:
-            self._room.unpark_all()
+            self._budget_freed.unpark_all()
 
-    async def _wait_for_room(self, put: ChunkPut) -> None:
-        """Wait until the budget of bytes allows the put, and W servers take it."""
-        put.aim()
+    async def _wait_for_budget(self, put: ChunkPut) -> None:
+        """Wait until the byte budget allows the put, and W servers have a small enough backlog."""
+        put.choose_servers()
         while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or not put.is_quorum(
             [*filter(self.has_room, put.preference)]
         ):
-            await self._room.park()
+            await self._budget_freed.park()
 
     async def _send(self, put: ChunkPut) -> None:
-        """Send until W servers have it; raises when they cannot be had."""
+        """Send until W servers have the chunk, or raise."""
         self._in_flight += put.size
         put.start()
         deadline = self.clock.monotonic() + WRITE_TIMEOUT
         stale = 0
-        while not put.enough():
+        while not put.has_quorum():
             with trio.move_on_after(PATIENCE):
                 await put.changed.wait()
             put.changed = trio.Event()
-            if put.enough():
+            if put.has_quorum():
                 break
             if self.clock.monotonic() >= deadline:
                 raise put.error("timed out")
-            if put.open and not put.outdated:
-                put.send_next()  # somebody is silent: let another stand in
+            if put.pending and not put.map_changed:
+                put.send_next()  # a server is unresponsive, so another one stands in
                 continue
             old = [e for e in put.errors.values() if isinstance(e, StaleEpoch)]
             if not old or stale >= 10:
                 raise old[0] if old else put.error("not written")
             stale += 1
-            if not put.outdated:
-                await trio.sleep(0.1 * stale)  # whoever owns our map is fetching a newer one
-            put.outdated = False
-            if not put.open:
+            if not put.map_changed:
+                await trio.sleep(0.1 * stale)  # the map keeper is fetching a newer map
+            put.map_changed = False
+            if not put.pending:
                 self._in_flight += put.size
             put.start()
 
     def put_ended(self, put: ChunkPut) -> None:
-        """Every server asked so far has answered: its bytes are not in flight any more."""
+        """Return a put's bytes to the budget, once every server that it asked has replied."""
         self._in_flight -= put.size
-        self._room.unpark_all()
+        self._budget_freed.unpark_all()
 
-    def _keep(self, put: ChunkPut) -> None:
+    def _keep_until_synced(self, put: ChunkPut) -> None:
         old = self._unsynced.pop(put.chunk_id, None)
         self._unsynced_bytes += put.size - (old.size if old else 0)
         self._unsynced[put.chunk_id] = put
 
-    async def _limit(self) -> None:
-        """Start a barrier when many buffers are kept; wait for it when there are too many."""
+    async def _limit_unsynced(self) -> None:
+        """Start a barrier when many buffers are kept, and wait for it when there are too many."""
         if self._unsynced_bytes < KEEP:
             return
-        if self._nursery is not None and not self._background:
-            self._background = True
-            self._nursery.start_soon(self._sync_behind)
+        if self._nursery is not None and not self._syncing_in_background:
+            self._syncing_in_background = True
+            self._nursery.start_soon(self._sync_in_background)
         if self._unsynced_bytes >= 2 * KEEP:
             await self._sync_all()
 
-    async def _sync_behind(self) -> None:
+    async def _sync_in_background(self) -> None:
         try:
             await self._sync_all()
         except DfsError as e:  # the buffers are kept; the next `sync` tries again and raises
             log.warning("a barrier in the background failed: %s", e)
         finally:
-            self._background = False
+            self._syncing_in_background = False
 
     # ------------------------------------------------------------------------------------ barrier
 
     async def sync(self) -> None:
-        """Make every chunk put by this client durable on >= W servers.
+        """Make every chunk that this client has put durable on at least W servers.
 
-        Raises `NoQuorum` or `DiskFull`; then the chunks are still kept and the next call tries
-        again.
+        After `NoQuorum` or `DiskFull` the chunks are still kept, and the next call tries again.
         """
         await self._sync_all()
 
@@ -291,8 +284,8 @@ class ChunkClient:
         wanted = list(self._unsynced)
         if not wanted:
             return
-        async with self._barrier:  # who waited here finds that the one before did its work
-            # By id: the same chunk may have been put again meanwhile.
+        async with self._barrier:  # the previous barrier may have covered these chunks
+            # Look them up by ID, because a chunk may have been put again in the meantime.
             puts = [self._unsynced[chunk_id] for chunk_id in wanted if chunk_id in self._unsynced]
             if not puts:
                 return
@@ -301,25 +294,26 @@ class ChunkClient:
             again = [p for p in puts if p.chunk_id in unproven]
             for put in puts:
                 if put.chunk_id not in unproven:
-                    self._proven(put)
+                    self._mark_durable(put)
             if again:
                 await self._put_all_again(again)
 
-    def _proven(self, put: ChunkPut) -> None:
-        """W servers have it durably: its buffers need not be kept, unless for a later put."""
+    def _mark_durable(self, put: ChunkPut) -> None:
+        """Release the buffers of a durable put, unless the chunk has been put again since."""
         if self._unsynced.get(put.chunk_id) is put:
             del self._unsynced[put.chunk_id]
             self._unsynced_bytes -= put.size
 
     async def _sync_servers(self, puts: list[ChunkPut]) -> set[bytes]:
-        """Ask every server that acknowledged something to sync; ids that fewer than W proved.
+        """Ask the acknowledging servers to sync, and return the IDs that fewer than W proved.
 
-        Returns as soon as every chunk is proven, or when all answered or were silent for long.
+        Returns as soon as every chunk is proven, all servers have replied, or `PATIENCE` passes
+        without a reply.
         """
         cluster = self.get_map()
-        # Only acknowledgements that are here when the requests leave are covered by the answers.
+        # The replies cover only the acknowledgements that arrived before the requests.
         acks = {
-            p.chunk_id: {n: run for n, run in p.acks.items() if p.rounds.get(n, 0) >= p.least}
+            p.chunk_id: {n: run for n, run in p.acks.items() if p.gc_cycles.get(n, 0) >= p.least}
             for p in puts
         }
         runs: dict[int, int] = {}
@@ -332,7 +326,7 @@ class ChunkClient:
                 runs[node] = answer[0][0]
             changed.set()
 
-        members = {node.number for node in cluster.nodes}  # who left proves nothing any more
+        members = {node.number for node in cluster.nodes}  # removed nodes do not count
         for node in sorted({n for a in acks.values() for n in a} & members):
             waiting.add(node)
             self.rpc.request(
@@ -364,9 +358,9 @@ class ChunkClient:
         return len(self.provers(acks, runs))
 
     async def _put_all_again(self, puts: list[ChunkPut]) -> None:
-        """Servers restarted or vanished since they acknowledged: send the kept buffers again.
+        """Send chunks again, durably, after their servers have restarted or disappeared.
 
-        Each waits for disks, which a few at a time share.  After an error nothing new is sent.
+        Concurrent puts share the servers' disk syncs. After an error no further put starts.
         """
         left = iter(puts)
         errors: list[DfsError] = []
@@ -380,7 +374,7 @@ class ChunkClient:
                 except DfsError as e:
                     errors.append(e)
                 else:
-                    self._proven(put)
+                    self._mark_durable(put)
                 if errors:
                     return
 
@@ -391,17 +385,17 @@ class ChunkClient:
             raise errors[0]
 
     async def touch(self, ids: Iterable[bytes]) -> list[bool]:
-        """Renew chunks that may exist already: True = W homes hold it durably, stamp renewed.
+        """Renew chunks that may already exist. True: W replicas have it durably. False: put it.
 
-        False means: put it.  Raises nothing for servers that do not answer; they do not count.
+        Unresponsive servers do not count, and cause no error.
         """
-        return [stamp >= 0 for stamp in await self.renew(ids)]
+        return [gc_epoch >= 0 for gc_epoch in await self.renew(ids)]
 
     async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
-        """`touch`, with the stamp that W copies have at least.
+        """Like `touch`, but return the GC epoch that W copies have, or -1 to put the chunk.
 
-        0 before the first round of the collector, -1: put it.  `least` stands for the stamp of a
-        server of a version without rounds, which deletes nothing.
+        The epoch is 0 before the first GC cycle. A server of a release without GC cycles never
+        deletes chunks, and counts as having the epoch `least`.
         """
         touch = ChunkTouch(self.rpc, self.get_map, self.clock, self.quorum, least=least)
         return await touch.ask(ids)
@@ -409,9 +403,9 @@ class ChunkClient:
     # ------------------------------------------------------------------------------------ reading
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        """Verified plain bytes of a chunk; see `ChunkReader.read`.
+        """Return verified plain bytes of a chunk; see `ChunkReader.read`.
 
-        A chunk that was prepared but is not put yet is read from memory.
+        A chunk that is prepared but not yet put is read from memory.
         """
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
@@ -423,14 +417,14 @@ class ChunkClient:
         return await self._reader.read_encoded(chunk_id)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Verified plain bytes that can be had without waiting, else None."""
+        """Return verified plain bytes if that needs no wait, otherwise None."""
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return prepared.read(offset, length)
         return self._reader.short_circuit.read_nowait(chunk_id, offset, length)
 
     def statistics(self) -> dict[str, int]:
-        """Counts for status pages and tests."""
+        """Return counters for metrics and tests."""
         return {
             "puts": self._puts,
             "put_bytes": self._put_bytes,
@@ -443,8 +437,8 @@ class ChunkClient:
         }
 
 
-def _whole(piece: Buffer) -> Buffer:
-    """The bytes that a view shows all of, else the view: a join of bytes lets other threads run."""
+def _underlying_bytes(piece: Buffer) -> Buffer:
+    """Unwrap a view of a whole `bytes` object, because joining `bytes` releases the GIL."""
     if isinstance(piece, memoryview) and type(piece.obj) is bytes and len(piece.obj) == len(piece):
         return piece.obj
     return piece

@@ -1,4 +1,4 @@
-"""A chunk client for copies of data that the cluster may have already."""
+"""A chunk client that does not upload chunks that the cluster already has."""
 
 from typing import Any
 
@@ -7,18 +7,16 @@ import trio
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 
-TOUCH_PATIENCE = 2.0  # seconds to wait for servers to say that they have a chunk already
+TOUCH_TIMEOUT = 2.0  # seconds, after which the chunk is sent anyway
 
 
 class DedupChunkClient(ChunkClient):
-    """A chunk client that asks first and sends only chunks that W servers do not have.
+    """Touches each chunk first, and sends it only if fewer than W servers have it.
 
-    The question costs a round trip and 50 bytes per chunk; for a copy of data that the cluster has
-    seen, that is all that goes over the network.
+    The touch costs a round trip and 50 bytes. For known data, nothing else crosses the network.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        """As `ChunkClient`."""
         super().__init__(*args, **options)
         self.known_bytes = 0  # plain bytes that did not have to be sent
 
@@ -26,11 +24,11 @@ class DedupChunkClient(ChunkClient):
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """See `ChunkClient.put_prepared`."""
-        stamp = -1
-        with trio.move_on_after(TOUCH_PATIENCE):
-            (stamp,) = await self.renew([prepared.chunk_id], least=least)
-        if stamp < least:
+        gc_epoch = -1
+        with trio.move_on_after(TOUCH_TIMEOUT):
+            (gc_epoch,) = await self.renew([prepared.chunk_id], least=least)
+        if gc_epoch < least:
             return await super().put_prepared(prepared, durable=durable, least=least)
         self._prepared.pop(prepared.chunk_id, None)
         self.known_bytes += prepared.length
-        return stamp
+        return gc_epoch

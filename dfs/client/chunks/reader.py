@@ -1,16 +1,14 @@
-"""Reading chunks: the best replica first, every block verified, another replica when one fails.
+"""Reading chunks over the network, with verification, hedging and failover between replicas.
 
-Chunks on a disk of our own host are read from it directly, see `dfs.client.chunks.short_circuit`; what
-follows is for the others.
+A chunk on this host is read directly instead (`dfs.client.chunks.short_circuit`). Otherwise the
+reader prefers this host's chunkserver, then the replicas by recent latency, then the rest of the
+preference list. Some randomness spreads the load and lets a slow replica be tried again. If a
+server is slow, the next one is asked too, and the first good reply wins. A corrupt reply is
+reported to its server, which checks its copy.
 
-Order: the chunkserver of our own host, then the homes by how fast they answered lately (with some
-chance, so that load spreads and a slow one is tried again), then every other node of the preference
-list.  A server that is silent for long is not given up: the next one is asked as well and the first
-good answer wins.  A bad answer is reported to the server that gave it, which checks its copy.
-
-While homes move, the preference list has the new homes first and then the old ones, so one of the W
-copies is among the first 2N.  A server whose map is newer and that lacks the chunk says so with its
-map: then everybody in it is asked, those that were absent before included.
+While replicas move, the preference list has the new replicas and then the old ones, so one of the W
+copies is among the first 2N nodes. A server that lacks the chunk and has a newer map returns that
+map. The reader then asks all servers again.
 """
 
 from collections import deque
@@ -43,12 +41,12 @@ if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
 TIMEOUT = 30.0
-HEDGE_LOW, HEDGE_HIGH = 0.1, 2.0  # seconds of silence before another server is asked as well
-START = 0.001  # assumed latency of a server never asked
+HEDGE_LOW, HEDGE_HIGH = 0.1, 2.0  # seconds without a reply before another server is asked too
+INITIAL_LATENCY = 0.001  # seconds, assumed for a server that was never asked
 
 
 class ChunkReader:
-    """Reads ranges of chunks; keeps nothing but each server's latency."""
+    """Reads ranges of chunks. Its only state is the latency of each server."""
 
     def __init__(
         self,
@@ -62,7 +60,6 @@ class ChunkReader:
         inline: int,
         machine: bytes = b"",
     ) -> None:
-        """See `ChunkClient`."""
         self.short_circuit = ShortCircuitReader(rpc, get_map, clock, machine)
         self.sealer: Sealer | None = None
         self._rpc = rpc
@@ -73,38 +70,40 @@ class ChunkReader:
         self._offload = offload
         self._inline = inline
         self._latency: dict[int, float] = {}
-        self._silence = unresponsive_nodes_of(rpc, clock)
+        self._unresponsive = unresponsive_nodes_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
 
     def order(self, chunk_id: bytes) -> list[int]:
-        """Every server that may have the chunk, the one to ask first in front."""
+        """Return all servers that may have the chunk, in the order in which to ask them."""
         cluster = self._get_map()
-        homes, others = chunk_replicas.preference(cluster, chunk_id)
-        first = len(homes)
-        random, silence = self._random.random, self._silence
+        replicas, others = chunk_replicas.preference(cluster, chunk_id)
+        first = len(replicas)
+        random, unresponsive = self._random.random, self._unresponsive
 
         def cost(item: tuple[int, int]) -> tuple[bool, bool, bool, float]:
-            place, node = item
+            rank, node = item
             return (
-                bool(silence) and silence.avoids(CHUNK, node),
-                place >= first,
+                bool(unresponsive) and unresponsive.avoids(CHUNK, node),
+                rank >= first,
                 not self._host or cluster.node(node).host != self._host,
-                place if place >= first else self._latency.get(node, START) * (1 + random()),
+                rank
+                if rank >= first
+                else self._latency.get(node, INITIAL_LATENCY) * (1 + random()),
             )
 
-        return [node for _, node in sorted(enumerate((*homes, *others)), key=cost)]
+        return [node for _, node in sorted(enumerate((*replicas, *others)), key=cost)]
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        """Verified plain bytes `[offset, offset + length)` of a chunk.
+        """Return the verified plain bytes `[offset, offset + length)` of a chunk.
 
-        Raises `NotFound` when every server answered that it has none, `Corrupt` when the only
-        copies are bad, `NoQuorum` when some did not answer, `InvalidArgument` for a range outside.
+        Raises `NotFound` if no server has it, `Corrupt` if the only copies are bad, `NoQuorum` if
+        some servers did not reply, and `InvalidArgument` for a range outside the chunk.
         """
         if length <= 0 or offset < 0:
             if length == 0 and offset >= 0:
                 return b""
             raise InvalidArgument(f"negative range {offset}+{length}")
-        # The first block is here by the network as soon as its place would be known.
+        # Fetching only the first block is as fast as asking for the chunk's location.
         if offset + length > chunks.BLOCK or chunk_id in self.short_circuit:
             data = await self.short_circuit.read(
                 chunk_id, offset, length, partial(self.order, chunk_id)
@@ -139,7 +138,7 @@ class ChunkReader:
         count: int,
         verified: Callable[[Buffer], Awaitable[Buffer]],
     ) -> Buffer:
-        """What `verified` makes of the first good answer; it raises `Corrupt` for a bad one."""
+        """Return the first reply that passes `verified`, which raises `Corrupt` for a bad one."""
         candidates = deque(self.order(chunk_id))
         answers: deque[tuple[int, tuple[Any, Buffer] | DfsError]] = deque()
         failures: dict[int, DfsError] = {}
@@ -150,7 +149,7 @@ class ChunkReader:
 
         def answered(node: int, sent: float, answer: tuple[Any, Buffer] | DfsError) -> None:
             waiting.discard(node)
-            self._learn(node, sent, answer)
+            self._record_latency(node, sent, answer)
             answers.append((node, answer))
             changed.set()
 
@@ -159,7 +158,7 @@ class ChunkReader:
             node = candidates.popleft()
             waiting.add(node)
             now = self._clock.monotonic()
-            pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency.get(node, START)))
+            pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency.get(node, INITIAL_LATENCY)))
             cluster = self._get_map()
             self._rpc.request(
                 cluster.address(CHUNK, node),
@@ -185,7 +184,7 @@ class ChunkReader:
                 except DfsError as e:
                     failures[node] = e
                     if isinstance(e, Corrupt):
-                        self._bad(node, chunk_id)
+                        self._report_corrupt(node, chunk_id)
                     learn_map(self._get_map, e)
                     if not candidates and self._get_map().epoch > epoch:
                         epoch = self._get_map().epoch
@@ -207,35 +206,37 @@ class ChunkReader:
             changed = trio.Event()
             if not answers and candidates:
                 for node in waiting:
-                    self._silence.failed(CHUNK, node)  # until it answers
+                    self._unresponsive.failed(CHUNK, node)  # until it answers
                 self._hedges += 1
                 ask()
 
     async def _verified(self, answer: Buffer, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        """The wanted range of an answer, proven against the id; raises `Corrupt`."""
+        """Verify a reply against the chunk's ID, and return the range. Raises `Corrupt`."""
         wanted = answer, chunk_id, offset, length, self.sealer
         if length <= self._inline:
             return chunks.decode_range(*wanted)
         plain: Buffer = await self._offload(chunks.decode_range, *wanted)
         return plain
 
-    def _bad(self, node: int, chunk_id: bytes) -> None:
+    def _report_corrupt(self, node: int, chunk_id: bytes) -> None:
         self._corrupt += 1
         address = self._get_map().address(CHUNK, node)
         self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
 
-    def _learn(self, node: int, sent: float, answer: tuple[Any, Buffer] | DfsError) -> None:
+    def _record_latency(
+        self, node: int, sent: float, answer: tuple[Any, Buffer] | DfsError
+    ) -> None:
         now = self._clock.monotonic()
         if isinstance(answer, DfsError) and not isinstance(answer, NotFound | StaleEpoch):
-            self._silence.failed(CHUNK, node)
+            self._unresponsive.failed(CHUNK, node)
             return
-        self._silence.answered(CHUNK, node)
+        self._unresponsive.answered(CHUNK, node)
         old = self._latency.get(node)
         took = now - sent
         self._latency[node] = took if old is None else old * 0.9 + took * 0.1
 
     def statistics(self) -> dict[str, int]:
-        """Counts for status pages and tests."""
+        """Return counters for metrics and tests."""
         return {
             "reads": self._reads,
             "read_bytes": self._bytes,
@@ -246,13 +247,13 @@ class ChunkReader:
 
 
 def learn_map(get_map: Callable[[], ClusterMap], error: DfsError) -> bool:
-    """Take the map that came with a `StaleEpoch`, where maps are kept; whether it was newer."""
+    """Pass the map of a `StaleEpoch` to the map keeper, if any. Returns whether it was newer."""
     return isinstance(get_map, MapKeeper) and get_map.learn(error)
 
 
 def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
-    said = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in failures.items())
-    text = f"chunk {chunk_id.hex()[:16]} cannot be read: {said}"
+    reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in failures.items())
+    text = f"chunk {chunk_id.hex()[:16]} cannot be read: {reasons}"
     if failures and all(isinstance(e, NotFound) for e in failures.values()):
         return NotFound(text)
     if any(isinstance(e, Corrupt) for e in failures.values()):

@@ -1,4 +1,4 @@
-"""Making chunks as young as if they were put now, for a commit that names them again."""
+"""Renewing existing chunks, so that the garbage collector keeps them for a new commit."""
 
 from collections.abc import Mapping
 
@@ -15,18 +15,18 @@ async def renew_chunks(
     least: int = 0,
     lost: dict[bytes, DfsError] | None = None,
 ) -> int:
-    """Renew chunks, given with their lengths; what the commit has to tell (`oldest`), 0 for none.
+    """Renew chunks, given as ID -> length, and return the `oldest` for their commit; 0 if none.
 
-    What fewer than W servers have, or have with a stamp below `least`, is put again.  Raises
-    `NotFound` if no server has one any more, and what else `read` raises; with `lost` these errors
-    are put there instead, and no commit may name their chunks.
+    A chunk is put again if fewer than W servers have it with a GC epoch of at least `least`. That
+    can raise the errors of `read`, such as `NotFound`. If `lost` is given, these errors are stored
+    there instead, and no commit may reference those chunks.
     """
     if not chunks:
         return 0
     began = clock.elapsed_ns()
-    stamps = await store.renew(chunks, least=least)
+    gc_epochs = await store.renew(chunks, least=least)
     for i, (chunk_id, length) in enumerate(chunks.items()):
-        if stamps[i] < least or stamps[i] < 0:
+        if gc_epochs[i] < least or gc_epochs[i] < 0:
             try:
                 data = await store.read(chunk_id, 0, length)
             except DfsError as e:
@@ -35,7 +35,7 @@ async def renew_chunks(
                 lost[chunk_id] = e
                 continue
             prepared = await store.prepare(data)
-            if prepared.chunk_id != chunk_id:  # another number of copies is asked for now
+            if prepared.chunk_id != chunk_id:  # the volume's replication factor has changed
                 prepared = PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
-            stamps[i] = await store.put_prepared(prepared, durable=True, least=least)
-    return min(stamps) or began
+            gc_epochs[i] = await store.put_prepared(prepared, durable=True, least=least)
+    return min(gc_epochs) or began

@@ -1,8 +1,8 @@
-"""Copies of chunks: counting the good ones, and waiting until servers have made missing ones.
+"""Checking the replicas of chunks, and waiting until the servers have repaired them.
 
-Each server verifies its own copy, block by block against the chunk's id (`chunk.report`), so no
-data crosses the network.  A copy found bad is quarantined, and a bad or missing one is fetched from
-another server by the one that should have it: whoever asks here has begun the repair by that.
+Each server verifies its own copy against the chunk's ID (`chunk.report`), so no data crosses the
+network. The check also starts the repair: a server quarantines a bad copy, and fetches a bad or
+missing one from another server.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,56 +14,55 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
 
-AT_ONCE = 8  # chunks being verified at a time
-LOCATED = 1000  # chunks that a server looks up in one request
+PARALLEL = 8  # chunks being verified at a time
+LOCATE_BATCH = 1000  # chunks that a server looks up in one request
 TIMEOUT = 60.0  # seconds; a server reads and hashes up to 4 MiB for each
-AGAIN = 1.0  # seconds between looks at copies that are being made
-PATIENCE = 30.0  # seconds without any progress after which no more is expected
+POLL_INTERVAL = 1.0  # seconds between checks of replicas that are being repaired
+REPAIR_TIMEOUT = 30.0  # seconds without progress
 
 GOOD = "ok"
-ABSENT = ("absent", "quarantined")  # a server's word that it has none
+ABSENT = ("absent", "quarantined")  # the replies of a server that has no copy
 
 Progress = Callable[[str, int, int], None]  # (what, done, total)
 
 
 class ChunkReplicas:
-    """What the servers say of one chunk: node number -> "ok", "absent", "quarantined", or why not.
+    """The state of one chunk by node number: "ok", "absent", "quarantined", or an error text.
 
-    `homes` should have it; `others` are asked only when no home has a good one.
+    `replicas` are the servers that should have it. `others` are asked only if no replica is good.
     """
 
     __slots__ = ("others", "replicas")
 
-    def __init__(self, homes: dict[int, str], others: dict[int, str]) -> None:
-        """As the servers answered."""
-        self.replicas = homes
+    def __init__(self, replicas: dict[int, str], others: dict[int, str]) -> None:
+        self.replicas = replicas
         self.others = others
 
     @property
     def good(self) -> int:
-        """Good copies where they belong."""
+        """The number of replicas that have a good copy."""
         return sum(state == GOOD for state in self.replicas.values())
 
     @property
     def lost(self) -> bool:
-        """Whether nobody has a good copy, as far as anybody answers."""
+        """Whether no server that replied has a good copy."""
         return not self.good and GOOD not in self.others.values()
 
     @property
     def repairable(self) -> bool:
-        """Whether a server that answers has none, and somebody has one that it can fetch."""
+        """Whether a responsive replica lacks the chunk and can fetch it from another server."""
         return not self.lost and any(state in ABSENT for state in self.replicas.values())
 
     def unresponsive(self) -> list[int]:
-        """Servers that may have a copy: they did not answer."""
-        said = {**self.replicas, **self.others}
-        return [n for n, state in said.items() if state != GOOD and state not in ABSENT]
+        """Return the servers that did not reply, and so may have a copy."""
+        states = {**self.replicas, **self.others}
+        return [n for n, state in states.items() if state != GOOD and state not in ABSENT]
 
 
 async def check_replicas(
     cluster: Cluster, chunks: Iterable[bytes], progress: Progress | None = None
 ) -> dict[bytes, ChunkReplicas]:
-    """What the servers say of each chunk."""
+    """Have the servers verify each chunk, and return their replies."""
     wanted = sorted(chunks)
     found: dict[bytes, ChunkReplicas] = {}
 
@@ -75,33 +74,33 @@ async def check_replicas(
 
     pending = iter(wanted)
     async with trio.open_nursery() as nursery:
-        for _ in range(AT_ONCE):
+        for _ in range(PARALLEL):
             nursery.start_soon(worker, pending)
     return found
 
 
 async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes, tuple[int, ...]]:
-    """Those that no server which answers holds -> the numbers of the servers that do not answer.
+    """Map each chunk that no responsive server has to the numbers of the unresponsive servers.
 
-    Servers look into their indexes, a thousand chunks at a time, and read nothing.  Most chunks are
-    found at the first home; only those that no home has are asked for everywhere.
+    Servers only consult their indexes. Most chunks are found on their first replica. Only chunks
+    that no replica has are looked up on all servers.
     """
     node_map = cluster.get_map()
     left = dict.fromkeys(sorted(chunks))
-    silent: set[int] = set()
+    unresponsive: set[int] = set()
 
     async def ask(number: int, wanted: list[bytes]) -> None:
         address = node_map.address(CHUNK, number)
-        for start in range(0, len(wanted), LOCATED):
-            part = tuple(wanted[start : start + LOCATED])
-            if number in silent:
+        for start in range(0, len(wanted), LOCATE_BATCH):
+            part = tuple(wanted[start : start + LOCATE_BATCH])
+            if number in unresponsive:
                 return
             try:
                 (_, places), _ = await cluster.rpc.call(
                     address, "chunk.locate", (part,), timeout=TIMEOUT
                 )
             except DfsError:
-                silent.add(number)
+                unresponsive.add(number)
                 return
             for chunk_id, place in zip(part, places, strict=True):
                 if place is not None:
@@ -112,29 +111,28 @@ async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes,
             for number, part in wanted.items():
                 nursery.start_soon(ask, number, part)
 
-    turn = 0
+    rank = 0
     while True:
         first: dict[int, list[bytes]] = {}
         for chunk_id in left:
-            for home in chunk_replicas.replicas_of(node_map, chunk_id)[turn : turn + 1]:
-                first.setdefault(home, []).append(chunk_id)
+            for replica in chunk_replicas.replicas_of(node_map, chunk_id)[rank : rank + 1]:
+                first.setdefault(replica, []).append(chunk_id)
         if not first:
             break
         await ask_all(first)
-        turn += 1
+        rank += 1
     if left:
-        everybody = [n.number for n in node_map.nodes if n.chunk_addr]
-        await ask_all({number: list(left) for number in everybody if number not in silent})
-    return dict.fromkeys(left, tuple(sorted(silent)))
+        servers = [n.number for n in node_map.nodes if n.chunk_addr]
+        await ask_all({number: list(left) for number in servers if number not in unresponsive})
+    return dict.fromkeys(left, tuple(sorted(unresponsive)))
 
 
 async def wait_repaired(
-    cluster: Cluster, chunks: Iterable[bytes], *, patience: float = PATIENCE
+    cluster: Cluster, chunks: Iterable[bytes], *, timeout: float = REPAIR_TIMEOUT
 ) -> dict[bytes, ChunkReplicas]:
-    """Wait until each home that answers has a good copy; returns what the servers said last.
+    """Wait until each responsive replica has a good copy, and return the latest states.
 
-    Gives up what has no good copy anywhere, and the rest when nothing got better for `patience`
-    seconds.
+    Lost chunks are not waited for. The wait also ends after `timeout` seconds without progress.
     """
     found = await check_replicas(cluster, chunks)
     best, since = -1, trio.current_time()
@@ -143,18 +141,18 @@ async def wait_repaired(
         good = sum(copies.good for copies in found.values())
         if good > best:
             best, since = good, trio.current_time()
-        if not left or trio.current_time() - since >= patience:
+        if not left or trio.current_time() - since >= timeout:
             return found
-        await trio.sleep(AGAIN)
+        await trio.sleep(POLL_INTERVAL)
         found.update(await check_replicas(cluster, left))
 
 
 async def _ask_all(cluster: Cluster, chunk_id: bytes) -> ChunkReplicas:
     node_map = cluster.get_map()
-    homes = chunk_replicas.replicas_of(node_map, chunk_id)
-    copies = ChunkReplicas({n: await _ask(cluster, n, chunk_id) for n in homes}, {})
+    replicas = chunk_replicas.replicas_of(node_map, chunk_id)
+    copies = ChunkReplicas({n: await _ask(cluster, n, chunk_id) for n in replicas}, {})
     if not copies.good:
-        numbers = [n.number for n in node_map.nodes if n.chunk_addr and n.number not in homes]
+        numbers = [n.number for n in node_map.nodes if n.chunk_addr and n.number not in replicas]
         copies.others = {n: await _ask(cluster, n, chunk_id) for n in numbers}
     return copies
 

@@ -1,25 +1,23 @@
-"""Reading chunks from the disks of our own host, past the chunkserver; see `dfs.rpc.descriptors`.
+"""Short-circuit reads: reading chunks directly from the segment files of a local chunkserver.
 
-For every server of this machine there is a `_Neighbour`: its door, and the segments it gave us.
-For every chunk read lately there is a `_Place`: the segment, where the chunk lies in it, and its
-header, proven against the id.  A read then is one `preadv` and the hashes of the blocks it covers.
+A local server passes open descriptors of its segments over a socket (`dfs.rpc.descriptors`). The
+reader remembers the location and the verified header of each recently read chunk. A read then costs
+one `preadv` and the hashes of the blocks that it covers.
 
-What is read is believed only when it matches the digests of the proven header, exactly as an answer
-that came over the network.  So nothing has to be revoked for safety: a chunk that was deleted reads
-as a hole, a segment that was written again cannot exist, a flipped bit shows.  Whatever does not
-match makes the reader ask the server again where the chunk is.  If it says the same place, its copy
-is bad: that is reported (the server quarantines and repairs it) and the caller reads elsewhere.
+Data is accepted only if it matches the header's digests, like a reply from the network. Safety
+therefore needs no revocation: a deleted chunk reads as a hole, segments are never rewritten, and a
+flipped bit is detected. After a mismatch the reader asks the server for the location again. If it
+is unchanged, the copy is corrupt. The reader reports it, and the caller uses another replica.
 
-Cold data: `read_nowait` takes what is in the kernel's cache, or short ranges from a quick medium;
-`read` goes to a thread.  Long ranges are read past the cache (O_DIRECT): the reader's mount keeps
-them, twice would be waste, and it takes half the processor time; they were most likely written past
-it as well.
+`read_nowait` serves ranges from the page cache and short ranges from a fast medium; `read` uses a
+thread. Long ranges are read with O_DIRECT. That halves the CPU time and avoids caching them twice,
+and they were probably written past the page cache too.
 """
 
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
-from time import perf_counter  # on threads, where the loop's clock is none
+from time import perf_counter  # used on threads, which have no trio clock
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -37,59 +35,58 @@ from dfs.system.threads import ThreadPool
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
-PLACES = 2048  # chunks whose places are remembered, 7 KiB each for those of 4 MiB
+MAX_LOCATIONS = 2048  # 7 KiB each for chunks of 4 MiB
 LOCATE_TIMEOUT = 1.0
-DOOR_TIMEOUT = 5.0
-AGAIN = 60.0  # seconds before a server that gives nothing is asked for its door again
-SOON = 2.0  # the same for one that ended or was silent
+CONNECT_TIMEOUT = 5.0
+REFUSED_DELAY = 60.0  # seconds before a server that offers no socket is asked again
+RECONNECT_DELAY = 2.0  # the same for a server that disconnected or did not reply
 LONG = 256 << 10  # bytes of a range that is read past the kernel's cache
 THREADS = 3
 SHORT = 64 << 10  # bytes of a range that may be read in the loop
-READS = 16  # the last short ones, whose median tells whether the medium is quick
-QUICK_READ = 0.0004  # seconds, with the hash
-STALL = 0.01  # seconds of a single short read after which the medium has to prove itself again
+READS = 16  # recent short reads whose median is compared with `QUICK_READ`
+QUICK_READ = 0.0004  # seconds, including the hash
+STALL = 0.01  # seconds; one slower read discards the measurements
 
 
-class _Neighbour:
-    """A chunkserver of this machine, or one of which that is not known."""
+class _LocalServer:
+    """The connection to a chunkserver that is, or may be, on this machine."""
 
-    __slots__ = ("asking", "door", "run_id", "until")
+    __slots__ = ("connecting", "retry_at", "run_id", "socket")
 
     def __init__(self) -> None:
-        self.asking = False
-        self.until = 0.0  # not to be asked before
+        self.connecting = False
+        self.retry_at = 0.0
         self.run_id = 0
-        self.door: DescriptorClient | None = None
+        self.socket: DescriptorClient | None = None
 
     def open(self) -> DescriptorClient | None:
-        """The door, if it is open."""
-        door = self.door
-        return None if door is None or door.closed else door
+        """Return the descriptor-passing socket if it is connected."""
+        socket = self.socket
+        return None if socket is None or socket.closed else socket
 
 
-class _Place:
-    """A chunk in a segment that we have open."""
+class _Location:
+    """The location of a chunk in an open segment file."""
 
-    __slots__ = ("base", "file", "header", "node", "sealer", "spot")
+    __slots__ = ("base", "file", "header", "node", "position", "sealer")
 
     def __init__(
-        self, node: int, spot: tuple[int, ...], file: Descriptor, sealer: "Sealer | None"
+        self, node: int, position: tuple[int, ...], file: Descriptor, sealer: "Sealer | None"
     ) -> None:
         self.node = node
         self.sealer = sealer
-        self.spot = spot  # run_id, segment, offset, stored and plain length
+        self.position = position  # run_id, segment, offset, stored and plain length
         self.file = file
-        self.base = 0  # where the first block is, once `_prove` read the header; 0 before
+        self.base = 0  # offset of the first block; 0 until the header is verified
         self.header: chunks.ChunkHeader
 
 
-class _Quick:
-    """Whether the medium answers short reads sooner than a thread would be asked and answer.
+class _MediumSpeed:
+    """Decides whether short reads are fast enough to run in the event loop.
 
-    As `dfs.disk.real.RealDisk.sync` does for syncs: handing a read to a thread and its end back costs
-    100 us of processor time and two wake-ups, on a busy machine more.  While most of the last short
-    reads were quicker than that, they are done in the loop.  One that stalls moves them to threads
-    until most are quick again.
+    Handing a read to a thread and back costs 100 us of CPU time and two wake-ups. Short reads run
+    in the loop while their median is below `QUICK_READ`. One stall moves them back to threads.
+    `dfs.disk.real.RealDisk.sync` does the same for syncs.
     """
 
     __slots__ = ("_quick", "_times")
@@ -102,10 +99,10 @@ class _Quick:
         """Whether a read of this length may be done in the loop."""
         return self._quick and length <= SHORT
 
-    def timed(self, pull: Callable[..., Buffer | None], *args: Any) -> Buffer | None:
-        """Do a short read and learn from the time it takes."""
+    def timed(self, read: Callable[..., Buffer | None], *args: Any) -> Buffer | None:
+        """Do a short read and record its duration."""
         start = perf_counter()
-        data = pull(*args)
+        data = read(*args)
         took = perf_counter() - start
         times = self._times
         if took > STALL:
@@ -116,12 +113,11 @@ class _Quick:
 
 
 class ShortCircuitReader:
-    """Places of chunks on this machine; call from the loop, start `run` before use."""
+    """Reads local chunks once `run` has started. `machine=b""` disables it."""
 
     def __init__(
         self, rpc: Rpc, get_map: Callable[[], ClusterMap], clock: Clock, machine: bytes
     ) -> None:
-        """`machine`: `dfs.rpc.descriptors.boot_id()`; with b"" every read goes over the network."""
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
@@ -129,34 +125,34 @@ class ShortCircuitReader:
         self.sealer: Sealer | None = None
         self._pool = ThreadPool(THREADS, name="shortcut")
         self._nursery: trio.Nursery | None = None
-        self._neighbours: dict[int, _Neighbour] = {}
-        self._places: dict[bytes, _Place] = {}  # most recently used last
+        self._servers: dict[int, _LocalServer] = {}
+        self._locations: dict[bytes, _Location] = {}  # most recently used last
         self._locating: dict[bytes, trio.Event] = {}
-        self._quick = _Quick()
+        self._quick = _MediumSpeed()
         self._reads = self._bytes = self._locates = self._misses = self._corrupt = 0
 
     async def run(self) -> None:
-        """Home of the connections; closes every descriptor when it is cancelled."""
+        """Host the connections until cancelled, then close every descriptor."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 await trio.sleep_forever()
         finally:
             self._nursery = None
-            self._places.clear()
+            self._locations.clear()
             self._pool.close()
 
     def __contains__(self, chunk_id: object) -> bool:
-        """Whether the place of a chunk is known."""
-        return chunk_id in self._places
+        """Whether the location of a chunk is known."""
+        return chunk_id in self._locations
 
     def statistics(self) -> dict[str, int]:
-        """Counts for status pages and tests."""
-        doors = [n.door for n in self._neighbours.values() if n.door and not n.door.closed]
+        """Return counters for metrics and tests."""
+        sockets = [n.socket for n in self._servers.values() if n.socket and not n.socket.closed]
         return {
-            "local_servers": len(doors),
-            "local_files": sum(map(len, doors)),
-            "local_places": len(self._places),
+            "local_servers": len(sockets),
+            "local_files": sum(map(len, sockets)),
+            "local_places": len(self._locations),
             "local_reads": self._reads,
             "local_bytes": self._bytes,
             "local_locates": self._locates,
@@ -167,27 +163,24 @@ class ShortCircuitReader:
     # ------------------------------------------------------------------------------------ reading
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Verified bytes if they are at hand and the chunk's place is known, else None.
-
-        At hand is what the kernel has in its cache, and short ranges of a medium that is `quick`.
-        """
-        place = self._places.pop(chunk_id, None)
-        if place is None or place.file.revoked:
+        """Return verified bytes if the location is known and the read is fast, otherwise None."""
+        location = self._locations.pop(chunk_id, None)
+        if location is None or location.file.revoked:
             return None
-        self._places[chunk_id] = place
-        if not place.base:
+        self._locations[chunk_id] = location
+        if not location.base:
             return None
         try:
-            data = _pull(place, offset, length, linux.RWF_NOWAIT)
+            data = _read_range(location, offset, length, linux.RWF_NOWAIT)
         except BlockingIOError:
             data = None
-        except (OSError, DfsError):  # `read` meets it again and sees to it
+        except (OSError, DfsError):  # `read` meets the same error and handles it
             return None
         if data is None:
             if not self._quick.inline(length):
                 return None
             try:
-                data = self._quick.timed(_pull, place, offset, length, 0)
+                data = self._quick.timed(_read_range, location, offset, length, 0)
             except (OSError, DfsError):
                 return None
         self._reads += 1
@@ -197,96 +190,100 @@ class ShortCircuitReader:
     async def read(
         self, chunk_id: bytes, offset: int, length: int, nodes: Callable[[], Iterable[int]]
     ) -> Buffer | None:
-        """Verified bytes, None if they must come over the network.
+        """Return verified bytes, or None if they must come over the network.
 
-        `nodes` gives the servers that may have the chunk, best first.  Raises `InvalidArgument`
-        for a range outside the chunk, nothing else.
+        `nodes` returns the servers that may have the chunk, best first. The only error is
+        `InvalidArgument`, for a range outside the chunk.
         """
         if not self._machine or self._nursery is None:
             return None
         for _ in range(2):
-            place = self._places.pop(chunk_id, None)
-            if place is not None and not place.file.revoked:
-                self._places[chunk_id] = place  # last
+            location = self._locations.pop(chunk_id, None)
+            if location is not None and not location.file.revoked:
+                self._locations[chunk_id] = location  # most recently used
             else:
-                place = await self._find(chunk_id, nodes)
-            if place is None:
+                location = await self._find(chunk_id, nodes)
+            if location is None:
                 break
-            place.file.acquire()
+            location.file.acquire()
             try:
-                if not place.base:
-                    data = await self._pool.run(_prove_and_pull, place, chunk_id, offset, length)
+                if not location.base:
+                    data = await self._pool.run(_first_read, location, chunk_id, offset, length)
                 elif length <= SHORT:
-                    data = await self._pool.run(self._quick.timed, _pull, place, offset, length, 0)
+                    data = await self._pool.run(
+                        self._quick.timed, _read_range, location, offset, length, 0
+                    )
                 else:
-                    data = await self._pool.run(_pull, place, offset, length, 0)
+                    data = await self._pool.run(_read_range, location, offset, length, 0)
             except OSError:
-                self._forget(chunk_id, place)
+                self._forget(chunk_id, location)
                 break
             except Corrupt:
-                self._forget(chunk_id, place)
-                if await self._is_bad(chunk_id, place):
+                self._forget(chunk_id, location)
+                if await self._confirm_corrupt(chunk_id, location):
                     break
             else:
                 self._reads += 1
                 self._bytes += length
                 return data
             finally:
-                place.file.release()
+                location.file.release()
         self._misses += 1
         return None
 
-    def _forget(self, chunk_id: bytes, place: _Place) -> None:
-        if self._places.get(chunk_id) is place:
-            del self._places[chunk_id]
+    def _forget(self, chunk_id: bytes, location: _Location) -> None:
+        if self._locations.get(chunk_id) is location:
+            del self._locations[chunk_id]
 
-    async def _is_bad(self, chunk_id: bytes, place: _Place) -> bool:
-        """Bytes at a place were wrong: whether the copy is bad (and reported), or moved away."""
-        if await self._locate(place.node, chunk_id) != place.spot:
+    async def _confirm_corrupt(self, chunk_id: bytes, location: _Location) -> bool:
+        """After a mismatch, report the copy and return True, unless the chunk has moved."""
+        if await self._locate(location.node, chunk_id) != location.position:
             return False
         self._corrupt += 1
-        address = self._get_map().address(CHUNK, place.node)
+        address = self._get_map().address(CHUNK, location.node)
         self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
         return True
 
-    # ------------------------------------------------------------------------------------- places
+    # ---------------------------------------------------------------------------------- locations
 
-    async def _find(self, chunk_id: bytes, nodes: Callable[[], Iterable[int]]) -> _Place | None:
-        """Find the chunk at a neighbour; readers that come meanwhile wait for the one search."""
+    async def _find(self, chunk_id: bytes, nodes: Callable[[], Iterable[int]]) -> _Location | None:
+        """Locate the chunk on a local server. Concurrent readers share one search."""
         other = self._locating.get(chunk_id)
         if other is not None:
             await other.wait()
-            return self._places.get(chunk_id)
+            return self._locations.get(chunk_id)
         done = self._locating[chunk_id] = trio.Event()
         try:
             for node in nodes():
-                neighbour = self._neighbour(node)
-                if neighbour is None:
+                server = self._connected_server(node)
+                if server is None:
                     continue
-                place = await self._place(node, neighbour, chunk_id)
-                if place is not None:
-                    self._places[chunk_id] = place
-                    if len(self._places) > PLACES:
-                        del self._places[next(iter(self._places))]
-                    return place
+                location = await self._open_location(node, server, chunk_id)
+                if location is not None:
+                    self._locations[chunk_id] = location
+                    if len(self._locations) > MAX_LOCATIONS:
+                        del self._locations[next(iter(self._locations))]
+                    return location
             return None
         finally:
             del self._locating[chunk_id]
             done.set()
 
-    async def _place(self, node: int, neighbour: _Neighbour, chunk_id: bytes) -> _Place | None:
-        spot = await self._locate(node, chunk_id)
-        door = neighbour.open()
-        if spot is None or door is None:
+    async def _open_location(
+        self, node: int, server: _LocalServer, chunk_id: bytes
+    ) -> _Location | None:
+        position = await self._locate(node, chunk_id)
+        socket = server.open()
+        if position is None or socket is None:
             return None
-        file = await door.get(spot[1])
+        file = await socket.get(position[1])
         if file is None or file.revoked:
             return None
-        return _Place(node, spot, file, self.sealer)
+        return _Location(node, position, file, self.sealer)
 
     async def _locate(self, node: int, chunk_id: bytes) -> tuple[int, ...] | None:
         """(run, segment, offset, stored, plain) of a chunk at a node; None if it is not there."""
-        neighbour = self._neighbours[node]
+        server = self._servers[node]
         self._locates += 1
         try:
             (run_id, (found,)), _ = await self._rpc.call(
@@ -296,95 +293,95 @@ class ShortCircuitReader:
                 timeout=LOCATE_TIMEOUT,
             )
         except (DfsError, ValueError, TypeError):
-            self._shut(neighbour, SOON)
+            self._disconnect(server, RECONNECT_DELAY)
             return None
-        if run_id != neighbour.run_id:  # another run, perhaps on another directory
-            self._shut(neighbour, 0.0)
+        if run_id != server.run_id:  # it has restarted, perhaps on another directory
+            self._disconnect(server, 0.0)
             return None
         return None if found is None else (run_id, *found)
 
-    # --------------------------------------------------------------------------------- neighbours
+    # --------------------------------------------------------------------------------- servers
 
-    def _neighbour(self, node: int) -> _Neighbour | None:
-        """The server, if its door is open; else it is asked, behind the reader's back."""
-        neighbour = self._neighbours.get(node)
-        if neighbour is None:
-            neighbour = self._neighbours[node] = _Neighbour()
-        if neighbour.open() is not None:
-            return neighbour
+    def _connected_server(self, node: int) -> _LocalServer | None:
+        """Return the server if it is connected. Otherwise start connecting in the background."""
+        server = self._servers.get(node)
+        if server is None:
+            server = self._servers[node] = _LocalServer()
+        if server.open() is not None:
+            return server
         if (
-            not neighbour.asking
+            not server.connecting
             and self._nursery is not None
-            and self._clock.monotonic() >= neighbour.until
+            and self._clock.monotonic() >= server.retry_at
         ):
-            neighbour.asking = True
-            self._nursery.start_soon(self._knock, node, neighbour)
+            server.connecting = True
+            self._nursery.start_soon(self._connect, node, server)
         return None
 
-    def _shut(self, neighbour: _Neighbour, pause: float) -> None:
-        neighbour.until = self._clock.monotonic() + pause
-        if neighbour.door is not None:
-            neighbour.door.close()
-            neighbour.door = None
+    def _disconnect(self, server: _LocalServer, pause: float) -> None:
+        server.retry_at = self._clock.monotonic() + pause
+        if server.socket is not None:
+            server.socket.close()
+            server.socket = None
 
-    async def _knock(self, node: int, neighbour: _Neighbour) -> None:
-        """Ask a server for its door, and keep the connection until it ends."""
-        neighbour.until = self._clock.monotonic() + AGAIN
+    async def _connect(self, node: int, server: _LocalServer) -> None:
+        """Connect to a server's descriptor-passing socket, and serve it until it closes."""
+        server.retry_at = self._clock.monotonic() + REFUSED_DELAY
         try:
             address = self._get_map().address(CHUNK, node)
             (run_id, machine, name, token), _ = await self._rpc.call(
-                address, "chunk.door", timeout=DOOR_TIMEOUT
+                address, "chunk.door", timeout=CONNECT_TIMEOUT
             )
             if machine != self._machine:
                 return
-            door = await DescriptorClient.connect(name, token)
+            socket = await DescriptorClient.connect(name, token)
         except (DfsError, ValueError, TypeError):
-            return  # older, unreachable, in another network namespace: read over the network
+            return  # too old, unreachable, or in another network namespace
         finally:
-            neighbour.asking = False
-        neighbour.door, neighbour.run_id = door, run_id
-        await door.run()
-        if neighbour.door is door:
-            self._shut(neighbour, SOON)
+            server.connecting = False
+        server.socket, server.run_id = socket, run_id
+        await socket.run()
+        if server.socket is socket:
+            self._disconnect(server, RECONNECT_DELAY)
 
 
-def _prove(place: _Place, chunk_id: bytes) -> None:
-    """Read the header at a place and prove that it is the chunk's; blocking."""
-    _, _, offset, _, plain = place.spot
-    header = chunks.ChunkHeader.parse(os.pread(place.file.fd, chunks.header_size(plain), offset))
+def _verify_header(location: _Location, chunk_id: bytes) -> None:
+    """Read the header at a location and verify it against the chunk's ID. Blocks."""
+    _, _, offset, _, plain = location.position
+    header = chunks.ChunkHeader.parse(os.pread(location.file.fd, chunks.header_size(plain), offset))
     header.verify_id(chunk_id)
-    header.sealer = place.sealer
+    header.sealer = location.sealer
     if header.length != plain:
         raise Corrupt(f"chunk {chunk_id.hex()[:16]} has an unexpected length")
-    place.header = header
-    place.base = offset + header.size
+    location.header = header
+    location.base = offset + header.size
 
 
-def _prove_and_pull(place: _Place, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-    """The first read of a place: one errand of a thread for both.  Blocking."""
-    _prove(place, chunk_id)
-    return _pull(place, offset, length, 0)
+def _first_read(location: _Location, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+    """Verify the header and read a range, in one job for a thread. Blocks."""
+    _verify_header(location, chunk_id)
+    return _read_range(location, offset, length, 0)
 
 
-def _pull(place: _Place, offset: int, length: int, flags: int) -> Buffer | None:
-    """Verified bytes of a range; None where RWF_NOWAIT finds only a part.  Blocking without it."""
-    header = place.header
+def _read_range(location: _Location, offset: int, length: int, flags: int) -> Buffer | None:
+    """Return verified bytes, or None if RWF_NOWAIT finds only a part. Blocks without that flag."""
+    header = location.header
     header.check_range(offset, length)
     first = offset // chunks.BLOCK
     start = header.offsets[first]
     size = header.offsets[chunks.block_count(offset + length)] - start
-    start += place.base
-    if size >= LONG and place.file.direct >= 0 and not flags:
-        stored = _read_direct(place.file.direct, start, size)
+    start += location.base
+    if size >= LONG and location.file.direct >= 0 and not flags:
+        stored = _read_direct(location.file.direct, start, size)
     else:
         stored = memoryview(allocate(size))
-        if not _fill(place.file.fd, stored, start, flags):
+        if not _fill(location.file.fd, stored, start, flags):
             return None
     return header.range(offset, length, stored)
 
 
 def _fill(fd: int, into: memoryview, start: int, flags: int) -> bool:
-    """Read exactly; False where RWF_NOWAIT finds only a part."""
+    """Fill the buffer. Returns False if RWF_NOWAIT finds only a part."""
     got = linux.preadv(fd, [into], start, flags)
     while got < len(into):
         if flags & linux.RWF_NOWAIT:

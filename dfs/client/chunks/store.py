@@ -1,4 +1,4 @@
-"""What files need of the chunk client, as a protocol, so that tests can give a fake."""
+"""The interface between the data path and the chunk client, which tests replace with a fake."""
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
@@ -13,10 +13,10 @@ from dfs.errors import InvalidArgument
 
 
 class PreparedChunk:
-    """A chunk that is hashed and encoded but perhaps not sent; immutable.
+    """An immutable chunk that is hashed and encoded, but possibly not sent yet.
 
-    Attributes: `chunk_id`; `length` in plain bytes; `buffers`, what goes over the wire, header
-    first; `pieces`, the plain bytes.  Buffers and pieces share memory where nothing was compressed.
+    `pieces` are its `length` plain bytes, and `buffers` are its wire format, with the header first.
+    They share memory if nothing was compressed.
     """
 
     __slots__ = ("__weakref__", "buffers", "chunk_id", "length", "pieces", "starts")
@@ -24,7 +24,6 @@ class PreparedChunk:
     def __init__(
         self, chunk_id: bytes, buffers: Sequence[Buffer], pieces: Sequence[Buffer]
     ) -> None:
-        """Take what `dfs.chunks.format.encode` returned, and the pieces it was given."""
         self.chunk_id = chunk_id
         self.buffers = buffers
         self.pieces = [memoryview(p).cast("B") for p in pieces if len(p)]
@@ -32,10 +31,7 @@ class PreparedChunk:
         self.length = self.starts.pop()
 
     def read(self, offset: int, length: int) -> Buffer:
-        """Plain bytes of a range; a view unless pieces have to be joined.
-
-        Raises `InvalidArgument` when the range leaves the chunk.
-        """
+        """Return a range of the plain bytes, as a view if possible. Raises `InvalidArgument`."""
         if not 0 <= offset <= offset + length <= self.length:
             raise InvalidArgument(f"bytes {offset}+{length} of a chunk of {self.length} bytes")
         if not length:
@@ -52,50 +48,43 @@ class PreparedChunk:
 
 
 class ChunkStore(Protocol):
-    """Chunks by id; see `dfs.client.chunks.client.ChunkClient`."""
+    """Stores chunks by ID. The implementation is `dfs.client.chunks.client.ChunkClient`."""
 
     @property
     def encrypts(self) -> bool:
         """Whether it has the key of an encrypted volume."""
-        ...
 
     async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...  # noqa: D102
 
     async def prepare(self, data: Buffers) -> PreparedChunk:
-        """Hash and encode a chunk: its id is known before anything of it is sent.
+        """Hash and encode a chunk, so that its ID is known before it is sent.
 
-        Extents may name it at once where nobody else sees them: until the put has ended, and as
-        long as somebody holds the result, this client's `read` answers from the result's memory.
+        Extents that only this client sees may reference the chunk at once. Until the put has ended,
+        `read` is served from the result, as long as the caller keeps it.
         """
-        ...
 
     async def put_prepared(
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
-        """Send a prepared chunk; returns once W servers have it.  May be called again if it failed.
+        """Send a prepared chunk to W servers and return its GC epoch. May be repeated on failure.
 
-        The commit that names it has to tell how old it is (`oldest` of `Session.transact`), or it
-        could be collected before: that is the stamp that is returned (`dfs.base.gc_epochs`), or, if it is
-        0 because no round of the collector has begun, when this was called (`Clock.elapsed_ns`).
-        `least`: copies with an older stamp do not count.
+        The commit that references the chunk must pass that epoch as `oldest` to `Session.transact`,
+        or the chunk could be collected first (`dfs.base.gc_epochs`). Before the first GC cycle the
+        result is 0, and the commit passes the `Clock.elapsed_ns` of this call instead. Copies with
+        an epoch below `least` do not count.
         """
-        ...
 
     async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
-        """Make chunks as young as if they were put now; -1: fewer than W servers have it.
+        """Renew chunks and return their GC epochs, or -1 if fewer than W servers have one.
 
-        Otherwise what `put_prepared` returns, given the same `least`; it may be an older stamp.
+        An epoch means the same as in `put_prepared`, but may be below `least`.
         """
-        ...
 
     async def sync(self) -> None:
         """Make all chunks put so far durable on W servers."""
-        ...
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Verified bytes of a chunk."""
-        ...
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Verified bytes that can be had without waiting, else None."""
-        ...
+        """Return verified bytes if that needs no wait, otherwise None."""

@@ -1,7 +1,7 @@
-"""Touching chunks: servers that have them make them as young as if they were put now.
+"""Touching chunks: servers renew their copies as if the chunks had just been put.
 
-So data that the cluster has need not be sent again, and what waited long for its commit may still
-be named in it.
+Data that the cluster already has then need not be sent again, and a commit can still reference
+chunks that have waited for a long time.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -20,12 +20,12 @@ from dfs.errors import DfsError
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 TIMEOUT = 20.0
-PATIENCE = 2.0  # seconds without an answer after which the silent servers are not waited for
-GRACE = 0.1  # the same when they could only tell a newer stamp
+PATIENCE = 2.0  # seconds without a reply after which the remaining servers are given up
+GRACE = 0.1  # the same if their replies could only improve the GC epoch
 
 
 class ChunkTouch:
-    """One question to all servers that may have some chunks; see `ChunkClient.renew`."""
+    """One touch request to all replicas of some chunks; see `ChunkClient.renew`."""
 
     def __init__(
         self,
@@ -36,81 +36,80 @@ class ChunkTouch:
         *,
         least: int,
     ) -> None:
-        """Nobody is asked before `ask`."""
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
         self._quorum = quorum
         self._least = gc_cycle_of(least)
-        self._silence = unresponsive_nodes_of(rpc, clock)
-        self._rounds: dict[bytes, list[int]] = {}  # of the servers that have each chunk
-        self._left: dict[int, tuple[bytes, ...]] = {}  # who has not answered -> what he was asked
-        self._news = trio.Event()
+        self._unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._gc_cycles: dict[bytes, list[int]] = {}  # per chunk, of the servers that have it
+        self._pending: dict[int, tuple[bytes, ...]] = {}  # server -> chunks, until it replies
+        self._replied = trio.Event()
 
     async def ask(self, ids: Iterable[bytes]) -> list[int]:
-        """The stamp that W copies of each have at least; -1 if fewer servers say that they do."""
+        """Return the GC epoch that W copies of each chunk have, or -1 if fewer servers have it."""
         wanted, cluster = list(ids), self._get_map()
-        self._rounds = {chunk_id: [] for chunk_id in wanted}
+        self._gc_cycles = {chunk_id: [] for chunk_id in wanted}
         by_node: dict[int, list[bytes]] = {}
-        for chunk_id in self._rounds:
+        for chunk_id in self._gc_cycles:
             for node in chunk_replicas.replicas_of(cluster, chunk_id):
                 by_node.setdefault(node, []).append(chunk_id)
-        self._left = {node: tuple(asked) for node, asked in by_node.items()}
-        stamp = self._clock.time_ns()
-        for node, asked in [*self._left.items()]:
+        self._pending = {node: tuple(asked) for node, asked in by_node.items()}
+        now = self._clock.time_ns()
+        for node, asked in [*self._pending.items()]:
             self._rpc.request(
                 cluster.address(CHUNK, node),
                 "chunk.touch",
-                (asked, stamp),
+                (asked, now),
                 timeout=TIMEOUT,
                 on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
             )
-        quorums = {chunk_id: self._quorum(cluster, chunk_id) for chunk_id in self._rounds}
+        quorums = {chunk_id: self._quorum(cluster, chunk_id) for chunk_id in self._gc_cycles}
         await self._wait(quorums)
-        return [self._stamp(chunk_id, quorums[chunk_id]) for chunk_id in wanted]
+        return [self._gc_epoch(chunk_id, quorums[chunk_id]) for chunk_id in wanted]
 
     def _answered(self, node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
-        asked = self._left.pop(node)
+        asked = self._pending.pop(node)
         if isinstance(answer, DfsError):
             learn_map(self._get_map, answer)
         else:
-            self._silence.answered(CHUNK, node)
+            self._unresponsive.answered(CHUNK, node)
             yes, *known = answer[0]
             for chunk_id, has in zip(asked, yes, strict=True):
                 if has:
-                    self._rounds[chunk_id].append(known[0] if known else self._least)
-        self._news.set()
+                    self._gc_cycles[chunk_id].append(known[0] if known else self._least)
+        self._replied.set()
 
     async def _wait(self, quorums: dict[bytes, int]) -> None:
-        """Until all have answered, but for those that are silent while others answer."""
-        asked = len(self._left)
-        avoids = self._silence.avoids
-        while self._left and (
-            len(self._left) == asked or not all(avoids(CHUNK, node) for node in self._left)
+        """Wait for all replies, except from servers that are unresponsive while others reply."""
+        asked = len(self._pending)
+        avoids = self._unresponsive.avoids
+        while self._pending and (
+            len(self._pending) == asked or not all(avoids(CHUNK, node) for node in self._pending)
         ):
-            open_ = self._is_open(quorums)
-            with trio.move_on_after(PATIENCE if open_ else GRACE) as scope:
-                await self._news.wait()
-            if scope.cancelled_caught and len(self._left) < asked:
-                for node in self._left:
-                    self._silence.failed(CHUNK, node)
-            self._news = trio.Event()
+            undecided = self._is_undecided(quorums)
+            with trio.move_on_after(PATIENCE if undecided else GRACE) as scope:
+                await self._replied.wait()
+            if scope.cancelled_caught and len(self._pending) < asked:
+                for node in self._pending:
+                    self._unresponsive.failed(CHUNK, node)
+            self._replied = trio.Event()
 
-    def _is_open(self, quorums: dict[bytes, int]) -> bool:
-        """Whether those that have not answered could change which chunks must be put."""
-        may: dict[bytes, int] = {}
-        for asked in self._left.values():
+    def _is_undecided(self, quorums: dict[bytes, int]) -> bool:
+        """Whether the missing replies could change which chunks must be put."""
+        possible: dict[bytes, int] = {}
+        for asked in self._pending.values():
             for chunk_id in asked:
-                may[chunk_id] = may.get(chunk_id, 0) + 1
-        for chunk_id, more in may.items():
-            have = sum(known >= self._least for known in self._rounds[chunk_id])
+                possible[chunk_id] = possible.get(chunk_id, 0) + 1
+        for chunk_id, more in possible.items():
+            have = sum(known >= self._least for known in self._gc_cycles[chunk_id])
             if have < quorums[chunk_id] <= have + more:
                 return True
         return False
 
-    def _stamp(self, chunk_id: bytes, quorum: int) -> int:
-        rounds: Sequence[int] = sorted(self._rounds[chunk_id], reverse=True)
-        if len(rounds) < quorum:
+    def _gc_epoch(self, chunk_id: bytes, quorum: int) -> int:
+        cycles: Sequence[int] = sorted(self._gc_cycles[chunk_id], reverse=True)
+        if len(cycles) < quorum:
             return -1
-        return gc_epoch_of(rounds[quorum - 1]) if rounds[quorum - 1] else 0
+        return gc_epoch_of(cycles[quorum - 1]) if cycles[quorum - 1] else 0

@@ -1,1 +1,1 @@
-"""Content of files: written back, read ahead, within its limits."""
+"""The contents of files: write-back, reading, truncation, locks and quota accounting."""

@@ -1,9 +1,9 @@
-"""Access times, as seldom as Linux's relatime keeps them, and committed together.
+"""Access times with the rules of Linux's `relatime`, committed in batches.
 
-Off unless asked for: every reader becomes a writer.  A read moves an access time that is not newer
-than the last change of the file, or is a day old.  What it becomes is kept here and shown at once;
-every few seconds all that was noted is committed in one transaction, which conflicts with nobody.
-Access times noted in the last seconds before a crash are lost, and nothing else.
+They are off by default, because they turn every reader into a writer. A read updates the access
+time if that is not newer than the file's last change, or is a day old. The new time is visible on
+this client at once. It is committed every few seconds, in a transaction that cannot conflict. A
+crash loses only the access times of the last few seconds.
 """
 
 import logging
@@ -20,69 +20,67 @@ from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-DAY = 24 * 3600 * 10**9  # nanoseconds after which an access time is moved in any case
+DAY = 24 * 3600 * 10**9  # nanoseconds
 INTERVAL = 5.0  # seconds between commits
 BATCH = 500  # inodes in one transaction
 
 
 class AccessTimes:
-    """The access times that one client noted and has not committed."""
+    """The uncommitted access times of one client."""
 
     def __init__(self, session: Session) -> None:
-        """Nothing noted; `run` commits."""
         self._session = session
         self._time_ns = session.cluster.clock.time_ns
-        self._noted: dict[int, int] = {}
+        self._pending: dict[int, int] = {}
         self._work = trio.Event()
 
     def __len__(self) -> int:
-        """Number of access times not committed."""
-        return len(self._noted)
+        return len(self._pending)
 
     def record_access(self, attr: Attr) -> bool:
-        """Somebody reads the inode whose attributes these are; whether that moves its time."""
+        """Record a read of the inode. Returns whether its access time changes."""
         if attr.ino >= HISTORY_INO:
             return False
         now = self._time_ns()
-        atime = max(attr.atime, self._noted.get(attr.ino, attr.atime))
+        atime = max(attr.atime, self._pending.get(attr.ino, attr.atime))
         moves = atime <= attr.mtime or atime <= attr.ctime or now - atime >= DAY
         if moves:
-            self._noted[attr.ino] = now
+            self._pending[attr.ino] = now
             self._work.set()
         return moves
 
     def overlay(self, attr: Attr) -> Attr:
-        """Put what is noted over committed attributes, in place."""
-        noted = self._noted.get(attr.ino)
-        if noted is not None:
-            attr.atime = noted
+        """Apply the uncommitted access time to committed attributes, in place."""
+        pending = self._pending.get(attr.ino)
+        if pending is not None:
+            attr.atime = pending
         return attr
 
     def discard(self, ino: int) -> None:
-        """Somebody sets the access time: what was noted before is void."""
-        self._noted.pop(ino, None)
+        """Drop the uncommitted access time, because a program sets one explicitly."""
+        self._pending.pop(ino, None)
 
     async def run(self) -> None:
-        """Commit what is noted, every few seconds; until cancelled."""
+        """Commit every `INTERVAL` seconds until cancelled."""
         while True:
             await self._work.wait()
             await trio.sleep(INTERVAL)
             try:
                 await self.commit()
-            except DfsError as e:  # kept, and tried again
+            except DfsError as e:  # the next round retries
                 log.warning("access times are not committed yet: %s", e)
 
     async def commit(self) -> None:
-        """Commit all that is noted; raises `FsError`, keeping what is not committed."""
-        while self._noted:
-            part = list(self._noted.items())[:BATCH]
+        """Commit all pending access times. After an `FsError` the rest stays pending."""
+        while self._pending:
+            part = list(self._pending.items())[:BATCH]
 
             def op(txn: Txn, part: list[tuple[int, int]] = part) -> None:
-                for ino, atime in part:  # of an inode that is gone: no effect
+                for ino, atime in part:  # has no effect on a deleted inode
                     patch_inode(txn, ino, (items.F_ATIME, fx.LAST, atime))
 
             await self._session.transact(op)
             for ino, atime in part:
-                if self._noted.get(ino) == atime:
-                    del self._noted[ino]
+                if self._pending.get(ino) == atime:
+                    del self._pending[ino]
         self._work = trio.Event()

@@ -1,10 +1,9 @@
-"""Cache of file data: verified parts of chunks, bounded in bytes.
+"""A bounded cache of verified parts of chunks.
 
-Chunks are immutable, so nothing in this cache can ever be stale; it needs no invalidation.  A part
-is 1 MiB of a chunk (what streaming readers want) or, for scattered small reads, one 64 KiB block.
-Concurrent readers of a part share one fetch, which runs in the mount's nursery so that it survives
-the reader that started it.  What is read ahead is fetched several parts at a time: a thread, a task
-and a wake-up for each take longer than its bytes.
+Chunks are immutable, so the cache needs no invalidation. A part is 1 MiB for sequential readers, or
+one 64 KiB block for small random reads. Concurrent readers of a part share one fetch, which runs in
+a background task so that it survives the reader that started it. Read-ahead fetches several
+adjacent parts at once, because the overhead of a fetch exceeds the cost of one part's bytes.
 """
 
 from collections.abc import Iterable
@@ -13,10 +12,11 @@ from typing import Any, Protocol
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.client.data.tasks import BackgroundTasks
 from dfs.errors import DfsError
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of a part
-TOGETHER = 4  # parts that are read ahead in one piece, at most
+TOGETHER = 4  # the most parts in one read-ahead fetch
 BUDGET = 64 << 20
 
 Key = tuple[bytes, int, int]  # (chunk id, part size, part number)
@@ -24,15 +24,13 @@ Pieces = list[memoryview]
 
 
 class ChunkSource(Protocol):
-    """What the cache needs of `dfs.client.chunks.client.ChunkClient`."""
+    """The methods of `dfs.client.chunks.client.ChunkClient` that the cache uses."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        """Verified bytes of a chunk."""
-        ...
+        """Return verified bytes of a chunk."""
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """The same if it can be had without waiting, else None."""
-        ...
+        """Return verified bytes if that needs no wait, otherwise None."""
 
 
 class _Fetch:
@@ -44,17 +42,16 @@ class _Fetch:
         self.error: DfsError | None = None
 
 
-def _ended() -> DfsError:
+def _shutdown_error() -> DfsError:
     return DfsError("the client has shut down")
 
 
 class ChunkCache:
-    """Least recently used parts of chunks; see the module's docstring."""
+    """An LRU cache of chunk parts that holds up to `budget` bytes."""
 
-    def __init__(self, chunks: ChunkSource, nursery: trio.Nursery, budget: int = BUDGET) -> None:
-        """Read through `chunks`; fetches run in `nursery`."""
+    def __init__(self, chunks: ChunkSource, tasks: BackgroundTasks, budget: int = BUDGET) -> None:
         self._chunks = chunks
-        self._nursery = nursery
+        self._tasks = tasks
         self.budget = budget
         self._parts: dict[Key, memoryview] = {}
         self._fetches: dict[Key, _Fetch] = {}
@@ -63,7 +60,7 @@ class ChunkCache:
         self._misses = 0
 
     def statistics(self) -> dict[str, Any]:
-        """Counters for people."""
+        """Return counters for metrics and tests."""
         return {
             "parts": len(self._parts),
             "used": self._used,
@@ -76,9 +73,9 @@ class ChunkCache:
     async def read(
         self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False
     ) -> Pieces:
-        """Views that together are the range; does not yield when all of it is cached.
+        """Return a range of a chunk as a list of views. Does not yield if all of it is cached.
 
-        `small`: fetch 64 KiB blocks rather than 1 MiB.  Raises the `DfsError` of the fetch.
+        `small`: fetch 64 KiB blocks instead of 1 MiB. Raises the `DfsError` of a failed fetch.
         """
         pieces: Pieces = []
         end = offset + length
@@ -86,7 +83,7 @@ class ChunkCache:
         while offset < end:
             key, data = self._find(chunk_id, offset, small)
             if data is None and small and key[1] == SMALL and key not in self._fetches:
-                data = self._take(key, chunk_length)
+                data = self._read_nowait(key, chunk_length)
             begin = offset - key[1] * key[2]
             count = min(end - offset, key[1] - begin)
             if data is not None:
@@ -98,7 +95,7 @@ class ChunkCache:
                 waiting.append((len(pieces), begin, count, fetch))
                 pieces.append(memoryview(b""))
             offset += count
-        for index, begin, count, fetch in waiting:  # all of them are under way by now
+        for index, begin, count, fetch in waiting:  # all fetches have been started
             await fetch.done.wait()
             if fetch.error is not None:
                 raise fetch.error
@@ -107,7 +104,7 @@ class ChunkCache:
         return pieces
 
     def prefetch(self, chunk_id: bytes, offset: int, length: int, chunk_length: int) -> None:
-        """Start fetching what of a range is neither cached nor on its way."""
+        """Start fetching the parts of a range that are neither cached nor being fetched."""
         run: list[Key] = []
         for number in range(offset // LARGE, -(-(offset + length) // LARGE)):
             key = (chunk_id, LARGE, number)
@@ -115,10 +112,10 @@ class ChunkCache:
             if absent:
                 run.append(key)
             if run and (not absent or len(run) == TOGETHER):
-                self._start_run(run, chunk_length)
+                self._start_adjacent(run, chunk_length)
                 run = []
         if run:
-            self._start_run(run, chunk_length)
+            self._start_adjacent(run, chunk_length)
 
     def _find(self, chunk_id: bytes, offset: int, small: bool) -> tuple[Key, memoryview | None]:
         parts = self._parts
@@ -131,8 +128,8 @@ class ChunkCache:
             parts[key] = data  # most recently used is last
         return key, data
 
-    def _take(self, key: Key, chunk_length: int) -> memoryview | None:
-        """A block that need not be waited for: a task would cost more than reading it."""
+    def _read_nowait(self, key: Key, chunk_length: int) -> memoryview | None:
+        """Read a block directly if that needs no wait, which is cheaper than starting a task."""
         chunk_id, size, number = key
         offset = size * number
         data = self._chunks.read_nowait(chunk_id, offset, min(size, chunk_length - offset))
@@ -144,32 +141,31 @@ class ChunkCache:
 
     def _start(self, key: Key, chunk_length: int) -> _Fetch:
         fetch = self._fetches[key] = _Fetch()
-        self._nursery.start_soon(self._run, key, chunk_length, fetch)
+        self._tasks.start_soon(self._fetch_one, key, chunk_length, fetch)
         return fetch
 
-    def _start_run(self, run: list[Key], chunk_length: int) -> None:
-        """Start one fetch of adjacent parts."""
+    def _start_adjacent(self, run: list[Key], chunk_length: int) -> None:
         if len(run) == 1:
             self._start(run[0], chunk_length)
             return
         for key in run:
             self._fetches[key] = _Fetch()
-        self._nursery.start_soon(self._run_together, run, chunk_length)
+        self._tasks.start_soon(self._fetch_adjacent, run, chunk_length)
 
-    async def _run_together(self, run: list[Key], chunk_length: int) -> None:
+    async def _fetch_adjacent(self, run: list[Key], chunk_length: int) -> None:
         chunk_id, size, first = run[0]
         offset = size * first
         length = min(size * len(run), chunk_length - offset)
         try:
             data = memoryview(await self._chunks.read(chunk_id, offset, length))
-        except DfsError:  # perhaps no server has all of it: what each of them has may do
+        except DfsError:  # the parts may still be readable one by one
             for key in run:
-                self._nursery.start_soon(self._run, key, chunk_length, self._fetches[key])
+                self._tasks.start_soon(self._fetch_one, key, chunk_length, self._fetches[key])
             return
-        except BaseException:  # the end of the mount: who waits must not go on without the bytes
+        except BaseException:  # shutdown: waiting readers must fail, not continue without data
             for key in run:
                 fetch = self._fetches.pop(key)
-                fetch.error = _ended()
+                fetch.error = _shutdown_error()
                 fetch.done.set()
             raise
         for at, key in enumerate(run):
@@ -178,7 +174,7 @@ class ChunkCache:
             self._add(key, fetch.data)
             fetch.done.set()
 
-    async def _run(self, key: Key, chunk_length: int, fetch: _Fetch) -> None:
+    async def _fetch_one(self, key: Key, chunk_length: int, fetch: _Fetch) -> None:
         chunk_id, size, number = key
         offset = size * number
         try:
@@ -188,7 +184,7 @@ class ChunkCache:
         except DfsError as e:
             fetch.error = e
         except BaseException:
-            fetch.error = _ended()
+            fetch.error = _shutdown_error()
             raise
         finally:
             del self._fetches[key]
@@ -210,7 +206,7 @@ class ChunkCache:
 
 
 def join(pieces: Iterable[Buffer], length: int) -> Buffer:
-    """One buffer of `length` bytes from pieces; no copy when there is just one."""
+    """Join pieces into one buffer of `length` bytes. A single piece is not copied."""
     found = list(pieces)
     if len(found) == 1 and len(found[0]) == length:
         return found[0]

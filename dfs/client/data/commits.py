@@ -1,14 +1,14 @@
-"""Commits of what was written to files: see `dfs.client.data.files` for the contract.
+"""Committing the buffered writes of one file.
 
-A commit is, in this order: upload what is left, packed into shared chunks; a `sync` barrier, after
-which the chunks are durable on W servers; one transaction with the extents, size and times.  So a
-commit never names a chunk that could be lost.  Up to 4 KiB need no chunk at all: they are inline
-extents.  Scattered writes that are too many for one transaction are committed in several, in the
-order of their offsets.
+A commit uploads the remaining data, waits until the chunks are durable on W chunkservers, and then
+commits the extents, size and times in one transaction. It therefore never references a chunk that
+could be lost. A few KiB need no chunk and become inline extents. Writes that do not fit into one
+transaction are committed in several, in the order of their offsets.
 
-What is appended is the *tail* of the buffer: it lies where the file seems to end, and the
-transaction puts it where it does.  A second commit would put it there twice, and anything else over
-what others have written since; so after a lost answer the home is asked first (`Session.outcome`).
+Appended data has a provisional offset in the buffer (`OpenFile.append_start`), and the transaction
+moves it to the real end of the file. Repeating a commit would append the data twice, or overwrite
+newer writes of other clients. After a lost reply, the client therefore first asks the leader for
+the outcome (`Session.outcome`).
 """
 
 import errno
@@ -18,15 +18,17 @@ from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 import trio
 
+from dfs.client.data.compaction import Compactor
 from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents
 from dfs.client.data.dirty import DirtyFiles
-from dfs.client.data.openfile import OpenFile, append_offset
+from dfs.client.data.file_table import FileTable
+from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
 from dfs.client.data.quota import Quota
 from dfs.client.data.uploads import ChunkUploader
+from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
 from dfs.client.posix.attributes import fs_error, get_inode
 from dfs.client.session.commit_trace import CommitTrace
@@ -38,350 +40,326 @@ from dfs.volume.lock_requests import WAIT
 from dfs.volume.locks import END, EXCLUSIVE, LockTarget, RangeLock
 from dfs.volume.view import Txn
 
-if TYPE_CHECKING:
-    from dfs.client.data.compaction import Compactor
-
 log = logging.getLogger(__name__)
 
-TURNS = 1 << 63  # of inodes for which locks say whose turn it is to append
-PATIENCE = 2.0  # seconds that somebody waits for his turn
-REST = 0.25  # seconds in which the rest of what is being appended comes
-LOOK = 32  # commits of a file, of which one looks whether it is cut to pieces
-INLINE_LEASED = 16 << 10  # bytes that need no chunk under the delegation: many share one entry
+INLINE_LEASED = 16 << 10  # inline limit under the write lease, where commits share journal entries
+SCAN_EVERY = 32  # under the write lease, one commit in so many checks for fragmentation
+APPEND_REST_TIMEOUT = 0.25  # seconds that a commit waits for the rest of a split append
+APPEND_LOCK_TIMEOUT = 2.0  # seconds
+APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's append lock
+_APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
+
+_Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
 
 
 class _Dropped(FsError):
-    """The data of a commit was dropped before the commit took place."""
+    """The writes of a commit were dropped before its transaction ran."""
 
 
 class FileCommitter:
-    """Commits dirty files of one client, each by itself."""
+    """Turns the write buffer of a file into chunks and a transaction."""
 
     def __init__(
         self,
         session: Session,
         contents: FileContents,
         quota: Quota,
+        table: FileTable,
         dirty: DirtyFiles,
         uploads: ChunkUploader,
-        forget: Callable[[OpenFile], None],
+        errors: WriteErrors,
+        compactor: Compactor,
     ) -> None:
-        """Compose; `forget` is called with files that may be of no use any more."""
-        self.inline = True  # a few bytes may lie beside names and sizes, where servers read them
-        self.count = 0
-        self.compactor: Compactor | None = None
-        self.moved: Callable[[int], None] | None = None  # told of files whose appended data was
-        # Told of inodes of which changes are lost, or may be: each who has them open has to know.
-        self.lost: Callable[[set[int]], None] = lambda _inos: None
+        self.count = 0  # of successful commits
+        self._inline = True
         self._session = session
         self._contents = contents
         self._quota = quota
+        self._table = table
         self._dirty = dirty
         self._uploads = uploads
-        self._forget = forget
+        self._errors = errors
+        self._compactor = compactor
         self._clock = session.cluster.clock
 
-    def commit_nowait(self, file: OpenFile, *, settling: bool = False) -> bool:
-        """Commit a few dirty bytes without waiting, under the delegation; False where it cannot be.
+    def disable_inline(self) -> None:
+        """Store all data in chunks, as encryption requires: metadata nodes can read inline data."""
+        self._inline = False
 
-        `settling`: the caller then waits for the session to `sync`, in the same step.
-        A crash still leaves a prefix of what was done here: see `dfs.client.session.write_lease`.
+    def commit_nowait(self, file: OpenFile, *, syncing: bool = False) -> bool:
+        """Fast path of `commit`, for inline data under the write lease. False: use `commit`.
+
+        The commit is local; see `dfs.client.session.write_lease` for what a crash leaves of it.
+        `syncing`: the caller syncs the session in the same step.
         """
         buffer = file.buffer
         if not buffer.size:
-            return file.error is None and file.cut < 0
+            return file.error is None and file.truncating_to < 0
         if (
-            not self._session.here
+            not self._session.commits_locally
             or file.error is not None
-            or file.doubt is not None
+            or file.in_doubt is not None
             or file.orphan
             or file.lock.locked()
-            or file.rest is not None
-            or buffer.size > (INLINE_LEASED if self.inline else 0)
-            or buffer.uploading
+            or file.append_rest is not None
+            or buffer.size > (INLINE_LEASED if self._inline else 0)
+            or buffer.has_uploads
         ):
             return False
-        segments, upto = buffer.segments(), self._dirty.unsaved.position(file.ino)
+        segments, position = buffer.segments(), self._dirty.recorder.position(file.ino)
         try:
-            done = self._session.transact_nowait(
-                self._publication(file, buffer, segments, upto, here=True), settling=settling
-            )
+            op = self._make_operation(file, buffer, segments, position, leased=True)
+            done = self._session.transact_nowait(op, settling=syncing)
         except FsError:
-            return False  # whoever waits for it will meet this again, and can handle it
+            return False  # `commit` meets the same error and handles it
         if done is None:
             return False
         self._dirty.size -= buffer.size
-        buffer.clear()  # nothing can have been written meanwhile
-        self._note(file, segments, 0.0, *done[0])
-        self._dirty.unsaved.data_committed(file.ino, upto)
+        buffer.clear()  # nothing has yielded, so there are no newer writes
+        self._finish(file, segments, 0.0, *done[0])
+        self._dirty.recorder.data_committed(file.ino, position)
         return True
 
-    async def commit(self, file: OpenFile) -> None:
-        """Commit what is dirty of a file; raises `FsError`."""
-        async with file.lock:
-            await self.commit_now(file)
+    async def commit_inode(self, ino: int) -> None:
+        """Commit the inode's writes, if any, so that they cannot undo the change that follows."""
+        if file := self._dirty.files.get(ino):
+            file.end_append()
+            if not self.commit_nowait(file):
+                await self.commit(file)
 
-    async def commit_now(self, file: OpenFile) -> None:
-        """`commit` for who has the lock."""
-        if file.doubt is not None:
-            await self._decide(file, *file.doubt)
+    async def commit(self, file: OpenFile) -> None:
+        """Commit the file's buffered writes. Raises `FsError`, but not the file's pending error."""
+        async with file.lock:
+            await self.commit_locked(file)
+
+    async def commit_locked(self, file: OpenFile) -> None:
+        """`commit` for a caller that holds `file.lock`."""
+        if file.in_doubt is not None:
+            await self._resolve_doubt(file, file.in_doubt)
         if not file.buffer:
             return
         if file.orphan and not file.handles:
             self._dirty.drop(file)
-            self._forget(file)
             return
         began, buffer = self._clock.monotonic(), file.buffer
         try:
             while True:
-                if file.rest is not None:
-                    await self._whole(file)
-                upto = self._dirty.unsaved.position(file.ino)
-                segments, oldest = await self._store(buffer)
+                if file.append_rest is not None:
+                    await _wait_for_whole_append(file)
+                position = self._dirty.recorder.position(file.ino)
+                segments, oldest = await self._store_chunks(buffer)
                 try:
-                    segments, done = await self._publish(file, buffer, segments, oldest, upto)
-                except Outdated as e:
-                    log.debug("storing the data of inode %x again: %s", file.ino, e)
-                else:
+                    last, done = await self._commit_extents(
+                        file, buffer, segments, oldest, position
+                    )
                     break
-            size, crowded = done
-        except _Dropped:  # and that is told, if there is anything to tell
+                except Outdated as e:  # a GC cycle may have deleted the chunks
+                    log.debug("storing the data of inode %x again: %s", file.ino, e)
+        except _Dropped:  # the code that dropped the writes has recorded any loss
             return
         except FsError as e:
-            if e.errno == errno.ESTALE:  # the file is gone
+            if e.errno == errno.ESTALE:  # the file was deleted
                 self._dirty.drop(file)
-                self._forget(file)
-                raise self.gone(file, e) from e
+                raise self._errors.translate_stale(file, e) from e
             raise
         except DfsError as e:
             raise FsError(f"write-back of inode {file.ino:x}: {e}", e.errno) from e
-        self._committed(file, segments, began, size, crowded)
-        self._dirty.unsaved.data_committed(file.ino, upto)
+        self._remove_segments(file, last)
+        self._finish(file, last, began, *done)
+        self._dirty.recorder.data_committed(file.ino, position)
 
-    async def _publish(
+    async def _store_chunks(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
+        """Make the buffered data durable on the chunkservers, unless it can be stored inline.
+
+        Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
+        """
+        limit = INLINE_LEASED if self._session.commits_locally else INLINE
+        if self._inline and buffer.size <= limit and not buffer.has_uploads:
+            return buffer.segments(), 0
+        self._start_uploads(buffer)
+        # Commit the buffer as it is now, even if parts are overwritten during the upload. The
+        # result is then a state that the file really had, and a busy file still makes progress.
+        segments = buffer.segments()
+        uploads = dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
+        return segments, await self._uploads.wait_durable(list(uploads))
+
+    def _start_uploads(self, buffer: WriteBuffer) -> None:
+        first = not buffer.has_uploads
+        uploads = buffer.pack()
+        for upload in uploads:
+            # The put of a single chunk also syncs it, which saves the round trip of a barrier.
+            self._uploads.start(upload, durable=first and len(uploads) == 1)
+
+    async def _commit_extents(
         self,
         file: OpenFile,
         buffer: WriteBuffer,
         segments: list[DirtySegment],
         oldest: int,
-        upto: int,
-    ) -> tuple[list[DirtySegment], tuple[int, bool]]:
-        """Commit stored segments; returns those of the last transaction, and its result.
+        position: int,
+    ) -> tuple[list[DirtySegment], _Result]:
+        """Commit stored segments, in several transactions if they are too many for one.
 
-        The caller notes that one.  It holds all that was appended, which must stay in one piece,
-        and only its commit tells `ChangeRecorder` that the writes up to `upto` are in the file.
+        Returns the segments and the result of the last transaction, which the caller finishes. It
+        contains all appended data, which must stay in one piece. Only that transaction tells the
+        `ChangeRecorder` that the writes up to `position` are being committed.
         """
-        most = len(segments)  # in one transaction
+        limit = len(segments)  # per transaction
         while True:
-            placed = len(segments)  # those that may go ahead
-            if file.tail >= 0:
-                placed = bisect_right(segments, file.tail, key=attrgetter("end"))
-            last = placed == 0 or len(segments) <= most
-            part = segments if last else segments[: min(most, placed)]
-            sent = CommitTrace()
-            if last:
-                sent = CommitTrace(
-                    partial(self._dirty.unsaved.data_committing, file.ino, upto, file.tail >= 0)
-                )
-            publish = self._publication(file, buffer, part, upto, last=last)
+            fixed, appends = len(segments), file.append_start >= 0
+            if appends:  # only the segments before the appended data may go ahead
+                fixed = bisect_right(segments, file.append_start, key=attrgetter("end"))
+            last = fixed == 0 or len(segments) <= limit
+            part = segments if last else segments[: min(limit, fixed)]
+            record = partial(self._dirty.recorder.data_committing, file.ino, position, appends)
+            attempt = CommitInDoubt(
+                CommitTrace(record) if last else CommitTrace(), part, last and appends
+            )
+            op = self._make_operation(file, buffer, part, position, last=last)
             try:
-                done = await self._transact(file, part, publish, oldest, sent, last=last)
+                done = await self._transact(file, op, oldest, attempt)
             except TooLarge:
-                if len(part) == 1 or placed == 0:
+                if len(part) == 1 or fixed == 0:
                     raise
-                most = len(part) // 2
+                limit = len(part) // 2
                 continue
             if last:
                 return part, done
-            self._forget_segments(file, part)
-            file.span, file.size, file.rewritten = None, done[0], True
+            self._remove_segments(file, part)
+            file.cached_extents, file.size, file.rewritten = None, done[0], True
             self._quota.committed(file, done[0])
             segments = segments[len(part) :]
             await trio.lowlevel.checkpoint()
 
-    async def _whole(self, file: OpenFile) -> None:
-        """Wait for the rest of what is being appended: nobody may get in between."""
-        with trio.move_on_after(REST):
-            while file.rest is not None:
-                await file.rest.wait()
-        file.whole()
-
-    async def _transact(
-        self,
-        file: OpenFile,
-        segments: list[DirtySegment],
-        publish: Callable[[Txn], tuple[int, bool]],
-        oldest: int,
-        sent: CommitTrace,
-        *,
-        last: bool,
-    ) -> tuple[int, bool]:
-        """Commit segments once, or leave a doubt.
-
-        Where many append, those that are always too late get a turn.
-        """
-        buffer, locks, appended = file.buffer, self._session.locks, last and file.tail >= 0
-        place, lock = (
-            LockTarget(file.ino | TURNS, flock=False),
-            RangeLock(0, END, EXCLUSIVE, (0, 1)),
-        )
-        asked = False
-
-        async def turn() -> None:
-            nonlocal asked
-            asked = True
-            with trio.move_on_after(PATIENCE):
-                try:
-                    await locks.request(WAIT, place, lock)
-                except FsError as e:
-                    log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
-
-        try:
-            return await self._session.transact(
-                publish, oldest=oldest, kept=True, sent=sent, turn=turn if appended else None
-            )
-        except DfsError:
-            if sent.in_doubt and file.buffer is buffer:
-                file.doubt = sent, segments, appended
-            raise
-        finally:
-            if asked:
-                locks.unlock(place, lock)
-
-    async def _decide(
-        self, file: OpenFile, sent: CommitTrace, segments: list[DirtySegment], appended: bool
-    ) -> None:
-        """Find out what became of a commit, and forget its segments if they are in the file.
-
-        If nobody knows, what was appended is given up, which is told; the rest is committed again.
-        """
-        buffer = file.buffer
-        done = await self._session.outcome(sent)
-        if file.buffer is not buffer:
-            return
-        file.doubt = None
-        if not done and (done is False or not appended):
-            return
-        size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
-        if file.buffer is buffer:
-            self._committed(file, segments, self._clock.monotonic(), size, crowded=False)
-            if done is None:
-                what = "the outcome of an append is unknown"
-                self.lose(file, fs_error(errno.EIO, f"inode {file.ino:x}: {what}"))
-
-    def _committed(
-        self, file: OpenFile, segments: list[DirtySegment], began: float, size: int, crowded: bool
-    ) -> None:
-        """Note that segments were committed by a transaction begun at `began`."""
-        self._forget_segments(file, segments)
-        self._note(file, segments, began, size, crowded)
-
-    def _forget_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
-        before = file.buffer.size
-        file.buffer.forget(segments)
-        self._dirty.size -= before - file.buffer.size
-
-    def _note(
-        self, file: OpenFile, segments: list[DirtySegment], began: float, size: int, crowded: bool
-    ) -> None:
-        """The same, when they have left the buffer."""
-        if file.held:
-            self._quota.committed(file, size)
-        self._dirty.files.pop(file.ino, None)
-        if file.tail >= 0:
-            if self.moved is not None and size != segments[-1].end:
-                self.moved(file.ino)
-            self._follow(file, size)
-        if file.buffer.size:
-            file.dirty_since = began
-            self._dirty.files[file.ino] = file
-        elif not file.lost:
-            file.error = None  # what failed before has been made up for
-        self.count += 1
-        file.span, file.size, file.rewritten = None, size, True
-        if crowded and self.compactor:
-            bulk = isinstance(segments[0].source, ChunkUpload)
-            self.compactor.want(file, segments[0].start, segments[-1].end, bulk=bulk)
-        self._forget(file)
-
-    def _follow(self, file: OpenFile, size: int) -> None:
-        """Have what was appended since the last commit come after the `size` bytes there are."""
-        rest = file.buffer.size and file.buffer.overlapping(file.tail, sys.maxsize)
-        if not rest:
-            file.tail = -1
-            return
-        start = max(rest[0].start, file.tail)
-        at = file.place(size)
-        file.buffer.shift(start, at - start)
-        file.tail = at
-
-    async def _store(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
-        """Make the bytes of the dirty segments durable, unless they are few enough to be inline.
-
-        Returns the segments, and the stamp of the chunk among them that was sent first, 0 for none.
-        """
-        limit = INLINE_LEASED if self._session.here else INLINE
-        if self.inline and buffer.size <= limit and not buffer.uploading:
-            return buffer.segments(), 0
-        self._pack(buffer)
-        # All of them, though some may be written over before the last chunk is stored: what is
-        # committed is the file as it was at one moment, and never nothing, however fast it changes.
-        segments = buffer.segments()
-        wanted = list(
-            dict.fromkeys(s.source for s in segments if isinstance(s.source, ChunkUpload))
-        )
-        return segments, await self._uploads.store(wanted)
-
-    def _pack(self, buffer: WriteBuffer) -> None:
-        """Send what is in no chunk yet, adjacent pieces together, short ones in shared chunks."""
-        lone = not buffer.uploading
-        uploads = buffer.pack()
-        for upload in uploads:
-            # A lone chunk is synced by its put, which saves the round trip of a barrier.
-            self._uploads.send(upload, durable=lone and len(uploads) == 1)
-
-    def _publication(
+    def _make_operation(
         self,
         file: OpenFile,
         buffer: WriteBuffer,
         segments: list[DirtySegment],
-        upto: int,
+        position: int,
         *,
-        here: bool = False,
+        leased: bool = False,
         last: bool = True,
-    ) -> Callable[[Txn], tuple[int, bool]]:
-        """The transaction with the extents of stored segments of a buffer, the size and the times.
+    ) -> Callable[[Txn], _Result]:
+        """Return the operation that writes the extents of `segments`, the size and the times.
 
-        `upto`: the `ChangeRecorder.position` of the segments.  `here`: it is committed under the delegation;
-        then only one of `LOOK` commits counts the extents that are there.  `last`: no more of the
-        segments follow in another transaction.
+        `position` is the `ChangeRecorder.position` of the segments. `leased`: the operation runs
+        under the write lease. `last`: no further transaction of this commit follows.
         """
-        ino, mtime, tail = file.ino, file.mtime, file.tail if last else -1
+        ino, mtime, start = file.ino, file.mtime, file.append_start if last else -1
         new = extents_of(segments)
-        before = [s for s in segments if s.start < tail][-1:] if segments[0].start < tail else []
-        file.looks += 1
-        look = not here or file.looks % LOOK == 0
+        before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
+        file.commit_count += 1
+        scan = not leased or file.commit_count % SCAN_EVERY == 0
 
-        def publish(txn: Txn) -> tuple[int, bool]:
-            if file.buffer is not buffer:  # a transaction may wait for another session
+        def op(txn: Txn) -> _Result:
+            if file.buffer is not buffer:  # the transaction may have waited for a new session
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode, placed = get_inode(txn, ino), new
-            if tail >= 0 and (by := append_offset(inode.size, tail, before) - tail):
-                placed = shift_extents(new, tail, by)
-            done = self._contents.publish(txn, ino, placed, mtime, look=look, inode=inode)
-            if tail >= 0 and isinstance(txn, LocalTxn):
-                self._dirty.unsaved.append_placing(ino, upto)
+            if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
+                placed = shift_extents(new, start, shift)
+            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan)
+            if start >= 0 and isinstance(txn, LocalTxn):
+                self._dirty.recorder.append_placing(ino, position)
             return done
 
-        return publish
+        return op
 
-    def lose(self, file: OpenFile, error: FsError) -> None:
-        """What was written to the file, by whomever here, is lost or may be."""
-        file.error, file.lost = error, True
-        self.lost({file.ino})
+    async def _transact(
+        self, file: OpenFile, op: Callable[[Txn], _Result], oldest: int, attempt: CommitInDoubt
+    ) -> _Result:
+        """Run one transaction. If its outcome stays unknown, keep `attempt` in `file.in_doubt`.
 
-    def gone(self, file: OpenFile, error: FsError) -> FsError:
-        """What is told who has a file open that is gone: programs have never heard of ESTALE."""
-        if self._session.generation < 2:  # an older program removed it, or it is a past state
-            return error
-        return fs_error(errno.EIO, f"inode {file.ino:x} was removed while the session was lost")
+        An append that keeps conflicting takes the file's append lock, so that it is not starved.
+        """
+        buffer, locks, trace = file.buffer, self._session.locks, attempt.trace
+        target, requested = LockTarget(file.ino | APPEND_LOCK_BIT, flock=False), False
+
+        async def take_append_lock() -> None:
+            nonlocal requested
+            requested = True
+            with trio.move_on_after(APPEND_LOCK_TIMEOUT):
+                try:
+                    await locks.request(WAIT, target, _APPEND_LOCK)
+                except FsError as e:
+                    log.debug("cannot get the append lock of inode %x: %s", file.ino, e)
+
+        turn = take_append_lock if attempt.has_appends else None
+        try:
+            return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
+        except DfsError:
+            if trace.in_doubt and file.buffer is buffer:
+                file.in_doubt = attempt
+            raise
+        finally:
+            if requested:
+                locks.unlock(target, _APPEND_LOCK)
+
+    async def _resolve_doubt(self, file: OpenFile, doubt: CommitInDoubt) -> None:
+        """Find out whether an earlier commit took effect, and finish it if so.
+
+        If the outcome cannot be determined, plain writes stay buffered and are committed again. A
+        commit with appended data is not repeated, and is reported as lost.
+        """
+        buffer = file.buffer
+        committed = await self._session.outcome(doubt.trace)
+        if file.buffer is not buffer:
+            return
+        file.in_doubt = None
+        if committed is False or (committed is None and not doubt.has_appends):
+            return
+        size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+        if file.buffer is buffer:
+            self._remove_segments(file, doubt.segments)
+            self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)
+            if committed is None:
+                what = f"inode {file.ino:x}: the outcome of an append is unknown"
+                self._errors.record_file_loss(file, fs_error(errno.EIO, what))
+
+    def _remove_segments(self, file: OpenFile, segments: list[DirtySegment]) -> None:
+        before = file.buffer.size
+        file.buffer.remove_committed(segments)
+        self._dirty.size -= before - file.buffer.size
+
+    def _finish(
+        self, file: OpenFile, done: list[DirtySegment], began: float, size: int, fragmented: bool
+    ) -> None:
+        """Update the file's state after the committed segments have left its buffer."""
+        if file.reserved:
+            self._quota.committed(file, size)
+        self._dirty.files.pop(file.ino, None)
+        if file.append_start >= 0:
+            if size != done[-1].end:
+                for listener in self._table.listeners:
+                    listener.append_moved(file.ino)
+            _rebase_appended(file, size)
+        if file.buffer.size:
+            file.dirty_since = began
+            self._dirty.files[file.ino] = file
+        elif file.error is not None and not file.error.data_lost:
+            file.error = None  # the retry has succeeded
+        self.count += 1
+        file.cached_extents, file.size, file.rewritten = None, size, True
+        if fragmented:
+            bulk = isinstance(done[0].source, ChunkUpload)
+            self._compactor.schedule(file, done[0].start, done[-1].end, bulk=bulk)
+        self._table.remove_if_unused(file)
+
+
+async def _wait_for_whole_append(file: OpenFile) -> None:
+    """Wait for the rest of a split append, so that no other client can append in between."""
+    with trio.move_on_after(APPEND_REST_TIMEOUT):
+        while file.append_rest is not None:
+            await file.append_rest.wait()
+    file.end_append()
+
+
+def _rebase_appended(file: OpenFile, size: int) -> None:
+    """Move the data that was appended during a commit to the new end of the file."""
+    rest = file.buffer.size and file.buffer.overlapping(file.append_start, sys.maxsize)
+    if not rest:
+        file.append_start = -1
+        return
+    start, at = max(rest[0].start, file.append_start), file.place_appended(size)
+    file.buffer.shift(start, at - start)
+    file.append_start = at

@@ -1,4 +1,4 @@
-"""Content of files as operations on a transaction: pure, as `dfs.client.posix` is for names."""
+"""Operations on the contents of files, as pure functions on a transaction."""
 
 import errno
 from collections.abc import Iterator, Sequence
@@ -14,75 +14,65 @@ from dfs.volume.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn
 
 INLINE = 4 << 10  # bytes up to which a commit needs no chunk
-CROWDED = 32  # extents in 4 MiB of a file that call for compaction
-# Inline extents that count as one: they are read from memory, not from a chunk each, and joining
-# many of them at once writes little more than they hold, above all where a file grows by them.
+FRAGMENTED = 32  # extents per 4 MiB of a file that trigger compaction
+# So many inline extents count as one. They are read from memory and not from a chunk each, and
+# merging many at once writes little more than their data, especially in a growing file.
 INLINE_SHARE = 8
-SHORT = 128  # bytes of an item beyond which it is an inline extent
-NEAR = 16 << 20  # bytes between extents that are still looked up together
-COUNTED = 1000  # extents beyond a new end that are looked at to know what is cut off
-STEP = 256  # extents that a copy or a new hole handles in one transaction; each is 16 KiB at most
+MAX_CHUNK_ITEM = 128  # bytes; a longer extent item must be inline
+NEAR = 16 << 20  # extents up to so many bytes apart are looked up together
+MAX_COUNTED = 1000  # extents that a truncation reads to count the data that it removes
+STEP = 256  # extents (of up to 16 KiB each) that a copy or hole punch handles per transaction
 
 
 class FileContents:
-    """The operations, bound to the volume's namespace (for its usage and quota).
+    """The operations that change a file's extents, and with them its inode and the volume's usage.
 
-    `clear_privileges`: whether changing content clears set-ID bits and file capabilities here.
+    `clear_privileges`: a change of contents also clears set-ID bits and file capabilities.
     """
 
     def __init__(self, namespace: Namespace, *, clear_privileges: bool) -> None:
-        """Keep both."""
         self._namespace = namespace
         self._clear_privileges = clear_privileges
 
-    def publish(
-        self,
-        txn: Txn,
-        ino: int,
-        new: Sequence[extents.Extent],
-        now: int,
-        *,
-        look: bool = True,
-        inode: Inode | None = None,
+    def write(
+        self, txn: Txn, ino: int, inode: Inode, new: list[extents.Extent], now: int, *, scan: bool
     ) -> tuple[int, bool]:
-        """Put extents over what the file held; returns (its size, whether to compact it).
+        """Write extents over the file's contents. Returns (new size, whether it is fragmented).
 
-        `now`: the time at which this changes the file; 0 leaves its times alone.  The volume's
-        quota was asked when the writes were accepted.  `look`: whether to find out how many extents
-        there are; without, no more of them are looked up than matter, which nobody may have to
-        judge: only under the delegation.  `inode`: if the caller has just read it.
+        `now` is the modification time; 0 leaves the times alone. The quota was checked when the
+        writes were accepted. `scan=False` skips counting the existing extents. It also records no
+        read for conflict detection, so it is only correct under the write lease.
         """
-        inode = inode or get_inode(txn, ino)
         size = max(inode.size, new[-1].end)
-        few = None not in [e.data for e in new]
-        crowded, gaps = False, holes.known(inode.flags, inode.dataver)
+        all_inline = None not in [e.data for e in new]
+        fragmented, gaps = False, holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else extents.beyond(new, inode.size)
-        for run in nearby_runs(new) if len(new) > 1 else [list(new)]:
+        for run in nearby_runs(new) if len(new) > 1 else [new]:
             start, end = run[0].offset, run[-1].end
-            if not inode.dataver:  # nothing was ever written, and whoever does so now conflicts
+            if not inode.dataver:  # the file is empty, and a concurrent first write conflicts
                 txn.reads(items.group(ino, items.EXTENT))
                 for extent in run:
                     _, key, value = extent.put(ino)
                     txn.put(key, value)
                 continue
-            if look:
+            if scan:
                 old, seen = find_overwritten(txn, ino, [(e.offset, e.end + 1) for e in run])
                 windows = 1 + (end - start) // items.MAX_EXTENT
-                # The look at what is there reaches a window back: hence the one more.
-                crowded = crowded or seen > CROWDED * (windows + 1)
-            elif start >= inode.size and (not few or end - start >= INLINE):
-                old = []  # nothing is beyond the end, and nothing will be joined with what is
+                # The scan also covers the preceding window.
+                fragmented = fragmented or seen > FRAGMENTED * (windows + 1)
+            elif start >= inode.size and (not all_inline or end - start >= INLINE):
+                old = []  # an append that will not be merged needs no lookup
             else:
                 old = find_extents(txn, ino, start, end + 1)
             if gaps:
                 data += sum([e.length for e in run]) - extents.shared(run, old)
-            joined = merge_inline(old, run) if few and old else run
+            joined = merge_inline(old, run) if all_inline and old else run
             txn.extend(extents.plan_write(ino, old, joined))
         self._changed(txn, ino, inode, size, now, data, admitted=True)
-        return size, crowded
+        return size, fragmented
 
     def truncate(self, txn: Txn, ino: int, size: int, now: int) -> None:
-        """Cut or extend (with zeros) the file."""
+        """Shrink the file, or extend it with zeros."""
         inode, data = _regular(txn, ino), 0
         if size < inode.size:
             if holes.known(inode.flags, inode.dataver):
@@ -93,14 +83,14 @@ class FileContents:
     def replace(
         self, txn: Txn, ino: int, seen: Sequence[extents.Extent], new: Sequence[extents.Extent]
     ) -> bool:
-        """Put other extents with the same bytes in place; False if they are not `seen` any more."""
+        """Replace `seen` by extents with the same bytes. Returns False if `seen` is outdated."""
         start, end = seen[0].offset, seen[-1].end
         old = overlapping(scan_extents(txn, ino, start, end), start, end)
         if old != list(seen):
             return False
         txn.extend(extents.plan_write(ino, old, new))
         inode = get_inode(txn, ino)
-        if gaps := holes.known(inode.flags, inode.dataver):  # zeros may be where there were some
+        if gaps := holes.known(inode.flags, inode.dataver):  # the new extents may fill holes
             gaps += sum([e.length for e in old]) - sum([e.length for e in new])
             flags = holes.noted(inode.flags, inode.dataver, gaps)
             if flags != inode.flags:
@@ -108,19 +98,19 @@ class FileContents:
         return True
 
     def clear(
-        self, txn: Txn, ino: int, start: int, end: int, now: int, *, reach: int = 0
+        self, txn: Txn, ino: int, start: int, end: int, now: int, *, min_size: int = 0
     ) -> tuple[int, int]:
-        """Make a hole from `start` towards `end`, and the file at least `reach` long.
+        """Punch a hole from `start` towards `end`, and extend the file to `min_size`.
 
-        Returns the file's size and the end of the hole, which is before `end` if the range holds
-        more than `STEP` extents.
+        Returns the file's size and the end of the hole, which is before `end` if the range has more
+        than `STEP` extents.
         """
         inode, data = _regular(txn, ino), 0
         if start < end:
             old, end = _first_extents(txn, ino, start, end)
             data = -extents.shared([extents.Extent(start, end - start, None)], old)
             txn.extend(extents.plan_punch(ino, old, start, end))
-        size = max(inode.size, reach)
+        size = max(inode.size, min_size)
         if start < end or size != inode.size:
             self._changed(txn, ino, inode, size, now, data)
         return size, end
@@ -128,11 +118,10 @@ class FileContents:
     def clone(
         self, txn: Txn, source: int, start: int, ino: int, at: int, length: int, now: int
     ) -> tuple[int, int]:
-        """Have a part of a file refer to what a part of another one, or of itself, consists of.
+        """Make a range of a file share the extents of another range, which must not overlap it.
 
-        Returns the file's size and the number of bytes copied.  That is less than `length` where
-        the source ends or one of the parts holds more than `STEP` extents, and 0 only at the end of
-        the source.  The two parts must not overlap.
+        Returns the file's size and the number of bytes copied. That is less than `length` if the
+        source ends or a range has more than `STEP` extents. It is 0 only at the end of the source.
         """
         length = max(0, min(length, _regular(txn, source).size - start))
         inode = _regular(txn, ino)
@@ -152,7 +141,7 @@ class FileContents:
         return size, length
 
     def mode_after(self, mode: int) -> int:
-        """Permission bits after a change of content; in force when write(2) returns."""
+        """Return the permission bits after a write. They apply as soon as write(2) returns."""
         return without_privileges(mode) if self._clear_privileges else mode
 
     def _changed(
@@ -166,13 +155,10 @@ class FileContents:
         *,
         admitted: bool = False,
     ) -> None:
-        """What every change of content does to the inode and to the volume's usage.
-
-        `data`: how many bytes more of the file are in extents now.
-        """
+        """Update the inode and the volume's usage. `data` is the change in non-hole bytes."""
         changes: list[fx.Change] = [(items.F_DATAVER, fx.ADD, 1)]
         if now:
-            # The data may be older than a change of attributes or names since it was written.
+            # The attributes or names may have changed after the data was written.
             changes.append((items.F_CTIME, fx.LAST, max(now, inode.ctime)))
             changes.append((items.F_MTIME, fx.LAST, now))
         if size != inode.size:
@@ -198,21 +184,21 @@ def _regular(txn: Txn, ino: int) -> Inode:
 
 
 def _first_extents(txn: Txn, ino: int, start: int, end: int) -> tuple[list[extents.Extent], int]:
-    """About `STEP` extents at most that overlap a range, and the offset up to which that is all."""
+    """Return about `STEP` extents of a range at most, and the offset that they cover up to."""
     found = overlapping(find_extents(txn, ino, start, end, STEP + 1), start, end)
     return (found[:-1], found[-1].offset) if len(found) > STEP else (found, end)
 
 
 def _data_beyond(txn: Txn, ino: int, start: int) -> int:
-    """Bytes of data of a file from `start` on; 0 if that is much, so that it passes for fuller."""
+    """Count the non-hole bytes from `start` on. Too many extents give 0, understating holes."""
     if not start:
         return 0
-    found = find_extents(txn, ino, start, items.MAX_OFFSET, COUNTED + 1)
-    return extents.beyond(found, start) if len(found) <= COUNTED else 0
+    found = find_extents(txn, ino, start, items.MAX_OFFSET, MAX_COUNTED + 1)
+    return extents.beyond(found, start) if len(found) <= MAX_COUNTED else 0
 
 
 def find_data(txn: Txn, ino: int, start: int) -> int:
-    """The first offset from `start` on at which a file has data; raises ENXIO if there is none."""
+    """Return the first offset from `start` on that has data. Raises ENXIO if there is none."""
     size = get_inode(txn, ino).size
     if start < size:
         if overlapping(find_extents(txn, ino, start, start + 1), start, start + 1):
@@ -225,7 +211,7 @@ def find_data(txn: Txn, ino: int, start: int) -> int:
 
 
 def find_hole(txn: Txn, ino: int, start: int) -> int:
-    """The first offset from `start` on at which it has none: at its end, if nowhere else."""
+    """Return the first offset from `start` on that is in a hole, or the end of the file."""
     size = get_inode(txn, ino).size
     if start >= size:
         raise fs_error(errno.ENXIO)
@@ -241,12 +227,12 @@ def find_hole(txn: Txn, ino: int, start: int) -> int:
 
 
 def scan_extents(txn: Txn, ino: int, start: int, end: int) -> list[extents.Extent]:
-    """Committed extents that may overlap a range of a file, in order."""
+    """Return the committed extents that may overlap a range, in order."""
     return extents.decode(txn.scan_range(*extents.bounds(ino, start, end)))
 
 
 def chunks_of(txn: Txn, ino: int) -> list[bytes]:
-    """Chunks that hold a file, in the order of their first use."""
+    """Return the IDs of a file's chunks, in the order of their first use."""
     found = (items.decode_extent(value) for _, value in txn.scan(items.group(ino, items.EXTENT)))
     return list(dict.fromkeys(extent[2] for extent in found if extent[1]))
 
@@ -254,13 +240,12 @@ def chunks_of(txn: Txn, ino: int) -> list[bytes]:
 def find_overwritten(
     txn: Txn, ino: int, ranges: Sequence[tuple[int, int]]
 ) -> tuple[list[extents.Extent], int]:
-    """Committed extents that may overlap ranges (start, end) of a file, and how many there are.
+    """Return the extents that may overlap sorted ranges, and an estimate of the fragmentation.
 
-    Both in order; the number is of all around the first to the last range, roughly if they are
-    many, and of inline extents a few count as one.  Extents do not overlap each other, so of those
-    that begin before a range only the last one may reach into it.  The others are not even read: an
-    append looks at a window full of small ones, who writes here and there at all that a file has.
-    The transaction must have changed none that reach there.
+    The estimate counts all extents from the first to the last range, with a discount for inline
+    ones. Of the extents that begin before a range, only the last can reach into it. The others are
+    not read, which keeps appends and scattered writes cheap. The transaction must not have changed
+    extents in these ranges.
     """
     txn.reads(items.group(ino, items.EXTENT))
     stretch = KeyRangeIndex(txn.view, *extents.bounds(ino, ranges[0][0], ranges[-1][1]))
@@ -268,14 +253,14 @@ def find_overwritten(
         [(items.extent_key(ino, start), items.extent_key(ino, end)) for start, end in ranges]
     )
     sample, each = stretch.sample()
-    inline = sum([len(value) > SHORT for _, value in sample])
+    inline = sum([len(value) > MAX_CHUNK_ITEM for _, value in sample])
     return extents.decode(found), each * (len(sample) - inline + -(-inline // INLINE_SHARE))
 
 
 def crowded_windows(txn: Txn, ino: int, start: int, end: int, many: int) -> list[int]:
-    """Numbers of the aligned windows of 4 MiB of a range in which `many` extents or more begin.
+    """Return the numbers of the 4 MiB windows of a range in which at least `many` extents begin.
 
-    Some more are named where extents were replaced or removed lately.
+    The result may include windows whose extents were recently replaced or removed.
     """
     size = items.MAX_EXTENT
 
@@ -288,26 +273,27 @@ def crowded_windows(txn: Txn, ino: int, start: int, end: int, many: int) -> list
 
 
 def find_extents(
-    txn: Txn, ino: int, start: int, end: int, most: int | None = None
+    txn: Txn, ino: int, start: int, end: int, limit: int | None = None
 ) -> list[extents.Extent]:
-    """Committed extents that may overlap a range of a file, in order, and no others; the first.
+    """Like `scan_extents`, but read only one extent before the range and up to `limit` in it.
 
-    The transaction must have changed none that reach there, and does not record that it looked.
+    The transaction must not have changed extents in the range. The read is not recorded for
+    conflict detection.
     """
     low, _ = extents.bounds(ino, start, start)
     key = items.extent_key(ino, start)
     before = last_before(txn.view, low, key)
-    found = txn.scan_range(key, items.extent_key(ino, end), most)
+    found = txn.scan_range(key, items.extent_key(ino, end), limit)
     return extents.decode(found if before is None else [before, *found])
 
 
 def overlapping(found: Sequence[extents.Extent], start: int, end: int) -> list[extents.Extent]:
-    """Those of the extents that overlap a range."""
+    """Select the extents that overlap a range."""
     return [e for e in found if e.offset < end and e.end > start]
 
 
 def extents_of(segments: Sequence[DirtySegment]) -> list[extents.Extent]:
-    """The extents that stored or short segments become; short neighbours become one."""
+    """Convert uploaded or inline segments to extents. Adjacent inline segments are merged."""
     if len(segments) == 1:
         return [extent_of(segments[0])]
     if any(isinstance(s.source, ChunkUpload) for s in segments):
@@ -328,14 +314,14 @@ def extents_of(segments: Sequence[DirtySegment]) -> list[extents.Extent]:
 
 
 def extent_of(s: DirtySegment) -> extents.Extent:
-    """The extent that a stored or short segment becomes."""
+    """Convert an uploaded or inline segment to an extent."""
     if isinstance(s.source, ChunkUpload):
         return extents.in_chunk(s.start, s.length, s.source.chunk_id, s.at, s.source.length)
     return extents.Extent(s.start, s.length, bytes(s.source[s.at : s.at + s.length]))
 
 
 def shift_extents(new: Sequence[extents.Extent], start: int, by: int) -> list[extents.Extent]:
-    """Extents with those from `start` on in another place; one across it becomes two."""
+    """Move the extents from `start` on by `by` bytes. An extent across `start` is split."""
     if not by:
         return list(new)
     found: list[extents.Extent] = []
@@ -348,7 +334,7 @@ def shift_extents(new: Sequence[extents.Extent], start: int, by: int) -> list[ex
 
 
 def nearby_runs(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]:
-    """Runs of extents that lie close enough for one look at what they replace."""
+    """Group extents that are close enough for one lookup of the extents that they replace."""
     run: list[extents.Extent] = []
     for extent in new:
         if run and extent.offset - run[-1].end > NEAR:
@@ -360,9 +346,9 @@ def nearby_runs(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]
 
 
 def merge_inline(old: Sequence[extents.Extent], new: list[extents.Extent]) -> list[extents.Extent]:
-    """A new inline extent joined with the old ones that it touches, as long as that stays short.
+    """Merge a new inline extent with the inline extents that it touches, up to `INLINE` bytes.
 
-    So a file that grows by small appends has one item per `INLINE` bytes, not one per append.
+    A file that grows by small appends then has one item per `INLINE` bytes, not one per append.
     """
     if len(new) != 1 or not old:
         return new

@@ -1,56 +1,54 @@
-"""`DirtyFiles`: what all files of a client have uncommitted, and how much that is."""
+"""The set of files with uncommitted writes, and the limit on their total size."""
 
 from collections.abc import Callable
 
 import trio
 
 from dfs.base.clock import Clock
+from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.session.change_recorder import ChangeRecorder
 
-MAX_DIRTY = 96 << 20  # bytes of all files, uncommitted or on their way, beyond which writers wait
+MAX_DIRTY = 96 << 20  # bytes that may be uncommitted, or uploading, before writers wait
 
 
 class DirtyFiles:
-    """The files in order of becoming dirty, by inode, and `size`, the bytes in their buffers.
+    """The dirty files of a client by inode, oldest first, and the bytes in their buffers."""
 
-    `unsaved` is told what is in no commit yet, for who keeps it elsewhere; `dropped` of inodes
-    that do not have what was written to them after all.
-    """
+    __slots__ = ("_clock", "_quota", "_table", "_wake", "files", "recorder", "size")
 
-    __slots__ = ("_clock", "_quota", "_wake", "dropped", "files", "size", "unsaved")
-
-    def __init__(self, clock: Clock, quota: Quota) -> None:
-        """Nothing is dirty."""
+    def __init__(
+        self, clock: Clock, table: FileTable, quota: Quota, recorder: ChangeRecorder
+    ) -> None:
         self.files: dict[int, OpenFile] = {}
         self.size = 0
-        self.unsaved = ChangeRecorder()
-        self.dropped: Callable[[int], None] = lambda _ino: None
+        self.recorder = recorder
         self._clock = clock
+        self._table = table
         self._quota = quota
         self._wake = trio.Event()
 
     @property
-    def crowded(self) -> bool:
-        """Whether who writes has to wait for commits."""
-        return self.size > MAX_DIRTY or self.unsaved.backlogged
+    def over_limit(self) -> bool:
+        """Whether writers must wait for commits."""
+        return self.size > MAX_DIRTY or self.recorder.backlogged
 
     def add(self, file: OpenFile) -> None:
-        """Something is written to a file that was clean."""
+        """Record the first write to a clean file."""
         file.dirty_since = self._clock.monotonic()
         self.files[file.ino] = file
         self._wake.set()
 
     async def wait(self) -> None:
-        """Until some file is dirty."""
+        """Wait until at least one file is dirty."""
         if not self.files:
             self._wake = trio.Event()
             await self._wake.wait()
 
     def resize(self, file: OpenFile, change: Callable[[], None]) -> None:
-        """Change what is in a file's buffer by other means than a write or a commit."""
+        """Call `change`, which cuts or restores a part of the file's buffer, and account for it."""
         before = file.buffer.size
         change()
         self.size += file.buffer.size - before
@@ -60,11 +58,13 @@ class DirtyFiles:
             self.add(file)
 
     def drop(self, file: OpenFile) -> None:
-        """Give up what is uncommitted of a file."""
+        """Drop the file's uncommitted writes. A running commit notices the new buffer and stops."""
         if file.buffer:
-            self.dropped(file.ino)
+            for listener in self._table.listeners:
+                listener.writes_discarded(file.ino)
         self.size -= file.buffer.size
         self._quota.release(file)
-        file.buffer, file.tail, file.doubt = WriteBuffer(), -1, None
+        file.buffer, file.append_start, file.in_doubt = WriteBuffer(), -1, None
         self.files.pop(file.ino, None)
-        self.unsaved.data_committed(file.ino, self.unsaved.position(file.ino))
+        self.recorder.data_committed(file.ino, self.recorder.position(file.ino))
+        self._table.remove_if_unused(file)

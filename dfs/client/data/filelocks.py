@@ -1,11 +1,13 @@
-"""Locks of open files, and what they promise about data.
+"""flock(2) and fcntl(2) locks on open files, and the guarantees that they give for data.
 
-Before a lock is given up, what was written to its file is committed: the next owner sees it.  What
-cannot be committed is dropped, and that is told, once: later it would overwrite what he wrote.  The
-same goes for the files that were locked when the session was lost.  Their handles are refused with
-EIO until the owner has unlocked, as whoever goes on writing believes that he is alone.
+An unlock first commits the file's writes, so the next owner sees them. Writes that cannot be
+committed are discarded, because they could later overwrite the next owner's data. The unlock
+reports that loss once.
 
-A lock ends with the handle through which it was taken, at the latest.
+When the session is lost, the uncommitted writes to locked files are discarded too. The owner still
+believes that it has the lock, so its handle fails with EIO until it unlocks.
+
+A lock ends at the latest when the handle through which it was taken is closed.
 """
 
 import errno
@@ -21,158 +23,145 @@ from dfs.errors import FsError
 from dfs.volume.lock_requests import DONE, TAKE, TEST, WAIT
 from dfs.volume.locks import END, EXCLUSIVE, SHARED, LockTarget, RangeLock
 
+_LOST = "the session was lost, and its locks were released: unlock or close the file"
+
 
 class LockClaim(NamedTuple):
-    """Whose lock it is, and what of a file it is about.
+    """The owner and the byte range of a lock."""
 
-    `owner`: a number for a process or an open file.  `flock`: of flock(2), which knows nothing of
-    those of fcntl(2) and is about whole files.  `end` is the last byte.
-    """
-
-    owner: int
-    flock: bool = False
+    owner: int  # identifies a process or an open file description
+    flock: bool = False  # flock(2) locks cover the whole file and are independent of fcntl(2) locks
     start: int = 0
-    end: int = END
+    end: int = END  # inclusive
 
 
 class FileLocks:
-    """The locks of one client's open files; all methods raise `FsError`."""
+    """Ties the session's locks to handles and buffered writes. All methods raise `FsError`."""
 
     def __init__(self, session: Session, files: Files, handles: HandleTable) -> None:
-        """Compose."""
         self._locks = session.locks
         self._files = files
+        self._errors = files.errors
         self._handles = handles
-        session.on_fenced(self._fenced)
+        session.on_fenced(self._on_session_lost)
 
     async def lock(self, handle: FileHandle, claim: LockClaim, *, shared: bool, wait: bool) -> None:
-        """Lock; EAGAIN if somebody has it and we do not `wait`, EDEADLK if that would not end.
+        """Take a lock. Afterwards this client sees everything that was committed before.
 
-        On return all that was committed before can be seen.
+        A conflict raises EAGAIN without `wait`, and EDEADLK if waiting would deadlock.
         """
         self.check(handle)
         if not (claim.flock or (handle.readable if shared else handle.writable)):
             raise fs_error(errno.EBADF, "the file is not open in the mode that this lock requires")
-        place, lock = _parts(handle, claim, shared=shared)
-        if (shared or claim.flock) and (error := await self._commit(handle, place, claim.owner)):
-            raise error  # a stronger lock would be given up
-        # From now on, so that a loss of the session on the way is noticed.
+        target, lock = _to_request(handle, claim, shared=shared)
+        # These requests may release an exclusive lock that the owner has.
+        if (shared or claim.flock) and (error := await self._commit(handle, target, claim.owner)):
+            raise error
+        # Recorded before the request, so that a loss of the session during it is noticed.
         handle.locks = (handle.locks or frozenset()) | {(claim.flock, claim.owner)}
-        outcome = await self._locks.request(WAIT if wait else TAKE, place, lock)
+        outcome = await self._locks.request(WAIT if wait else TAKE, target, lock)
         self.check(handle)
         if outcome != DONE:
-            assert isinstance(outcome, int)  # noqa: S101 - only tests are answered otherwise
+            assert isinstance(outcome, int)  # noqa: S101 - only TEST returns a lock
             raise fs_error(outcome)
 
     def unlock_nowait(self, handle: FileHandle, claim: LockClaim) -> bool:
-        """`unlock` without a wait; False where there is something to wait for, or to tell."""
-        place, lock = _parts(handle, claim, shared=True)
-        if handle.error or handle.locks_lost or not self._commit_here(handle, place, claim.owner):
+        """Fast path of `unlock`. False: use `unlock`, which has to wait or to raise an error."""
+        target, lock = _to_request(handle, claim, shared=True)
+        must_report = handle.unlock_error or handle.locks_lost
+        if must_report or not self._commit_nowait(handle, target, claim.owner):
             return False
-        self._locks.unlock(place, lock)
+        self._locks.unlock(target, lock)
         return True
 
     async def unlock(self, handle: FileHandle, claim: LockClaim) -> None:
-        """Commit what was written, then unlock; raises what went wrong with that, once.
-
-        Whoever is cancelled still has it.
-        """
-        place, lock = _parts(handle, claim, shared=True)
-        error = await self._commit(handle, place, claim.owner)
-        self._locks.unlock(place, lock)
-        lost, handle.locks_lost = handle.locks_lost, handle.locks_lost and self._is_lost(handle)
+        """Commit the file's writes, then unlock. A cancelled call keeps the lock."""
+        target, lock = _to_request(handle, claim, shared=True)
+        error = await self._commit(handle, target, claim.owner)
+        self._locks.unlock(target, lock)
+        was_lost = handle.locks_lost
+        handle.locks_lost = was_lost and self._has_lost_locks(handle)
         if error is not None:
             raise error
-        if lost and not handle.locks_lost:
+        if was_lost and not handle.locks_lost:
             handle.loss_unreported = False
-            self._files.told(handle.file.ino)
+            self._errors.mark_reported(handle.ino)
             raise fs_error(errno.EIO, _LOST)
 
     async def find(self, handle: FileHandle, claim: LockClaim, *, shared: bool) -> RangeLock | None:
-        """The first lock that would be in the way.
-
-        Its owner is (0, number), or `ELSEWHERE` for a number if that is another client's.
-        """
+        """Return the first conflicting lock. Its owner is (0, number) or (0, `OTHER_SESSION`)."""
         self.check(handle)
-        outcome = await self._locks.request(TEST, *_parts(handle, claim, shared=shared))
+        outcome = await self._locks.request(TEST, *_to_request(handle, claim, shared=shared))
         if isinstance(outcome, int):
             return None
         start, end, kind, owner = outcome
         return RangeLock(start, end, kind, (0, owner))
 
     async def descriptor_closed(self, handle: FileHandle, owner: int) -> None:
-        """A process closed one, and with it gives up its ranges, whatever it took them through."""
+        """Release all of a process's fcntl(2) locks on the file, as close(2) requires."""
         taken_here = handle.locks is not None and (False, owner) in handle.locks
         if taken_here or self._locks.holds(LockTarget(handle.file.ino, False), owner):
             await self.unlock(handle, LockClaim(owner))
 
-    async def closed(self, handle: FileHandle) -> None:
-        """The handle is about to be closed; if that is cancelled, what is not committed is lost."""
+    async def handle_closed(self, handle: FileHandle) -> None:
+        """Release the locks that only this handle has. Cancellation discards the file's writes."""
         for flock, owner in sorted(handle.locks or ()):
-            place = LockTarget(handle.file.ino, flock)
-            shared = any(
-                other is not handle and (flock, owner) in (other.locks or ())
-                for other in self._handles.files()
-                if other.file is handle.file
-            )
-            if not shared and (handle.locks_lost or self._locks.holds(place, owner)):
+            target = LockTarget(handle.file.ino, flock)
+            shared = any((flock, owner) in (other.locks or ()) for other in self._siblings(handle))
+            if not shared and (handle.locks_lost or self._locks.holds(target, owner)):
                 try:
-                    await self._commit(handle, place, owner)
+                    await self._commit(handle, target, owner)
                 except trio.Cancelled:
-                    self._files.give_up(place.ino)
+                    self._errors.discard_writes(target.ino)
                     raise
                 finally:
-                    self._locks.unlock(place, RangeLock(0, END, SHARED, (0, owner)))
+                    self._locks.unlock(target, RangeLock(0, END, SHARED, (0, owner)))
 
     def check(self, handle: FileHandle) -> None:
-        """Raise EIO if others may have what was locked through this handle."""
-        handle.locks_lost = handle.locks_lost and self._is_lost(handle)
+        """Raise EIO if a lock that was taken through this handle is lost and not yet unlocked."""
+        handle.locks_lost = handle.locks_lost and self._has_lost_locks(handle)
         if handle.locks_lost:
             raise fs_error(errno.EIO, _LOST)
 
-    async def _commit(self, handle: FileHandle, place: LockTarget, owner: int) -> FsError | None:
-        """Commit what was written to a file on which the owner has a lock; else why it is lost."""
-        file, files = handle.file, self._files
-        error, handle.error = handle.error, None
+    async def _commit(self, handle: FileHandle, target: LockTarget, owner: int) -> FsError | None:
+        """Commit the file's writes before `owner` unlocks, or discard them and return the error."""
+        error, handle.unlock_error = handle.unlock_error, None
         if error is not None:
-            handle.finish()
+            handle.end_append()
             handle.loss_unreported = False
             return error
-        if self._commit_here(handle, place, owner):
+        if self._commit_nowait(handle, target, owner):
             return None
         try:
-            await files.flush(file)
+            await self._files.writeback.flush(handle.file)
         except FsError as e:
-            files.give_up(file.ino)
-            files.told(file.ino)
-            for other in self._handles.files():  # others may have written there as well
-                if other.file is file and other.locks and other is not handle:
-                    other.error = e
+            self._errors.discard_writes(handle.ino)
+            self._errors.mark_reported(handle.ino)
+            for other in self._siblings(handle):  # their writes were in the same buffer
+                if other.locks:
+                    other.unlock_error = e
             handle.loss_unreported = False
             return e
         return None
 
-    def _commit_here(self, handle: FileHandle, place: LockTarget, owner: int) -> bool:
-        """The same without a wait, if it can be.
-
-        Under the delegation a few bytes are committed here: who else wants to lock waits for it.
-        """
-        handle.finish()
+    def _commit_nowait(self, handle: FileHandle, target: LockTarget, owner: int) -> bool:
+        """Fast path of `_commit`. A local commit suffices: other clients must recall the lease."""
+        handle.end_append()
         file, commits = handle.file, self._files.commits
-        if not file.buffer.size and commits.commit_nowait(file):  # there is nothing, whoever has it
+        if not file.buffer.size and commits.commit_nowait(file):  # nothing to commit or to report
             return True
-        return not self._locks.holds(place, owner) or commits.commit_nowait(file)
+        return not self._locks.holds(target, owner) or commits.commit_nowait(file)
 
-    # ------------------------------------------------------------------ loss
+    def _siblings(self, handle: FileHandle) -> list[FileHandle]:
+        return [h for h in self._handles.files() if h.file is handle.file and h is not handle]
 
-    def _fenced(self, _held: bool, _inos: set[int]) -> None:
+    def _on_session_lost(self, _had_lease: bool, _inos: set[int]) -> None:
         for handle in self._handles.files():
-            handle.locks_lost = handle.locks_lost or self._is_lost(handle)
-        for place, _ in self._locks.lost.held():  # also where the handle is being closed
-            self._files.give_up(place.ino)
+            handle.locks_lost = handle.locks_lost or self._has_lost_locks(handle)
+        for target, _ in self._locks.lost.held():  # includes handles that are being closed
+            self._errors.discard_writes(target.ino)
 
-    def _is_lost(self, handle: FileHandle) -> bool:
-        """Whether something that was locked through it went with a session, and is not unlocked."""
+    def _has_lost_locks(self, handle: FileHandle) -> bool:
         return any(
             lock.owner[1] == owner
             for flock, owner in handle.locks or ()
@@ -180,12 +169,11 @@ class FileLocks:
         )
 
 
-def _parts(handle: FileHandle, claim: LockClaim, *, shared: bool) -> tuple[LockTarget, RangeLock]:
+def _to_request(
+    handle: FileHandle, claim: LockClaim, *, shared: bool
+) -> tuple[LockTarget, RangeLock]:
     if not 0 <= claim.start <= claim.end <= END:
         raise fs_error(errno.EINVAL, f"bytes {claim.start} to {claim.end}")
     kind = SHARED if shared else EXCLUSIVE
     start, end = (0, END) if claim.flock else (claim.start, claim.end)
     return LockTarget(handle.file.ino, claim.flock), RangeLock(start, end, kind, (0, claim.owner))
-
-
-_LOST = "the session was lost, and its locks were released: unlock or close the file"

@@ -1,14 +1,12 @@
-"""Open files and directories of one client: what a handle number stands for."""
+"""File and directory handles, and the table that gives them numbers."""
 
 import errno
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
+from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import fs_error
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from dfs.client.data.openfile import OpenFile
     from dfs.errors import FsError
 
 READAHEAD_MIN, READAHEAD_MAX = 1 << 20, 16 << 20
@@ -16,138 +14,135 @@ SLACK = 2 << 20  # bytes by which the kernel's own read-ahead may deliver reads 
 
 
 class FileHandle:
-    """An open file: its shared `OpenFile`, how it was opened, and where its reader seems to go."""
+    """One open of a file: its access mode, its locks and its read-ahead state."""
 
     __slots__ = (
-        "ahead",
-        "error",
-        "file",
-        "locks",
-        "locks_lost",
-        "loss_unreported",
-        "next",
-        "readable",
-        "run",
-        "window",
-        "writable",
+        "file", "locks", "locks_lost", "loss_unreported", "next_read", "prefetched_to", "readable",
+        "sequential_reads", "unlock_error", "window", "writable",
     )  # fmt: skip
 
-    def __init__(self, file: "OpenFile", *, readable: bool, writable: bool) -> None:
-        """A handle that has read nothing yet."""
+    def __init__(self, file: OpenFile, *, readable: bool, writable: bool) -> None:
         self.file = file
         self.readable = readable
         self.writable = writable
-        self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those taken by it
-        self.locks_lost = (
-            False  # some of them went with the session: see `dfs.client.data.filelocks`
-        )
-        self.error: FsError | None = None  # what was written under them is gone: to be told once
-        self.loss_unreported = (
-            False  # changes of the file were lost: each who has it open is told once
-        )
-        self.next = 0  # where a sequential reader reads next
-        self.run = 0  # sequential reads in a row
-        self.ahead = 0  # what lies before this was asked for already
+        self.loss_unreported = False  # see `dfs.client.data.write_errors`
+        self.locks: frozenset[tuple[bool, int]] | None = None  # (flock, owner) of those it took
+        self.locks_lost = False  # some of them ended with a lost session
+        self.unlock_error: FsError | None = None  # writes under these locks were discarded
+        self.next_read = 0  # the offset at which a sequential reader continues
+        self.sequential_reads = 0
+        self.prefetched_to = 0
         self.window = READAHEAD_MIN
 
-    def finish(self) -> None:
-        """Whoever uses this handle has nothing under way: what he appended is all there."""
-        if self.file.grower is self:
-            self.file.whole()
+    @property
+    def ino(self) -> int:
+        """The file's inode number."""
+        return self.file.ino
 
-    def advance(self, offset: int, length: int) -> tuple[int, int] | None:
-        """Note a read; returns the range to read ahead, None when the reader jumps about."""
+    def end_append(self) -> None:
+        """Declare a split append complete if it was made through this handle."""
+        if self.file.appender is self:
+            self.file.end_append()
+
+    def plan_readahead(self, offset: int, length: int) -> tuple[int, int] | None:
+        """Record a read, and return the range (start, end) to prefetch, if any."""
         end = offset + length
-        if abs(offset - self.next) > SLACK:
-            self.run = 0
-            self.next = self.ahead = end
+        if abs(offset - self.next_read) > SLACK:
+            self.sequential_reads = 0
+            self.next_read = self.prefetched_to = end
             self.window = READAHEAD_MIN
             return None
-        self.next = max(self.next, end)
-        self.run += 1
-        start = max(self.ahead, end)
-        # Refill when half of the window is used up, so that several parts are asked for at once.
-        if self.ahead - end > self.window // 2:
+        self.next_read = max(self.next_read, end)
+        self.sequential_reads += 1
+        # Refill when half of the window is used up, so that several parts are fetched together.
+        if self.prefetched_to - end > self.window // 2:
             return None
-        stop = end + self.window
+        start, stop = max(self.prefetched_to, end), end + self.window
         self.window = min(2 * self.window, READAHEAD_MAX)
-        self.ahead = stop
+        self.prefetched_to = stop
         return (start, stop) if stop > start else None
 
 
 class DirHandle:
-    """An open directory: where its reader is.
+    """One open of a directory, with the position of its reader.
 
-    A cookie names a bucket of names with equal hashes; `names` are those of it that were returned,
-    so that a reader stopped inside a bucket continues there.
+    A cookie identifies a bucket of names with the same hash. `names` are those of the bucket that
+    were already returned, so that a listing can resume inside a bucket.
     """
 
     __slots__ = ("cookie", "ino", "loss_unreported", "names")
 
     def __init__(self, ino: int) -> None:
-        """At the beginning."""
         self.ino = ino
         self.cookie = 0
         self.names: set[bytes] = set()
-        self.loss_unreported = False  # as of a file
+        self.loss_unreported = False  # see `dfs.client.data.write_errors`
+
+
+class HandleLossListener(Protocol):
+    """Keeps unreported losses across a restart of the mount process."""
+
+    def handle_lost(self, number: int, handle: FileHandle | DirHandle) -> None:
+        """The handle's `loss_unreported` was just set."""
 
 
 class HandleTable:
-    """Numbers for open handles, as the kernel wants them."""
+    """The open handles by number, which is how the kernel refers to them."""
 
     def __init__(self) -> None:
-        """Empty."""
         self._handles: dict[int, FileHandle | DirHandle] = {}
         self._next = 1
-        # Called for each handle that `lose` marks, with its number.
-        self.on_lost: Callable[[int, FileHandle | DirHandle], None] = lambda _number, _handle: None
+        self._listener: HandleLossListener | None = None
 
     def __len__(self) -> int:
-        """Number of open handles."""
         return len(self._handles)
 
     def add(self, handle: FileHandle | DirHandle) -> int:
-        """Give a handle a number."""
+        """Store a handle and return its number."""
         number = self._next
         self._next += 1
         self._handles[number] = handle
         return number
 
     def reserve(self) -> int:
-        """A number that no handle of this table has or will get, for one that is kept elsewhere."""
+        """Return an unused number for a handle that is stored elsewhere."""
         self._next += 1
         return self._next - 1
 
-    def resume(self, known: dict[int, FileHandle | DirHandle], after: int) -> None:
-        """Go on with the handles of another process; new ones have numbers beyond `after`."""
-        self._handles.update(known)
+    def resume(
+        self, inherited: dict[int, FileHandle | DirHandle], after: int, listener: HandleLossListener
+    ) -> None:
+        """Adopt the handles of an earlier mount process. New handles get numbers above `after`."""
+        self._handles.update(inherited)
         self._next = after + 1
+        self._listener = listener
 
     def file(self, number: int) -> FileHandle:
-        """The open file; raises EBADF."""
+        """Return a file handle. Raises EBADF."""
         handle = self._handles.get(number)
         if type(handle) is not FileHandle:
             raise fs_error(errno.EBADF, f"handle {number}")
         return handle
 
     def directory(self, number: int) -> DirHandle:
-        """The open directory; raises EBADF."""
+        """Return a directory handle. Raises EBADF."""
         handle = self._handles.get(number)
         if type(handle) is not DirHandle:
             raise fs_error(errno.EBADF, f"handle {number}")
         return handle
 
     def pop(self, number: int) -> FileHandle | DirHandle | None:
-        """Close a number; None if it was not open."""
+        """Remove a handle and return it, or None if the number is not open."""
         return self._handles.pop(number, None)
 
-    def lose(self, inos: set[int]) -> None:
-        """Changes of these inodes are lost, or may be."""
+    def mark_loss(self, inos: set[int]) -> None:
+        """Set `loss_unreported` on all handles of these inodes."""
         for number, handle in self._handles.items():
-            if (handle.ino if isinstance(handle, DirHandle) else handle.file.ino) in inos:
+            if handle.ino in inos:
                 handle.loss_unreported = True
-                self.on_lost(number, handle)
+                if self._listener is not None:
+                    self._listener.handle_lost(number, handle)
 
     def files(self) -> list[FileHandle]:
-        """All open files."""
+        """Return all file handles."""
         return [h for h in self._handles.values() if type(h) is FileHandle]

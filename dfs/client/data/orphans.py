@@ -1,21 +1,24 @@
-"""Purging orphans: files without a name that nobody has open any more.
+"""Purging orphans: files that have no name and that no client has open any more.
 
-An orphan does not say who has it open.  While no other session is open it is purged with its last
-close.  Else it waits, together with others, until the home says that all have read of its removal
-and who has it open (`Session.ask_held`): one question and one transaction for hundreds.
+The volume does not record which clients have an orphan open. If no other session exists, the last
+close purges the orphan. Otherwise the purge waits until the leader confirms that all sessions have
+seen the unlink and that none has the file open (`Session.query_open_orphans`). One query and one
+transaction handle hundreds of orphans.
 
-Whoever removes a file, or closes it last, sees to it that it is purged.  What clients left that are
-gone is looked for when a session ends, and now and then: a client that was killed ends no session.
+The client that unlinks a file, or closes it last, is responsible for the purge. Clients also scan
+for abandoned orphans when a session ends, and periodically, since a killed client ends no session.
 """
 
+import errno
 import logging
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import NamedTuple, TypeVar
 
 import trio
 
-from dfs.client.data.files import Files
+from dfs.client.data.file_table import FileTable
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
@@ -23,188 +26,197 @@ from dfs.volume import items
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-GRACE = 5.0  # seconds between the end of a session and the look for what it left
-MOMENT = 1.0  # seconds that orphans wait for company; by then others have read of them
-REST = 30.0  # seconds between questions about those that somebody has open, and between looks
-BLIND = 600.0  # seconds after which an orphan is purged if the home cannot tell who has it open
-AT_ONCE = 200  # orphans in one transaction
-MOST = 20_000  # that are remembered; the others are found when there is room
-PATIENCE = 2.0  # seconds that who needs room waits for others to read of what was removed
+SCAN_DELAY = 5.0  # seconds between the end of another session and the scan for its orphans
+BATCH_DELAY = 1.0  # seconds to collect orphans; by then other sessions have seen the unlink
+INTERVAL = 30.0  # seconds between scans, and the longest delay between queries
+UNCONFIRMED_DELAY = 600.0  # seconds until a purge if the leader is too old to answer the query
+QUOTA_TIMEOUT = 2.0  # seconds that an operation over quota waits for a purge
+BATCH = 200  # orphans per transaction
+MAX_TRACKED = 20_000  # a later scan finds the others
 
 
-class _Left:
-    """An orphan that nobody has open here."""
+class _Candidate(NamedTuple):
+    """An orphan that this client does not have open."""
 
-    __slots__ = ("ours", "since")
-
-    def __init__(self, since: float, *, ours: bool) -> None:
-        """`ours`: it was removed or closed here, so it is known not to be an older program's."""
-        self.since = since
-        self.ours = ours
+    since: float
+    ours: bool  # this client unlinked or closed it, so it does not belong to an older client
 
 
 class OrphanPurger:
-    """Purges what was left here and what was left by others; see the module's docstring."""
+    """Purges this client's orphans and abandoned ones, unless the session is read-only."""
 
-    def __init__(self, session: Session, namespace: Namespace, files: Files) -> None:
-        """Compose; nothing happens before `run`, except for who has the volume to itself."""
+    def __init__(self, session: Session, namespace: Namespace, table: FileTable) -> None:
         self._session = session
         self._namespace = namespace
-        self._files = files
+        self._table = table
         self._clock = session.cluster.clock
         self._random = session.cluster.random
-        self._new: dict[int, _Left] = {}
-        self._waiting: dict[int, _Left] = {}  # known to the journal by entry `_seq`
+        self._new: dict[int, _Candidate] = {}  # the unlink may not be in the journal yet
+        self._journaled: dict[int, _Candidate] = {}  # the unlink is in an entry up to `_seq`
         self._seq = 0
-        self._look_at = float("-inf")  # when to look for what others left
-        self._wanted = True  # to look, though nobody else is there
-        self._after = b""  # the key up to which the last look came, b"" for all
-        self._ask_at = math.inf
-        self._pause = MOMENT
-        self._vain_until = float("-inf")  # nobody who needs room waits before
-        self._changed = trio.Event()
-        self._one = trio.Lock()
-        files.leave = self.leave
-        session.on_closed(self._on_closed)
+        self._scan_at = -math.inf
+        self._scan_needed = True  # even if no other session exists
+        self._scan_cursor = b""  # the last key of an incomplete scan
+        self._purge_at = math.inf
+        self._purge_delay = BATCH_DELAY
+        self._quota_futile_until = -math.inf  # until then `_purge_now` fails without waiting
+        self._rescheduled = trio.Event()
+        self._purging = trio.Lock()
+        if session.mode == "rw":
+            session.on_closed(self._on_session_closed)
 
-    def _on_closed(self, _sids: Sequence[int]) -> None:
-        # All that are left hear of it: the first to look finds something, the others nothing.
-        self._look_at = self._clock.monotonic() + GRACE * self._random.uniform(1.0, 1.4)
-        self._wanted = True
-        self._changed.set()
+    def _on_session_closed(self, _sids: Sequence[int]) -> None:
+        # All remaining clients get here. The jitter lets one of them do the work.
+        self._scan_at = self._clock.monotonic() + SCAN_DELAY * self._random.uniform(1.0, 1.4)
+        self._scan_needed = True
+        self._rescheduled.set()
 
-    async def leave(self, ino: int) -> None:
-        """An orphan is closed here, or was not open: purge it, some time."""
+    async def release(self, ino: int) -> None:
+        """Purge an orphan that this client no longer has open: now if possible, otherwise later."""
+        if self._session.mode != "rw":
+            return
         now = self._clock.monotonic()
-        if not self._session.company:
+        if not self._session.has_peers:
             try:
-                await self._purge([ino])
+                await self._delete([ino])
             except FsError as e:
                 log.warning("orphan inode %x cannot be removed yet: %s", ino, e)
             else:
                 return
-        if len(self._new) + len(self._waiting) < MOST:
-            self._new[ino] = _Left(now, ours=True)
+        if len(self._new) + len(self._journaled) < MAX_TRACKED:
+            self._new[ino] = _Candidate(now, ours=True)
         else:
-            self._wanted = True
-        self._pause, self._vain_until = MOMENT, float("-inf")
-        if self._ask_at > now + MOMENT:
-            self._ask_at = now + MOMENT
-            self._changed.set()
+            self._scan_needed = True
+        self._purge_delay, self._quota_futile_until = BATCH_DELAY, -math.inf
+        if self._purge_at > now + BATCH_DELAY:
+            self._purge_at = now + BATCH_DELAY
+            self._rescheduled.set()
 
     async def run(self, after: trio.Event | None = None) -> None:
-        """Until cancelled; begins when `after` is set.
+        """Wait for `after`, then scan and purge until cancelled.
 
-        A client that redoes the uncommitted work of a killed one must do that first: the work may
-        give a name to a file that is an orphan in the journal.
+        A client that replays the uncommitted operations of a killed one sets `after` when it has
+        finished, because those operations may give a name to an orphan.
         """
         if after is not None:
             await after.wait()
         while True:
             now = self._clock.monotonic()
-            due = min(self._look_at, self._ask_at)
+            due = min(self._scan_at, self._purge_at)
             if due > now:
-                self._changed = trio.Event()
+                self._rescheduled = trio.Event()
                 with trio.move_on_after(due - now):
-                    await self._changed.wait()
+                    await self._rescheduled.wait()
                 continue
             try:
-                if now >= self._look_at:
-                    self._look_at = now + REST * self._random.uniform(1.0, 1.4)
-                    if self._wanted or self._session.company:
-                        self._wanted = False
-                        await self.look()
-                if await self.purge() and (self._after or self._wanted):
-                    self._look_at, self._wanted = now, True
+                if now >= self._scan_at:
+                    self._scan_at = now + INTERVAL * self._random.uniform(1.0, 1.4)
+                    if self._scan_needed or self._session.has_peers:
+                        self._scan_needed = False
+                        await self.scan()
+                if await self.purge() and (self._scan_cursor or self._scan_needed):
+                    self._scan_at, self._scan_needed = now, True
             except FsError as e:
-                log.info(
-                    "orphan inodes of volume %s cannot be removed yet: %s",
-                    self._session.volume.hex(),
-                    e,
-                )
-                self._ask_at = self._clock.monotonic() + REST
+                volume = self._session.volume.hex()
+                log.info("orphan inodes of volume %s cannot be removed yet: %s", volume, e)
+                self._purge_at = self._clock.monotonic() + INTERVAL
 
-    async def look(self) -> int:
-        """Find the orphans that there are, or as many; returns how many are not open here."""
-        group, after = items.group(items.ADMIN_INO, items.ORPHAN), self._after
-        room = max(1, MOST - len(self._new) - len(self._waiting))
-        keys = [
-            key for key, _ in await self._session.read(lambda txn: txn.scan(group, after, room))
-        ]
-        self._after = keys[-1] if len(keys) == room else b""
-        found = [i for i in map(items.suffix_u64, keys) if not self._files.is_open(i)]
+    async def scan(self) -> int:
+        """Track the volume's orphans that are not open here, and return how many were found."""
+        group, cursor = items.group(items.ADMIN_INO, items.ORPHAN), self._scan_cursor
+        limit = max(1, MAX_TRACKED - len(self._new) - len(self._journaled))
+        page = await self._session.read(lambda txn: txn.scan(group, cursor, limit))
+        keys = [key for key, _ in page]
+        self._scan_cursor = keys[-1] if len(keys) == limit else b""
+        found = [ino for ino in map(items.suffix_u64, keys) if not self._table.is_open(ino)]
         now = self._clock.monotonic()
         for ino in found:
-            if ino not in self._waiting:
-                self._new.setdefault(ino, _Left(now, ours=False))
+            if ino not in self._journaled:
+                self._new.setdefault(ino, _Candidate(now, ours=False))
         return len(found)
 
     async def purge(self) -> int:
-        """Remove what may be removed now; returns how many."""
-        async with self._one:
-            purged = await self._purge(await self._free())
-            if self._gather() or purged:
-                self._pause = MOMENT
-            waits = bool(self._new or self._waiting)
-            self._ask_at = self._clock.monotonic() + self._pause if waits else math.inf
-            self._pause = min(2 * self._pause, REST)
+        """Delete the tracked orphans that no client has open, and return their number."""
+        async with self._purging:
+            purged = await self._delete(await self._find_unused())
+            if self._promote_journaled() or purged:
+                self._purge_delay = BATCH_DELAY
+            more = self._new or self._journaled
+            self._purge_at = self._clock.monotonic() + self._purge_delay if more else math.inf
+            self._purge_delay = min(2 * self._purge_delay, INTERVAL)
             return purged
 
-    def _gather(self) -> bool:
-        """Those that are in the journal by now can be asked for, the next time; whether any."""
+    def _promote_journaled(self) -> bool:
+        """Include the orphans that have reached the journal in the next query; whether any have."""
         view = self._session.view
         ready = [ino for ino in self._new if view.journaled(items.orphan_key(ino))]
         if ready:
             self._seq = view.seq
         for ino in ready:
-            self._waiting[ino] = self._new.pop(ino)
+            self._journaled[ino] = self._new.pop(ino)
         return bool(ready)
 
-    async def _free(self) -> list[int]:
-        """Those that nobody has open."""
-        session, is_open = self._session, self._files.is_open
-        if not session.company:
-            self._waiting.update(self._new)
+    async def _find_unused(self) -> list[int]:
+        session, candidates = self._session, self._journaled
+        if not session.has_peers:
+            candidates.update(self._new)
             self._new.clear()
-        for ino in [ino for ino in self._waiting if is_open(ino)]:
-            del self._waiting[ino]  # its last close will say so
-        if not self._waiting:
+        for ino in [ino for ino in candidates if self._table.is_open(ino)]:
+            del candidates[ino]  # its last close releases it again
+        if not candidates:
             return []
-        if not session.company:
-            return [ino for ino, left in self._waiting.items() if left.ours or session.last]
-        held = await session.ask_held(self._seq)
-        if held is None:
-            before = self._clock.monotonic() - BLIND
-            return [i for i, left in self._waiting.items() if left.ours and left.since < before]
-        for ino in held.inos:  # who closes it last will see to it, or it will be found
-            self._waiting.pop(ino, None)
-        free = [ino for ino in self._waiting if held.allows_deleting(ino)]
-        return free if held.all_writers_report else [ino for ino in free if self._waiting[ino].ours]
+        if not session.has_peers:
+            return [
+                ino for ino, orphan in candidates.items() if orphan.ours or session.is_only_writer
+            ]
+        reply = await session.query_open_orphans(self._seq)
+        if reply is None:
+            cutoff = self._clock.monotonic() - UNCONFIRMED_DELAY
+            return [i for i, orphan in candidates.items() if orphan.ours and orphan.since < cutoff]
+        for ino in reply.inos:  # the client that closes it last purges it, or a scan finds it
+            candidates.pop(ino, None)
+        unused = [ino for ino in candidates if reply.allows_deleting(ino)]
+        return unused if reply.all_writers_report else [i for i in unused if candidates[i].ours]
 
-    async def _purge(self, inos: Iterable[int]) -> int:
-        """Remove orphans for good; returns how many there were."""
-        purged, left = 0, list(inos)
-        while left:
-            part, left = left[:AT_ONCE], left[AT_ONCE:]
-            purged += await self._session.transact(partial(self._remove, part))
-            for ino in part:
-                self._waiting.pop(ino, None)
+    async def _delete(self, inos: Sequence[int]) -> int:
+        purged = 0
+        for first in range(0, len(inos), BATCH):
+            batch = inos[first : first + BATCH]
+            purged += await self._session.transact(partial(self._delete_in, batch))
+            for ino in batch:
+                self._journaled.pop(ino, None)
         return purged
 
-    def _remove(self, inos: Sequence[int], txn: Txn) -> int:
+    def _delete_in(self, inos: Sequence[int], txn: Txn) -> int:
         return sum([self._namespace.purge(txn, ino) for ino in inos])
 
-    async def make_room(self) -> bool:
-        """The volume's quota is used up: purge what can be purged now; whether anything was."""
-        now = self._clock.monotonic()
-        if now < self._vain_until or not await self.look():
+    async def free_quota(self, error: FsError) -> bool:
+        """After EDQUOT, purge orphans, which still count as usage. Returns whether to retry."""
+        if error.errno != errno.EDQUOT:
             return False
-        self._gather()
+        closed = [await listener.close_unlinked() for listener in self._table.listeners]
+        return await self._purge_now() or any(closed)
+
+    async def _purge_now(self) -> bool:
+        now = self._clock.monotonic()
+        if now < self._quota_futile_until or not await self.scan():
+            return False
+        self._promote_journaled()
         while not await self.purge():
-            if self._clock.monotonic() > now + PATIENCE:
-                self._vain_until = self._clock.monotonic() + REST
+            if self._clock.monotonic() > now + QUOTA_TIMEOUT:
+                self._quota_futile_until = self._clock.monotonic() + INTERVAL
                 return False
-            await trio.sleep(PATIENCE / 10)
-            await self.look()  # other mounts hold a removed file for a moment, and `purge` skips it
+            await trio.sleep(QUOTA_TIMEOUT / 10)
+            await self.scan()  # other mounts briefly pin an unlinked file, and `purge` untracks it
         return True
+
+    async def retry_on_quota(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work`, and run it once more if it fails and `free_quota` succeeds."""
+        try:
+            return await work()
+        except FsError as e:
+            if not await self.free_quota(e):
+                raise
+        return await work()

@@ -1,8 +1,8 @@
-"""Parts of files: holes, room, and copies that share what they consist of.
+"""Operations on ranges of files: punching holes, allocating, cloning, and seeking data or holes.
 
-All of it changes what is committed, and moves no bytes.  What was written before is committed
-first, so that there is nothing else to look at.  A range of many extents takes several
-transactions, from its start to its end, so a crash may leave only the first part of it changed.
+They change committed extents and move no data. Earlier writes are committed first. A range with
+many extents takes several transactions, from its start to its end, so a crash may leave only the
+first part changed.
 """
 
 import errno
@@ -10,85 +10,76 @@ from collections.abc import Callable
 
 import trio
 
-from dfs.client.data.files import MAX_SIZE, Files
+from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
-from dfs.client.posix.attributes import fs_error, get_inode
+from dfs.client.data.truncation import LockCheck
+from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.view import Txn
 
-AT_ONCE = 1 << 30  # bytes that one call copies
+MAX_COPY = 1 << 30  # bytes that one call copies
 
 
 class RangeOperations:
-    """The operations on files that are open."""
+    """The range operations on open files."""
 
     __slots__ = ("_files", "_session")
 
     def __init__(self, session: Session, files: Files) -> None:
-        """On the files of a session."""
         self._session = session
         self._files = files
 
     async def clear(
-        self, file: OpenFile, start: int, end: int, reach: int, check: Callable[[], None]
+        self, file: OpenFile, start: int, end: int, min_size: int, check: LockCheck
     ) -> None:
-        """Make a hole of [start, end), and the file `reach` bytes long at least.
-
-        `check`: as of `Files.truncate`.
-        """
+        """Punch the hole [start, end), and extend the file to `min_size` bytes if it is shorter."""
         if start < 0 or end < start:
             raise fs_error(errno.EINVAL, f"{start} to {end}")
-        if max(end, reach) > MAX_SIZE:
+        if max(end, min_size) > MAX_SIZE:
             raise fs_error(errno.EFBIG)
         clear, cleared = self._files.contents.clear, start
 
         def change(txn: Txn, now: int) -> int:
             nonlocal cleared
-            size, cleared = clear(txn, file.ino, start, end, now, reach=reach)
+            size, cleared = clear(txn, file.ino, start, end, now, min_size=min_size)
             return size
 
-        await self._files.edit(file, change, check)
+        await self._files.truncator.edit(file, change, check)
         while (start := cleared) < end:
             await trio.lowlevel.checkpoint()
-            await self._files.edit(file, change, check)
+            await self._files.truncator.edit(file, change, check)
 
     async def copy(
-        self,
-        source: OpenFile,
-        start: int,
-        file: OpenFile,
-        at: int,
-        length: int,
-        check: Callable[[], None],
+        self, source: OpenFile, start: int, file: OpenFile, at: int, length: int, check: LockCheck
     ) -> int:
-        """Copy up to `AT_ONCE` bytes of a file; returns how many.  `check`: likewise.
+        """Copy up to `MAX_COPY` bytes by sharing extents, and return the number of bytes copied.
 
-        An error after the first transaction ends the copy early, as in copy_file_range(2); the next
+        An error after the first transaction ends the copy early, as in copy_file_range(2). The next
         call raises it.
         """
         if start < 0 or at < 0 or length < 0:
             raise fs_error(errno.EINVAL, f"{length} bytes at {start} to {at}")
         if at + length > MAX_SIZE:
             raise fs_error(errno.EFBIG)
-        length = min(length, AT_ONCE)
+        length = min(length, MAX_COPY)
         if source.ino == file.ino and start < at + length and at < start + length:
             raise fs_error(errno.EINVAL, "the parts overlap")
         clone, copied, step, total = self._files.contents.clone, 0, 0, 0
 
         def change(txn: Txn, now: int) -> int:
             nonlocal step, total
-            if not copied:  # later the source may be longer by this very copy
+            if not copied:  # later, this copy may itself have extended the source
                 total = min(length, get_inode(txn, source.ino).size - start)
             size, step = clone(
                 txn, source.ino, start + copied, file.ino, at + copied, total - copied, now
             )
             return size
 
-        await self._files.commit(source.ino)
+        await self._files.commits.commit_inode(source.ino)
         while True:
             try:
-                await self._files.edit(file, change, check)
+                await self._files.truncator.edit(file, change, check)
             except FsError:
                 if not copied:
                     raise
@@ -98,9 +89,9 @@ class RangeOperations:
                 return copied
             await trio.lowlevel.checkpoint()
 
-    async def find(self, file: OpenFile, start: int, what: Callable[[Txn, int, int], int]) -> int:
-        """The next data or hole from `start` on, as `what` finds it."""
+    async def find(self, file: OpenFile, start: int, finder: Callable[[Txn, int, int], int]) -> int:
+        """Commit the file's writes, and return the offset that `find_data` or `find_hole` finds."""
         if start < 0:
             raise fs_error(errno.ENXIO)
-        await self._files.commit(file.ino)
-        return await self._session.read(lambda txn: what(txn, file.ino, start))
+        await self._files.commits.commit_inode(file.ino)
+        return await self._session.read(lambda txn: finder(txn, file.ino, start))

@@ -1,4 +1,4 @@
-"""Reading files: committed extents under what is not committed yet, and reading ahead."""
+"""Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
@@ -16,47 +16,45 @@ from dfs.volume import extents
 from dfs.volume.items import extent_key
 from dfs.volume.view import Missing, Txn
 
-SPAN = 32 << 20  # bytes of a file, beyond what is asked for, whose extents are looked up at once
-WIDE = 2 << 30  # bytes of a file of which all extents may be kept
-MANY = 1024  # extents that a file whose extents are all kept may have, judged by those seen
-GLANCE = 32  # extents beyond what is asked for that a scattered reader looks up at first
-FEW = 16  # extents that need no search
-SMALL_READ = 128 << 10  # longest read of a scattered reader that fetches blocks, not megabytes
-
+LOOKAHEAD = 32 << 20  # bytes beyond a read whose extents are looked up with it
+RANDOM_LOOKAHEAD = 32  # extents beyond a random read that are looked up with it
+MAX_CACHED_SIZE = 2 << 30  # all extents of a file are cached if it has at most this many bytes
+MAX_CACHED = 1024  # and, judging by the part seen so far, at most this many extents
+NO_SEARCH = 16  # so few extents are used without a binary search
+SMALL_READ = 128 << 10  # a random read up to this size fetches blocks instead of megabytes
 
 _offset = attrgetter("offset")
 
 
 class FileReader:
-    """Reads files of one session through one cache of chunks."""
+    """Reads the files of one session through a chunk cache."""
 
     def __init__(self, session: Session, cache: ChunkCache) -> None:
-        """Compose."""
         self._session = session
         self._cache = cache
 
     async def read(self, handle: FileHandle, offset: int, length: int) -> Buffer:
-        """Up to `length` bytes at `offset`, shorter only at the end of the file.
+        """Read up to `length` bytes at `offset`. The result is shorter only at the end of the file.
 
-        Does not yield when the view is fresh and the bytes are in memory.
+        This does not yield if the view is fresh and the bytes are in memory.
         """
         file = handle.file
         if file.buffer:
             dirty = file.buffer.overlapping(offset, offset + length)
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
                 return join(dirty[0].read(offset, length), length)
-        small = not handle.run and length <= SMALL_READ
-        ahead = handle.advance(offset, length)
-        size, committed = await self.committed(
+        small = not handle.sequential_reads and length <= SMALL_READ
+        ahead = handle.plan_readahead(offset, length)
+        size, committed = await self._find_committed(
             file,
             offset,
             offset + length,
             reach=offset + length if ahead is None else ahead[1],
-            scattered=ahead is None and not handle.run,
+            random_access=ahead is None and not handle.sequential_reads,
         )
-        # From here to the fetch nothing awaits: buffer and extents belong together.
-        if file.cut >= 0:
-            size, committed = file.cut, truncate_extents(committed, file.cut)
+        # Nothing yields from here to the fetch, so the buffer and the extents are consistent.
+        if file.truncating_to >= 0:
+            size, committed = file.truncating_to, truncate_extents(committed, file.truncating_to)
         length = min(length, max(size, file.buffer.end) - offset)
         if length <= 0:
             return b""
@@ -64,7 +62,7 @@ class FileReader:
         if ahead is not None and ahead[0] < size:
             start, end = ahead[0], min(ahead[1], size)
             self._prefetch(extents.plan_read(committed, start, end - start))
-        found = await self.gather(extents.plan_read(committed, offset, length), small=small)
+        found = await self.fetch(extents.plan_read(committed, offset, length), small=small)
         if not dirty:
             return join(found, length)
         whole = bytearray(b"".join(found))
@@ -74,18 +72,18 @@ class FileReader:
         return whole
 
     def read_whole_nowait(self, file: OpenFile, limit: int) -> Buffer | None:
-        """All of a file of up to `limit` bytes, if it is at hand and all of it is committed."""
-        if file.buffer or file.cut >= 0 or not self._session.fresh:
+        """Return a whole file of up to `limit` bytes if it is clean, inline and in the view."""
+        if file.buffer or file.truncating_to >= 0 or not self._session.fresh:
             return None
         txn = self._session.view.begin()
         try:
             size = get_inode(txn, file.ino).size
             if not 0 < size <= limit:
                 return None
-            found = scan_extents(txn, file.ino, 0, SPAN)
-        except (Missing, DfsError):  # whoever reads will fetch it, or be told
+            found = scan_extents(txn, file.ino, 0, LOOKAHEAD)
+        except (Missing, DfsError):  # a normal read fetches the tree node or reports the error
             return None
-        file.size, file.span = size, (0, SPAN, found)
+        file.size, file.cached_extents = size, (0, LOOKAHEAD, found)
         pieces: list[Buffer] = []
         for piece in extents.plan_read(found, 0, size):
             if piece.kind == extents.CHUNK:
@@ -93,29 +91,29 @@ class FileReader:
             pieces.append(piece.data if piece.kind == extents.INLINE else bytes(piece.length))
         return join(pieces, size)
 
-    async def committed(
-        self, file: OpenFile, start: int, end: int, *, reach: int, scattered: bool
+    async def _find_committed(
+        self, file: OpenFile, start: int, end: int, *, reach: int, random_access: bool
     ) -> tuple[int, list[extents.Extent]]:
-        """Committed size, and the extents of a range and of what may be read ahead after it.
+        """Return the committed size, and the extents of a range and of its read-ahead.
 
-        Cached in the file until somebody changes it.  `reach`: the end of what will be read ahead.
-        `scattered`: the reader jumps about; in a file of many extents it will miss what was looked
-        up for it, so no more is looked up, and kept, than is of use.
+        Both are cached in `file` until the file changes. `reach` is the end of the read-ahead.
         """
         if not self._session.fresh:
             await self._session.read(lambda _: None)
-        span = file.span
+        cached = file.cached_extents
         if (
-            span is None
+            cached is None
             or file.size < 0
-            or start < span[0]
-            or min(reach, max(end, file.size)) > span[1]
+            or start < cached[0]
+            or min(reach, max(end, file.size)) > cached[1]
         ):
             ino = file.ino
-            if file.rewritten:  # and perhaps again before the next read, as a database is
-                file.rewritten, first, stop, limit = False, start, reach, MANY
+            if file.rewritten:  # it may change again before the next read, like a database
+                file.rewritten, first, stop, limit = False, start, reach, MAX_CACHED
             else:
-                first, stop, limit = self._widen(file, start, end, scattered=scattered)
+                first, stop, limit = self._choose_lookup(
+                    file, start, end, random_access=random_access
+                )
 
             def op(txn: Txn) -> tuple[int, list[extents.Extent], int]:
                 size = get_inode(txn, ino).size
@@ -126,39 +124,39 @@ class FileReader:
             file.size, found, stop = await self._session.read(op)
             if stop == end:
                 return file.size, found
-            file.span = span = (first, stop, found)
-        found = span[2]
-        if len(found) <= FEW:
+            file.cached_extents = cached = (first, stop, found)
+        found = cached[2]
+        if len(found) <= NO_SEARCH:
             return file.size, found
-        # The range, and what may be read ahead after it.
+        # Select the range and its possible read-ahead.
         i = max(bisect_right(found, start, key=_offset) - 1, 0)
         j = bisect_left(found, end + READAHEAD_MAX, lo=i, key=_offset)
         return file.size, found[i:j]
 
-    def _widen(
-        self, file: OpenFile, start: int, end: int, *, scattered: bool
+    def _choose_lookup(
+        self, file: OpenFile, start: int, end: int, *, random_access: bool
     ) -> tuple[int, int, int]:
-        """The part of a file whose extents are looked up now, and how many of them; 0 is all.
+        """Return (start, end, limit) for the next lookup of extents; a limit of 0 means all.
 
-        A reader that jumps about in a file of few extents misses what was looked up last again and
-        again: each time four times as much is looked up, until it is all of it.  In a file of many
-        it is only what is asked for.
+        In a file with few extents, each cache miss makes the range four times wider, until it
+        covers the file. In a file with many, a random reader gets only what it asks for, because it
+        would rarely use the rest.
         """
-        span = file.span
-        if span is None:
-            return start, end + SPAN, GLANCE if scattered else 0
-        width = span[1] - span[0]
-        if not 0 <= file.size <= WIDE or len(span[2]) * file.size > MANY * width:
-            return (start, end, GLANCE) if scattered else (start, end + SPAN, 0)
+        cached = file.cached_extents
+        if cached is None:
+            return start, end + LOOKAHEAD, RANDOM_LOOKAHEAD if random_access else 0
+        width = cached[1] - cached[0]
+        if not 0 <= file.size <= MAX_CACHED_SIZE or len(cached[2]) * file.size > MAX_CACHED * width:
+            return (start, end, RANDOM_LOOKAHEAD) if random_access else (start, end + LOOKAHEAD, 0)
         width *= 4
-        stop = max(-(-end // width) * width, end + SPAN)
-        return start // width * width, stop, MANY if scattered else 0
+        stop = max(-(-end // width) * width, end + LOOKAHEAD)
+        return start // width * width, stop, MAX_CACHED if random_access else 0
 
-    async def gather(
+    async def fetch(
         self, plan: Sequence[extents.Piece], *, small: bool = False
     ) -> list[memoryview]:
-        """Bytes of a plan's pieces, in order, as views."""
-        if len(plan) > 1:  # have all of it on its way before waiting for the first
+        """Return the bytes of a read plan as views, in order."""
+        if len(plan) > 1:  # start all fetches before waiting for the first
             self._prefetch(plan)
         found: list[memoryview] = []
         for piece in plan:
@@ -189,14 +187,14 @@ class FileReader:
 
 
 def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:
-    """Extents as they are once the file is cut to `size` bytes."""
+    """Return the extents as they will be after a truncation to `size`."""
     return [e if e.end <= size else e.part(e.offset, size) for e in found if e.offset < size]
 
 
 def scan_ahead(
     txn: Txn, ino: int, start: int, end: int, stop: int, limit: int
 ) -> tuple[list[extents.Extent], int]:
-    """Extents of [start, end) and at most `limit` after it, before `stop`; and where they end."""
+    """Return the extents of [start, end), up to `limit` more before `stop`, and the end covered."""
     found = find_extents(txn, ino, start, end)
     if stop > end:
         keys = extent_key(ino, end), extent_key(ino, stop)

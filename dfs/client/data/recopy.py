@@ -1,9 +1,9 @@
-"""Giving the data of a volume another number of copies, after `redundancy.set_copies`.
+"""Converting a volume's existing data to a new replication factor, after `set_copies`.
 
-The number is part of a chunk's id.  So each chunk is stored once more under the id that asks for
-the new one, as it is encoded, and then the extents that name it are replaced if they are still in
-place.  Whatever interrupts that, the next time goes on with what is left.  What nothing names any
-more is collected; past states keep the old copies as long as they are kept.
+The factor is part of a chunk's ID. Each chunk is therefore stored again under a new ID, without
+decoding it, and the extents that reference it are replaced if they are unchanged. An interrupted
+run can be repeated and continues with what is left. The old chunks are collected once no restore
+point references them.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -27,42 +27,42 @@ from dfs.volume.items import GROUP_SIZE
 from dfs.volume.salvage import LOST_CHUNK
 from dfs.volume.view import Txn
 
-PAGE = 5000  # items of a volume that are looked at in one go
+PAGE = 5000  # items per read of the volume
 BATCH = 500  # extents that are replaced in one transaction
 BATCH_BYTES = 64 << 20  # of their chunks
-AT_ONCE = 8  # chunks that are copied at a time
-ATTEMPTS = 5  # of a batch that the collector's rounds are quicker than
-PASSES = 5  # through the volume: mounts may hear of the new number a moment late
+PARALLEL = 8  # chunks that are copied at a time
+ATTEMPTS = 5  # per batch, if new GC cycles keep invalidating its chunks
+PASSES = 5  # over the volume, because mounts may learn the new factor slightly late
 
 
 class ExtentToRecopy(NamedTuple):
-    """An extent that names a chunk with another number of copies."""
+    """An extent whose chunk has another replication factor than the volume."""
 
     ino: int
     extent: extents.Extent
 
 
 class RecopyResult(NamedTuple):
-    """What was done."""
+    """The totals of a `recopy` run."""
 
     chunks: int
     bytes: int
-    lost: int  # chunks that nobody has; `dfs fsck --lost` names their files
+    lost: int  # chunks that no server has; `dfs fsck --lost` lists their files
 
 
 async def recopy(
     session: Session,
     namespace: Namespace,
     chunks: ChunkClient,
-    told: Callable[[int], None] = lambda _size: None,
+    progress: Callable[[int], None] = lambda _size: None,
 ) -> RecopyResult:
-    """Have all data of a volume ask for as many copies as what is written now.
+    """Convert all data of the volume to its current replication factor.
 
-    `told(bytes)` is called for each chunk that is done.  Raises what reading and writing raise.
+    `progress(bytes)` is called after each chunk. Read and write errors are raised.
     """
     copies = await read_copies(session)
-    work = _Recopying(
-        session, FileContents(namespace, clear_privileges=False), chunks, copies, told
+    work = _Recopier(
+        session, FileContents(namespace, clear_privileges=False), chunks, copies, progress
     )
     for _ in range(PASSES):
         before = work.chunks
@@ -72,20 +72,20 @@ async def recopy(
     return RecopyResult(work.chunks, work.bytes, len(work.lost) - 1)
 
 
-class _Recopying:
+class _Recopier:
     def __init__(
         self,
         session: Session,
         contents: FileContents,
         chunks: ChunkClient,
         copies: int,
-        told: Callable[[int], None],
+        progress: Callable[[int], None],
     ) -> None:
         self._session = session
         self._contents = contents
         self._chunks = chunks
         self._copies = copies
-        self._told = told
+        self._progress = progress
         self.chunks = self.bytes = 0
         self.lost = {LOST_CHUNK}
 
@@ -96,16 +96,16 @@ class _Recopying:
         after = b""
         while page := await self._session.read(partial(_page, after=after)):
             after = page[-1][0]
-            for place in self._others(page):
-                waiting.append(place)
-                sizes[place.extent.chunk_id] = place.extent.chunk_length
+            for item in self._select(page):
+                waiting.append(item)
+                sizes[item.extent.chunk_id] = item.extent.chunk_length
                 if len(waiting) >= BATCH or sum(sizes.values()) >= BATCH_BYTES:
                     await self._replace(waiting)
                     waiting, sizes = [], {}
         if waiting:
             await self._replace(waiting)
 
-    def _others(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
+    def _select(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
         for key, value in page:
             if key[GROUP_SIZE - 1] == items.EXTENT:
                 (extent,) = extents.decode([(key, value)])
@@ -113,14 +113,14 @@ class _Recopying:
                 if chunk_id and copies_of(chunk_id) != self._copies and chunk_id not in self.lost:
                     yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
 
-    async def _replace(self, places: list[ExtentToRecopy]) -> None:
-        """Store the chunks anew and have the extents name those."""
+    async def _replace(self, batch: list[ExtentToRecopy]) -> None:
+        """Store the chunks under their new IDs, and update the extents."""
         for attempt in range(ATTEMPTS):
-            began, least = self._session.cluster.clock.elapsed_ns(), self._session.least_stamp
-            new, stamps = await self._store({p.extent.chunk_id for p in places}, least)
+            began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
+            new, gc_epochs = await self._store({p.extent.chunk_id for p in batch}, least)
 
             def op(txn: Txn, new: dict[bytes, bytes] = new) -> None:
-                for ino, extent in places:
+                for ino, extent in batch:
                     if extent.chunk_id in new:
                         other = extent._replace(chunk_id=new[extent.chunk_id])
                         self._contents.replace(txn, ino, [extent], [other])
@@ -128,13 +128,13 @@ class _Recopying:
             if not new:
                 return
             try:
-                await self._session.transact(op, oldest=min(stamps) or began)
-            except Outdated:  # a round of the collector has begun since
+                await self._session.transact(op, oldest=min(gc_epochs) or began)
+            except Outdated:  # a new GC cycle has started
                 if attempt == ATTEMPTS - 1:
                     raise
             else:
                 break
-        lengths = {p.extent.chunk_id: p.extent.chunk_length for p in places}
+        lengths = {p.extent.chunk_id: p.extent.chunk_length for p in batch}
         lengths = {chunk_id: n for chunk_id, n in lengths.items() if chunk_id in new}
         self.chunks += len(lengths)
         self.bytes += sum(lengths.values())
@@ -142,9 +142,9 @@ class _Recopying:
     async def _store(
         self, wanted: Iterable[bytes], least: int
     ) -> tuple[dict[bytes, bytes], list[int]]:
-        """The new ids of some chunks, which are durable then, and their stamps."""
+        """Store chunks durably under new IDs. Returns old ID -> new ID, and their GC epochs."""
         new: dict[bytes, bytes] = {}
-        stamps: list[int] = []
+        gc_epochs: list[int] = []
         errors: list[DfsError] = []
         left = iter(sorted(wanted))
 
@@ -157,22 +157,22 @@ class _Recopying:
                     header = ChunkHeader.parse(encoded)
                     other = with_copies(header.chunk_id, self._copies)
                     prepared = PreparedChunk(other, (encoded,), ())
-                    stamp = await self._chunks.put_prepared(prepared, durable=True, least=least)
+                    gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
                 except NotFound:
                     self.lost.add(chunk_id)
                 except DfsError as e:
                     errors.append(e)
                 else:
                     new[chunk_id] = other
-                    stamps.append(stamp)
-                    self._told(header.length)
+                    gc_epochs.append(gc_epoch)
+                    self._progress(header.length)
 
         async with trio.open_nursery() as nursery:
-            for _ in range(AT_ONCE):
+            for _ in range(PARALLEL):
                 nursery.start_soon(work)
         if errors:
             raise errors[0]
-        return new, stamps
+        return new, gc_epochs
 
 
 def _page(txn: Txn, after: bytes) -> list[tuple[bytes, bytes]]:

@@ -1,79 +1,67 @@
-"""Removals of last names that wait for their commit, and who must know of their outcome.
+"""Unlinks and renames that remove a file's last name and are waiting for their commit.
 
-Whether a file may be open is asked when the removal is worked out: if so it becomes an orphan, any
-other is gone with its name.  Where that is then sent to the home, somebody may open the file before
-the answer comes; he has to wait for it, or he holds a file whose data is lost to him.
+The transaction decides the fate of the file: it becomes an orphan if it may be open, and is deleted
+otherwise. An `open` that arrives before the leader's reply must wait for that reply. It could
+otherwise return a handle of a file whose data is being deleted.
 
-Who has a file open elsewhere nobody knows.  So wherever another session is open the file becomes an
-orphan, and it is purged when all have read of that (`dfs.client.data.orphans`).
+A client cannot know what other clients have open. If another session exists, the file therefore
+always becomes an orphan and is purged later (`dfs.client.data.orphans`).
 """
-
-from collections.abc import Callable
 
 import trio
 
+from dfs.client.data.file_table import FileTable
 from dfs.client.session.session import Session
 from dfs.volume import items
 from dfs.volume.view import Txn
 
 
 class PendingRemovals:
-    """The removals under way of one client: `leaving` are files that will be gone, by inode.
+    """The uncommitted removals of one client, by inode."""
 
-    `kept` are those that are open here and will be orphans.
-    """
+    __slots__ = ("deleting", "orphaning", "session", "table")
 
-    __slots__ = ("is_open", "kept", "leaving", "session")
-
-    def __init__(self, session: Session, is_open: Callable[[int], bool]) -> None:
-        """None yet; `is_open`: whether a file is open here."""
+    def __init__(self, session: Session, table: FileTable) -> None:
         self.session = session
-        self.is_open = is_open
-        self.leaving: dict[int, PendingRemoval] = {}
-        self.kept: dict[int, PendingRemoval] = {}
+        self.table = table
+        self.deleting: dict[int, PendingRemoval] = {}  # files that the commit deletes
+        self.orphaning: dict[int, PendingRemoval] = {}  # files that are open here and outlive it
 
 
 class PendingRemoval:
-    """One removal under way; called as the `is_open` of the operation."""
+    """One unlink or rename, from its first attempt until its commit or failure."""
 
-    __slots__ = ("_all", "_done", "_inos", "_txn")
+    __slots__ = ("_all", "_done", "_inos")
 
     def __init__(self, removals: PendingRemovals) -> None:
-        """`removals`: all that are under way."""
         self._all = removals
         self._inos: list[int] = []
         self._done: trio.Event | None = None
-        self._txn: Txn
 
-    def within(self, txn: Txn) -> "PendingRemoval":
-        """This one, for an operation that is worked out on a transaction."""
-        self._txn = txn
-        return self
-
-    def __call__(self, ino: int) -> bool:
-        """Whether a file may be open and becomes an orphan; what is not will be gone."""
+    def may_be_open(self, txn: Txn, ino: int) -> bool:
+        """Decide whether a file that loses its last name becomes an orphan or is deleted."""
         removals = self._all
         self._inos.append(ino)
-        if removals.is_open(ino):
-            removals.kept[ino] = self
+        if removals.table.is_open(ino):
+            removals.orphaning[ino] = self
             return True
-        if removals.session.company:
+        if removals.session.has_peers:
             return True
-        self._txn.reads(items.COMPANY_KEY)
-        removals.leaving[ino] = self
+        txn.reads(items.COMPANY_KEY)  # conflicts if another session opens before the commit
+        removals.deleting[ino] = self
         return False
 
     def end(self) -> None:
-        """It is committed, or has failed."""
+        """Record that the transaction has committed or failed."""
         for ino in self._inos:
-            for under_way in (self._all.leaving, self._all.kept):
-                if under_way.get(ino) is self:
-                    del under_way[ino]
+            for pending in (self._all.deleting, self._all.orphaning):
+                if pending.get(ino) is self:
+                    del pending[ino]
         if self._done is not None:
             self._done.set()
 
     async def wait(self) -> None:
-        """Until the end."""
+        """Wait for `end`."""
         if self._done is None:
             self._done = trio.Event()
         await self._done.wait()

@@ -1,13 +1,9 @@
-"""How many copies the data of a volume has, where that is not what the cluster keeps.
+"""The replication factor of a volume whose data differs from the cluster's default.
 
-The number is an item of the volume, so every mount hears of a change (`dfs.client.settings`).
-A chunk that is written asks for so many copies by its id (`dfs.base.ids`), and who
-has or wants it finds its homes by that alone: there is nothing to agree about.
-
-What was written before is given the new number by `dfs.client.data.recopy`.
-
-Names, attributes and files of a few KiB are metadata, of which there are always as many copies as
-the cluster keeps.
+The factor is an item of the volume, so every mount learns of a change (`dfs.client.settings`). A
+new chunk has the factor in its ID (`dfs.base.ids`), so clients and servers find its replicas
+without further agreement. `dfs.client.data.recopy` converts older data. Names, attributes and
+inline data are metadata, which always has the cluster's factor.
 """
 
 from collections.abc import Sequence
@@ -21,17 +17,15 @@ from dfs.errors import ConfigError, InvalidArgument
 from dfs.volume import items
 from dfs.volume.tree import Missing
 
-TIMEOUT = 5.0  # seconds that a server has to say what it can do
-STATUS = "copies"  # field of `node.status` of a chunkserver that knows such ids
+STATUS = "copies"  # field in the `node.status` of chunkservers that support such IDs
 
 
 class ReplicationFactor:
-    """The number of copies that what is written now asks for; follows the volume."""
+    """A callable that returns the volume's current factor, or 0 for the cluster's default."""
 
     def __init__(self, session: Session) -> None:
-        """Know nothing yet, see `read`."""
         self._session = session
-        self._now = 0
+        self._copies = 0
         self._known = False
         session.on_change(self._on_change)
 
@@ -40,46 +34,46 @@ class ReplicationFactor:
             self._known = False
 
     async def read(self) -> None:
-        """Find out, for the first time."""
-        self._now, self._known = await read_copies(self._session), True
+        """Read the initial value."""
+        self._copies, self._known = await read_copies(self._session), True
 
     def __call__(self) -> int:
-        """0: as many as the cluster keeps.  While a part of the tree is missing, the last one."""
+        """Return the factor. While a tree node is missing, return the last known one."""
         if not self._known:
             try:
-                self._now = _number(self._session.view.get(items.COPIES_KEY))
+                self._copies = _decode(self._session.view.get(items.COPIES_KEY))
             except Missing:
-                return self._now
+                return self._copies
             self._known = True
-        return self._now
+        return self._copies
 
 
-def _number(value: bytes | None) -> int:
+def _decode(value: bytes | None) -> int:
     return 0 if value is None else items.decode_copies(value)
 
 
 async def read_copies(session: Session) -> int:
-    """How many copies the volume of a session asks for, 0: as many as the cluster keeps."""
-    return await session.read(lambda txn: _number(txn.get(items.COPIES_KEY)))
+    """Return the volume's replication factor, or 0 for the cluster's default."""
+    return await session.read(lambda txn: _decode(txn.get(items.COPIES_KEY)))
 
 
 async def set_copies(session: Session, copies: int) -> None:
-    """Have what is written from now on ask for so many copies (of `validate_copies`)."""
+    """Set the factor for data written from now on. `copies` comes from `validate_copies`."""
     value = items.encode_copies(copies)
     await session.transact(lambda txn: txn.put(items.COPIES_KEY, value))
 
 
 async def validate_copies(cluster: Cluster, copies: int) -> int:
-    """What a volume keeps for a number that somebody asks for: 0 where the cluster keeps as many.
+    """Check a requested factor, and return the value to store: 0 if it is the cluster's default.
 
-    Raises `InvalidArgument` if there are too few servers, `ConfigError` naming one that is too old.
+    Raises `InvalidArgument` if there are too few servers, and `ConfigError` if a server is too old.
     """
     current = cluster.get_map()
     if not 0 < copies <= MAX_COPIES:
         raise InvalidArgument(f"the replication factor must be 1 to {MAX_COPIES}, not {copies}")
-    if copies > usable_servers(current):
+    if copies > (servers := usable_servers(current)):
         raise InvalidArgument(
-            f"{copies} replicas need {copies} chunkservers, but the cluster has {usable_servers(current)}:"
+            f"{copies} replicas need {copies} chunkservers, but the cluster has {servers}:"
             " add nodes or lower the replication factor"
         )
     if copies == current.n:

@@ -1,27 +1,27 @@
-"""Spill: small synced writes go to a chunk together, and not through the journal one by one.
+"""Spilling: moving small synced writes into a chunk before they reach the journal.
 
-A small write that is synced becomes an inline extent.  Witnesses make that durable, so its batch
-is in no hurry (`dfs.client.session.write_lease`).  Before the batch leaves, extents of it that
-follow each other in a file are put into one chunk, and replaced in the same batch, which holds
-final values only.  So the bytes of a log reach neither journal nor tree: no fold has to write them,
-and no compaction to take them out again.  Files share no chunk: one that stays would keep the bytes
-of another that must be gone (`dfs.client.history.purge`), and their room.
+A small synced write becomes an inline extent. The intent log makes it durable, so its batch can
+wait (`dfs.client.session.write_lease`). Before the batch is sent, runs of adjacent inline extents
+are put into a chunk and replaced in the same batch, which holds only final values. The bytes of a
+log file thus never reach the journal or the tree, and need no checkpoint or compaction. Files do
+not share a chunk, because a surviving file would keep the data of a purged one
+(`dfs.client.history.purge`).
 
-What is written while the chunks are on their way leaves with the batch, inline.  The next spill
-takes it along, mostly before a fold has come to it.
-
-Content does not change.  What was written over while the chunk was on its way stays as it is, and
-so does everything when chunkservers fail or are slow: the batch leaves as it would have.
+Writes that arrive during the upload stay inline in the batch. The next spill includes them, usually
+before a checkpoint does. A spill never changes contents. It skips extents that were overwritten
+during the upload. If the chunkservers fail or are slow, the batch is sent unchanged.
 """
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
+from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
 import trio
 
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import items
@@ -29,13 +29,13 @@ from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
-RUN = 32 << 10  # bytes in a row that are worth it; small files stay in the tree, to be read at once
-STEP = 128  # extents that are looked at without giving programs a turn
-REST = 10.0  # seconds after a failure
+MIN_RUN = 32 << 10  # bytes; smaller files stay in the tree, where they are faster to read
+STEP = 128  # extents that are examined between two checkpoints
+RETRY_DELAY = 10.0  # seconds after a failure
 
 
 class _Piece(NamedTuple):
-    """An inline extent: its item, and where its bytes lie in the file."""
+    """An inline extent, with its item and its offset in the file."""
 
     key: bytes
     value: bytes
@@ -43,49 +43,50 @@ class _Piece(NamedTuple):
     data: bytes
 
 
-_Run = list[_Piece]  # that follow each other
+_Run = list[_Piece]  # adjacent extents of one file
 
 
 class InlineSpiller:
-    """Of one session; `before_commit` is what it is given to call."""
+    """Spills the inline extents of one session, which calls `before_commit`."""
 
-    def __init__(self, session: Session, chunks: ChunkStore, nursery: trio.Nursery) -> None:
-        """`nursery` is where the work is done."""
-        self.bytes = 0  # that were
+    def __init__(self, session: Session, chunks: ChunkStore, tasks: BackgroundTasks) -> None:
+        self.bytes = 0  # spilled so far
         self._session = session
         self._chunks = chunks
-        self._nursery = nursery
+        self._tasks = tasks
         self._clock = session.cluster.clock
         self._not_before = float("-inf")
-        self._left: set[bytes] = set()  # extents of the last batch, if anything of it was spilled
+        self._previous: set[bytes] = (
+            set()
+        )  # extents of the last batch, if anything of it was spilled
 
     async def before_commit(self, keys: Collection[bytes]) -> None:
-        """Spill what is worth it of these items; it goes on if this is cancelled."""
+        """Spill the long runs among these items. The spill continues if this call is cancelled."""
         if self._clock.monotonic() >= self._not_before:
             self._not_before, done = float("inf"), trio.Event()
-            self._nursery.start_soon(self._run, keys, done)
+            self._tasks.start_soon(self._run, keys, done)
             await done.wait()
 
     async def _run(self, keys: Collection[bytes], done: trio.Event) -> None:
         runs: list[_Run] = []
         try:
-            if runs := await self._runs(sorted(self._left | _extents(keys))):
-                await self._spill([list(its) for _, its in groupby(runs, _file)])
+            if runs := await self._find_runs(sorted(self._previous | _extent_keys(keys))):
+                await self._spill([list(group) for _, group in groupby(runs, _file)])
         except DfsError as e:
-            log.info("small writes go through the journal for %g s: %s", REST, e)
-            self._not_before = self._clock.monotonic() + REST
+            log.info("small writes go through the journal for %g s: %s", RETRY_DELAY, e)
+            self._not_before = self._clock.monotonic() + RETRY_DELAY
         else:
             self._not_before = float("-inf")
-        self._left = _extents(keys) if runs else set()
+        self._previous = _extent_keys(keys) if runs else set()
         done.set()
 
-    async def _runs(self, keys: list[bytes]) -> list[_Run]:
-        """Inline extents that follow each other, `RUN` bytes at least; one chunk would hold all."""
+    async def _find_runs(self, keys: list[bytes]) -> list[_Run]:
+        """Return runs of adjacent inline extents of at least `MIN_RUN` bytes, a chunk at most."""
         runs: list[_Run] = []
         group, end, room = b"", -1, items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
-            part = keys[first : first + STEP]
-            for piece in await self._session.read(lambda txn: list(_inline(txn, part))):  # noqa: B023 - awaited at once
+            read_pieces = partial(_inline_pieces, keys[first : first + STEP])
+            for piece in await self._session.read(read_pieces):
                 if (room := room - len(piece.data)) < 0:
                     break
                 if piece.start != end or not piece.key.startswith(group):
@@ -93,20 +94,24 @@ class InlineSpiller:
                 runs[-1].append(piece)
                 group, end = piece.key[: items.GROUP_SIZE], piece.start + len(piece.data)
             await trio.lowlevel.checkpoint()
-        return [run for run in runs if _end(run) - run[0].start >= RUN]
+        return [run for run in runs if _end(run) - run[0].start >= MIN_RUN]
 
     async def _spill(self, files: list[list[_Run]]) -> None:
         session = self._session
-        generation, began, least = session.generation, self._clock.elapsed_ns(), session.least_stamp
+        generation, began, least = (
+            session.generation,
+            self._clock.elapsed_ns(),
+            session.min_gc_epoch,
+        )
         stored: list[tuple[list[_Run], PreparedChunk, int]] = []
         failures: list[DfsError] = []
-        lone = len(files) == 1  # its put syncs it, which saves the round trip of a barrier
+        single = len(files) == 1  # its put also syncs it, which saves the round trip of a barrier
 
         async def store(runs: list[_Run]) -> None:
             try:
                 chunk = await self._chunks.prepare([piece.data for run in runs for piece in run])
-                stamp = await self._chunks.put_prepared(chunk, durable=lone, least=least)
-                stored.append((runs, chunk, stamp or began))
+                gc_epoch = await self._chunks.put_prepared(chunk, durable=single, least=least)
+                stored.append((runs, chunk, gc_epoch or began))
             except DfsError as e:
                 failures.append(e)
 
@@ -115,17 +120,17 @@ class InlineSpiller:
                 nursery.start_soon(store, runs)
         if failures:
             raise failures[0]
-        if not lone:
+        if not single:
             await self._chunks.sync()
-        if session.here and session.generation == generation:
+        if session.commits_locally and session.generation == generation:
             self.bytes += await session.transact(
                 lambda txn: sum([_replace(txn, runs, chunk) for runs, chunk, _ in stored]),
-                oldest=min(stamp for _, _, stamp in stored),
+                oldest=min(gc_epoch for _, _, gc_epoch in stored),
             )
 
 
 def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
-    """Have a file refer to the chunk of its runs; returns how many bytes do."""
+    """Replace the unchanged parts of a file's runs by the chunk. Returns the bytes replaced."""
     at = spilled = 0
     for run in runs:
         for part in _unchanged(txn, run):
@@ -138,15 +143,17 @@ def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:
     return spilled
 
 
-def _extents(keys: Collection[bytes]) -> set[bytes]:
+def _extent_keys(keys: Collection[bytes]) -> set[bytes]:
     return {key for key in keys if key[8] == items.EXTENT}
 
 
-def _inline(txn: Txn, keys: list[bytes]) -> Iterator[_Piece]:
+def _inline_pieces(keys: list[bytes], txn: Txn) -> list[_Piece]:
+    pieces = []
     for key in keys:
         value = txn.get(key)
         if value is not None and not (extent := items.decode_extent(value))[1]:
-            yield _Piece(key, value, items.suffix_u64(key), extent[2])
+            pieces.append(_Piece(key, value, items.suffix_u64(key), extent[2]))
+    return pieces
 
 
 def _file(run: _Run) -> bytes:
@@ -158,7 +165,7 @@ def _end(run: _Run) -> int:
 
 
 def _unchanged(txn: Txn, run: _Run) -> list[_Run]:
-    """The parts of a run that are still as they were."""
+    """Return the parts of a run that have not been overwritten."""
     parts: list[_Run] = [[]]
     for piece in run:
         if txn.get(piece.key) == piece.value:

@@ -1,76 +1,72 @@
-"""Foresight: which write will be followed by a sync, as those before it were.
+"""Predicting which write will be followed by an fsync, so that its commit can start early.
 
-A program that wants its data on stable storage does the same over and over: some writes to a log,
-then fsync.  Once a file was synced twice after as many writes, the commit that the next sync will
-wait for can begin as soon as the last of these writes is answered, while the program is on its way
-to call fsync.  Where it does not call, a commit came a little earlier than it would have by itself.
+Programs repeat themselves: a few writes to a log, then fsync. If a file was synced twice after the
+same number of writes, the next commit starts as soon as that many writes have been acknowledged,
+before the program calls fsync. A wrong prediction only makes a commit slightly earlier.
 
-Programs also make many files in the same way, each synced after its first writes, and some once
-more after the next (a database's rollback journal); what the last few files had in common is
-expected of a new one.
+Programs also create many files in the same way, such as the rollback journals of a database. A new
+file is therefore expected to follow the first fsyncs of the previous few files.
 
-A kernel that keeps writes back sends them when the program calls fsync, then the times of the file,
-and then asks for the sync.  There the commit begins after the times, or they would need another.
+With its writeback cache, the kernel sends the writes, then the file's times, then the fsync. The
+commit then starts after the times, which would otherwise need a second commit.
 """
 
 from collections import deque
 
 from dfs.client.data.openfile import OpenFile
 
-# Files in a row that were synced after as many writes, before it is expected of a new one.
-FIRST = 3
-EARLY = 2  # intervals between syncs of a new file that are compared with those of the last ones
-MOST = 16  # files that are due at a time; if nobody begins their commits, the older are forgotten
+MIN_STREAK = 3  # consecutive files with the same pattern before a new file is expected to follow it
+FIRST_SYNCS = 2  # fsyncs of a new file that are predicted from earlier files
+MAX_DUE = 16  # without a mount nothing takes files from `due`, and the oldest are dropped
 
 
 class SyncPredictor:
-    """Counts writes and syncs of files; `due` holds those whose sync is expected now."""
+    """Counts the writes and fsyncs of files. `due` has the files whose fsync is expected now."""
 
-    __slots__ = ("_habits", "_times_follow", "due")
+    __slots__ = ("_patterns", "_times_follow", "due")
 
     def __init__(self, *, times_follow: bool = False) -> None:
-        """Nothing is expected.  `times_follow`: after the last write, in a request of their own."""
+        """`times_follow`: the kernel sets the file's times between the last write and the fsync."""
         self._times_follow = times_follow
-        self.due: deque[OpenFile] = deque(maxlen=MOST)
-        # Of the first intervals between syncs of a new file: the writes of the last file's, and in
-        # how many files in a row there were as many.
-        self._habits = [[0, 0] for _ in range(EARLY)]
+        self.due: deque[OpenFile] = deque(maxlen=MAX_DUE)
+        # For each of a file's first fsyncs: [writes before it in the last file, length of streak].
+        self._patterns = [[0, 0] for _ in range(FIRST_SYNCS)]
 
-    def _habit(self, interval: int) -> int:
-        if interval >= EARLY:
+    def _usual_writes(self, sync_number: int) -> int:
+        if sync_number >= FIRST_SYNCS:
             return 0
-        writes, alike = self._habits[interval]
-        return writes if alike >= FIRST else 0
+        writes, streak = self._patterns[sync_number]
+        return writes if streak >= MIN_STREAK else 0
 
-    def made(self, file: OpenFile) -> None:
-        """A file was opened that nothing is known of yet."""
-        file.rhythm = self._habit(0)
+    def opened(self, file: OpenFile) -> None:
+        """Record the first open of a file."""
+        file.expected_writes = self._usual_writes(0)
 
     def wrote(self, file: OpenFile) -> None:
-        """Something was written to a file."""
+        """Record a write."""
         file.writes += 1
-        if file.writes == file.rhythm and not self._times_follow:
+        if file.writes == file.expected_writes and not self._times_follow:
             self.due.append(file)
 
-    def timed(self, file: OpenFile) -> None:
-        """The times of a file were set."""
-        if self._times_follow and file.writes and file.writes == file.rhythm:
+    def times_set(self, file: OpenFile) -> None:
+        """Record that the file's times were set."""
+        if self._times_follow and file.writes and file.writes == file.expected_writes:
             self.due.append(file)
 
     def synced(self, file: OpenFile) -> None:
-        """Somebody waits for what was written to a file."""
+        """Record an fsync, and predict the next one."""
         writes, file.writes = file.writes, 0
         if not writes:
             return
-        if file.syncs < EARLY:
-            habit = self._habits[file.syncs]
-            habit[:] = (writes, habit[1] + 1 if writes == habit[0] else 1)
-        expected = file.before or file.rhythm
-        file.syncs += 1
-        file.rhythm = self._habit(file.syncs) or (writes if writes == expected else 0)
-        file.before = writes
+        if file.sync_count < FIRST_SYNCS:
+            pattern = self._patterns[file.sync_count]
+            pattern[:] = (writes, pattern[1] + 1 if writes == pattern[0] else 1)
+        repeated = writes == (file.previous_writes or file.expected_writes)
+        file.sync_count += 1
+        file.expected_writes = self._usual_writes(file.sync_count) or (writes if repeated else 0)
+        file.previous_writes = writes
 
     def closed(self, file: OpenFile) -> None:
-        """The last handle of a file was closed."""
-        if file.writes and file.syncs < EARLY:
-            self._habits[file.syncs][1] = 0
+        """Record the last close of a file. Writes without an fsync end the streak."""
+        if file.writes and file.sync_count < FIRST_SYNCS:
+            self._patterns[file.sync_count][1] = 0

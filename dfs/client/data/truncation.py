@@ -1,125 +1,156 @@
-"""Truncation of files, and other changes of what is committed of them.
+"""Truncation, and the other transactions that change a file's committed extents directly."""
 
-See `dfs.client.data.files` for the contract.
-"""
-
+import errno
 import sys
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
+from dfs.client.data.commits import FileCommitter
 from dfs.client.data.contents import FileContents
 from dfs.client.data.dirty import DirtyFiles
+from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
+from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
+from dfs.client.posix.attributes import MAX_SIZE, fs_error
 from dfs.client.session.session import Session
+from dfs.errors import FsError
 from dfs.volume.view import Txn
+
+LockCheck = Callable[[], None]  # raises if the caller has lost its locks; runs in every attempt
+Edit = Callable[[Txn, int], int]  # (transaction, current time) -> the new size of the file
 
 
 class Truncator:
-    """Cuts and extends files of one client; `sizes` are those that it is about to give them."""
+    """Changes committed contents in a way that is consistent with buffered writes and the quota."""
 
     def __init__(
         self,
         session: Session,
         contents: FileContents,
         quota: Quota,
+        orphans: OrphanPurger,
+        table: FileTable,
         dirty: DirtyFiles,
-        *,
+        commits: FileCommitter,
         kernel_times: bool,
     ) -> None:
-        """Compose; `kernel_times`: as of `FileSystem`."""
-        self.sizes: dict[int, int] = {}  # by inode
+        self.sizes: dict[int, int] = {}  # inode -> the size that a running truncation sets
         self._session = session
         self._contents = contents
         self._quota = quota
+        self._orphans = orphans
+        self._table = table
         self._dirty = dirty
+        self._commits = commits
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
-    async def edit(
-        self, file: OpenFile, change: Callable[[Txn, int], int], check: Callable[[], None]
-    ) -> None:
-        """Change what is committed of a file: `change(txn, now)` returns the size that it has then.
+    async def truncate(self, ino: int, size: int, check: LockCheck | None = None) -> None:
+        """Shrink a file to `size` bytes, or extend it with zeros.
 
-        What was written before is committed already, what is written meanwhile comes after it.
+        Earlier writes below `size` are committed first; otherwise a crash could leave zeros there.
         """
-        quota, now = self._quota, self._clock.time_ns()
+        if size < 0:
+            raise fs_error(errno.EINVAL)
+        if size > MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        await self._orphans.retry_on_quota(partial(self._truncate, ino, size, check))
 
-        def op(txn: Txn) -> int:
-            check()
-            held = quota.release(file)  # or what this adds would count twice
-            try:
-                return change(txn, now)
-            finally:
-                quota.regain(file, held)
-
-        async with file.lock:
-            size = await self._session.transact(op)
-            file.size, file.span = size, None
-            quota.committed(file, size)
-            if file.buffer and not self._kernel_times:
-                file.mtime = max(file.mtime, now)  # or the next commit would set it back
-
-    def here(
-        self, file: OpenFile | None, ino: int, size: int, check: Callable[[], None] | None
-    ) -> bool:
-        """Truncate under the delegation, where nothing of the file waits to be committed."""
+    async def _truncate(self, ino: int, size: int, check: LockCheck | None) -> None:
+        file = self._table.files.get(ino)
+        if file is not None and file.has_writes_below(size):
+            file.end_append()
+            self._commits.commit_nowait(file)
         if check is not None:
             check()
-        if not self._session.here or (
-            file is not None and (file.buffer or file.held or file.lock.locked())
-        ):
+        if self._truncate_nowait(file, ino, size):
+            return
+        if file is None:  # an `open` in the meantime must see the running truncation
+            file = self._table.files[ino] = OpenFile(ino)
+        file.pins += 1
+        try:
+            async with file.lock:
+                if file.has_writes_below(size):
+                    file.end_append()
+                    with suppress(FsError):  # a failed write-back does not prevent truncation
+                        await self._commits.commit_locked(file)
+                file.append_start = -1
+                await self._truncate_locked(file, size, check)
+        finally:
+            file.pins -= 1
+            self._table.remove_if_unused(file)
+
+    def _truncate_nowait(self, file: OpenFile | None, ino: int, size: int) -> bool:
+        """Fast path: truncate a clean file under the write lease."""
+        busy = file is not None and (file.buffer or file.reserved or file.lock.locked())
+        if not self._session.commits_locally or busy:
             return False
         truncate, now = self._contents.truncate, self._clock.time_ns()
         if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:
             return False
         if file is not None:
-            file.size, file.span = size, None
+            file.size, file.cached_extents = size, None
         return True
 
-    async def cut(self, file: OpenFile, size: int, check: Callable[[], None] | None = None) -> None:
-        """From its first step on the file is shown as it will be, and written as if it were so.
+    async def _truncate_locked(self, file: OpenFile, size: int, check: LockCheck | None) -> None:
+        """Cut the buffer at once, and the committed extents in a transaction.
 
-        In between it would be neither as before nor as after: what is not committed is cut at once,
-        what is committed when the transaction is.  If that fails, all of it is as it was before.
+        Reads and writes see the new size from the start, so they never see a half-truncated file.
+        If the transaction fails, the buffer is restored.
         """
-        ino, buffer, truncate = file.ino, file.buffer, self._contents.truncate
-        now = self._clock.time_ns()
-        quota = self._quota
+        ino, buffer, quota, now = file.ino, file.buffer, self._quota, self._clock.time_ns()
         if quota.limited:
-            await quota.reserve(file, size)
+            await self._orphans.retry_on_quota(partial(quota.reserve, file, size))
 
         def op(txn: Txn) -> None:
-            if check is not None:  # who has lost what he had locked must not change it
+            if check is not None:
                 check()
-            held = quota.release(file)  # or what this adds would count twice
-            try:
-                truncate(txn, ino, size, now)
-            finally:
-                quota.regain(file, held)
+            with quota.released(file):
+                self._contents.truncate(txn, ino, size, now)
 
-        # What is held for more than the new size is held on, should the transaction fail.
+        # The reservation for writes beyond the new size stays, in case the transaction fails.
         before = file.size if 0 <= file.size < size else size
-        file.counted = before - (file.held - (size - before))
-        cut = buffer.overlapping(size, sys.maxsize)
+        file.reserved_from = before - (file.reserved - (size - before))
+        removed = buffer.overlapping(size, sys.maxsize)
         self._dirty.resize(file, lambda: buffer.cut(size, sys.maxsize))
-        number = self._dirty.unsaved.data_truncated(ino, size)
-        file.cut = self.sizes[ino] = size
+        record = self._dirty.recorder.data_truncated(ino, size)
+        file.truncating_to = self.sizes[ino] = size
         try:
             await self._session.transact(op)
         except BaseException:
             if file.buffer is buffer:
-                self._dirty.resize(file, lambda: buffer.restore(size, cut))
-                self._dirty.unsaved.truncation_undone(ino, number)
+                self._dirty.resize(file, lambda: buffer.restore(size, removed))
+                self._dirty.recorder.truncation_undone(ino, record)
             file.size = -1
             if not file.buffer:
                 quota.release(file)
             raise
         else:
-            file.size = size
-            quota.committed(file, size)
-            if file.buffer and not self._kernel_times:
-                file.mtime = max(file.mtime, now)  # or the next commit would set it back
+            self._finish(file, size, now)
         finally:
-            file.cut = -1
+            file.truncating_to, file.cached_extents = -1, None
             del self.sizes[ino]
-            file.span = None
+
+    async def edit(self, file: OpenFile, change: Edit, check: LockCheck) -> None:
+        """Run `change` after the file's earlier writes and before those that arrive meanwhile."""
+        await self._commits.commit_inode(file.ino)
+        await self._orphans.retry_on_quota(partial(self._edit, file, change, check))
+
+    async def _edit(self, file: OpenFile, change: Edit, check: LockCheck) -> None:
+        now = self._clock.time_ns()
+
+        def op(txn: Txn) -> int:
+            check()
+            with self._quota.released(file):
+                return change(txn, now)
+
+        async with file.lock:
+            self._finish(file, await self._session.transact(op), now)
+
+    def _finish(self, file: OpenFile, size: int, now: int) -> None:
+        file.size, file.cached_extents = size, None
+        self._quota.committed(file, size)
+        if file.buffer and not self._kernel_times:
+            file.mtime = max(file.mtime, now)  # otherwise the next commit would set the time back

@@ -1,57 +1,113 @@
-"""Telling that changes went with a lost session: once to each who has the inode open."""
+"""Reporting failed and lost writes to the programs that made them.
+
+A write is acknowledged before it is committed, so a later call has to report its failure. An error
+waits in one of three places and is raised once:
+
+- `OpenFile.error`: a write-back failed, or the file's data was lost. The next write, flush or fsync
+  of the file raises the error. If the data is still buffered, a successful retry clears the error.
+  A loss is always raised, because other clients may have seen different contents in between.
+- `loss_unreported` of a handle: changes to its inode were lost. Each open handle reports this once.
+- `WriteErrors.lost_inodes`: changes to a directory or closed file were lost. Its next fsync fails.
+
+`dfs.client.data.filelocks` reports the loss of locks.
+"""
 
 import errno
-from collections.abc import Awaitable
 from typing import NoReturn
 
-from dfs.client.data.files import Files
-from dfs.client.data.handles import DirHandle, FileHandle
-from dfs.client.data.quota import Quota
+from dfs.client.data.dirty import DirtyFiles
+from dfs.client.data.file_table import FileTable
+from dfs.client.data.handles import DirHandle, FileHandle, HandleTable
+from dfs.client.data.openfile import OpenFile, PendingError
 from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 
 
 class WriteErrors:
-    """Tells what `HandleTable.lose` has noted."""
+    """Records the write errors of one client, and raises each of them once."""
 
-    __slots__ = ("_files", "_quota", "_session")
-
-    def __init__(self, session: Session, files: Files, quota: Quota) -> None:
-        """Compose."""
+    def __init__(
+        self, session: Session, table: FileTable, dirty: DirtyFiles, handles: HandleTable
+    ) -> None:
+        self.lost_inodes: set[int] = set()
         self._session = session
-        self._files = files
-        self._quota = quota
+        self._table = table
+        self._dirty = dirty
+        self._handles = handles
+        session.on_fenced(self.record_loss)
 
-    def tell(self, handle: FileHandle | DirHandle) -> NoReturn:
-        """Raise that changes of what is open were lost."""
-        ino = _ino(handle)
-        handle.loss_unreported = False
-        self._files.told(ino)
-        raise fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")
+    def record_failure(self, file: OpenFile, error: FsError) -> None:
+        """Record a failed write-back, unless an earlier error is still pending."""
+        file.error = file.error or PendingError(error, data_lost=False)
 
-    async def during(self, handle: FileHandle | DirHandle, work: Awaitable[None]) -> None:
-        """Do it; an error tells that changes were lost, if any were."""
-        try:
-            await work
-        except FsError:
-            if handle.loss_unreported:
-                handle.loss_unreported = False
-                self._files.told(_ino(handle))
-            raise
+    def record_file_loss(self, file: OpenFile, error: FsError) -> None:
+        """Record that acknowledged writes to the file are lost, or may be."""
+        file.error = PendingError(error, data_lost=True)
+        self._handles.mark_loss({file.ino})
 
-    async def settle(self, ino: int) -> None:
-        """`Session.sync`, for who syncs an inode."""
-        try:
-            await self._session.sync()
-        except FsError as e:
-            self._files.told(ino)
-            full = self._quota.full
-            kept = self._session.statistics()["pending"]  # and tried again
-            if e.errno != errno.ENOSPC and full and kept:
-                raise fs_error(errno.ENOSPC, full) from e
-            raise
+    def record_loss(self, drop_dirty: bool, inos: set[int]) -> None:
+        """Record that the session was lost, and with it acknowledged changes to `inos`.
+
+        With `drop_dirty`, all uncommitted writes are lost too. They were made under a write lease
+        and must not overwrite what other clients have written since.
+        """
+        self._table.request_orphan_check()
+        self.lost_inodes |= inos - self._table.files.keys()
+        self._handles.mark_loss(inos | self._dirty.files.keys() if drop_dirty else inos)
+        for file in list(self._table.files.values()):
+            if self._has_uncommitted(file) or file.ino in inos:
+                error = fs_error(errno.EIO, "the session was lost")
+                file.error = PendingError(error, data_lost=True)
+                if drop_dirty:
+                    self._dirty.drop(file)
+
+    def discard_writes(self, ino: int) -> None:
+        """Drop a file's writes, which could overwrite newer data, and record the loss."""
+        file = self._table.files.get(ino)
+        if file is not None and self._has_uncommitted(file):
+            self.record_file_loss(file, fs_error(errno.EIO, "the written data was discarded"))
+            self._dirty.drop(file)
+
+    def _has_uncommitted(self, file: OpenFile) -> bool:
+        # A running truncation counts, because it restores the writes that it has cut if it fails.
+        return file.ino in self._dirty.files or file.truncating_to >= 0
+
+    def raise_file_error(self, file: OpenFile) -> None:
+        """Raise the file's pending error, if there is one."""
+        if file.error is not None:
+            pending, file.error = file.error, None
+            raise pending.error
+
+    def raise_handle_loss(self, handle: FileHandle | DirHandle) -> NoReturn:
+        """Raise EIO for a handle whose `loss_unreported` is set."""
+        self.mark_handle_reported(handle)
+        raise _loss_error(handle.ino)
+
+    def raise_inode_loss(self, ino: int) -> None:
+        """Raise EIO if the inode is in `lost_inodes`."""
+        if ino in self.lost_inodes:
+            self.lost_inodes.discard(ino)
+            raise _loss_error(ino)
+
+    def mark_handle_reported(self, handle: FileHandle | DirHandle) -> None:
+        """Count the error that the caller is about to raise as the report of the handle's loss."""
+        if handle.loss_unreported:
+            handle.loss_unreported = False
+            self.mark_reported(handle.ino)
+
+    def mark_reported(self, ino: int) -> None:
+        """Clear the inode's pending errors, because the caller is about to raise another one."""
+        self.lost_inodes.discard(ino)
+        if file := self._table.files.get(ino):
+            file.error = None
+
+    def translate_stale(self, file: OpenFile, error: FsError) -> FsError:
+        """Return the error for an open file that was deleted. Programs do not expect ESTALE."""
+        if self._session.generation < 2:  # an older client deleted it, or this is a restore point
+            return error
+        return fs_error(errno.EIO, f"inode {file.ino:x} was removed while the session was lost")
 
 
-def _ino(handle: FileHandle | DirHandle) -> int:
-    return handle.ino if isinstance(handle, DirHandle) else handle.file.ino
+def _loss_error(ino: int) -> FsError:
+    return fs_error(errno.EIO, f"changes to inode {ino:x} were lost with the session")

@@ -1,20 +1,17 @@
-"""What was written to one file and is not committed yet: a map from file ranges to their bytes.
+"""The uncommitted writes of one file, as a map from file ranges to bytes.
 
-Segments never overlap; writing over a segment cuts it.  A segment's bytes lie in a `Source`: the
-buffer that came with the write, or an `ChunkUpload`, a chunk being sent, into which many segments were
-gathered.  Nothing is copied: segments are windows on the buffers that the caller handed over, and
-must not be changed afterwards.
+Segments never overlap; a write cuts the segments that it covers. A segment's bytes are in its
+source, which is either the buffer that came with the write or a `ChunkUpload`. Nothing is copied,
+so the caller must not change a buffer after writing it.
 
-Segments are kept by the aligned window of the file that they lie in, and one that crosses an edge
-is two: so a write in the midst of many others moves no more of them than its window holds.
-
-The buffer is plain data without IO: `dfs.client.data.files` decides when to upload and to commit.
+Segments are grouped by aligned 4 MiB windows and split at window boundaries. The cost of a write
+therefore depends only on the number of segments in its window. This module does no I/O.
 """
 
 import sys
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from itertools import accumulate, chain
 
 from dfs.base.codec import Buffer
 from dfs.client.chunks.store import PreparedChunk
@@ -24,33 +21,25 @@ WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk
 
 
 class ChunkUpload:
-    """A chunk on its way: its pieces, its id once it arrived, or why it failed.
+    """The data of one chunk upload, and its result: `chunk_id` on success, otherwise `error`."""
 
-    `stamp`: how old it is at least on W servers, as `ChunkStore.put_prepared` has it; `session`:
-    the generation of the session in which it was sent.
-    """
-
-    __slots__ = ("chunk_id", "error", "length", "pieces", "session", "stamp", "starts")
+    __slots__ = ("chunk_id", "error", "gc_epoch", "generation", "length", "pieces", "starts")
 
     def __init__(self, pieces: Sequence[Buffer]) -> None:
-        """Take the pieces in the order of the chunk."""
         self.pieces = [memoryview(p) for p in pieces]
-        self.starts: list[int] = []
-        at = 0
-        for piece in self.pieces:
-            self.starts.append(at)
-            at += len(piece)
-        self.length = at
+        self.starts = [0, *accumulate(map(len, self.pieces))]
+        self.length = self.starts.pop()
         self.chunk_id = b""
         self.error: BaseException | None = None
-        self.stamp = self.session = 0
+        self.gc_epoch = 0  # as `ChunkStore.put_prepared` returns it
+        self.generation = 0  # of the session in which it was sent
 
-    def exchange(self, prepared: PreparedChunk) -> None:
-        """Hold the same bytes as the prepared chunk does: short pieces may be one there."""
+    def share_memory(self, prepared: PreparedChunk) -> None:
+        """Use the prepared chunk's copy of the data, in which short pieces may be joined."""
         self.pieces, self.starts = prepared.pieces, prepared.starts
 
     def read(self, offset: int, length: int) -> list[memoryview]:
-        """The bytes of a range, as views."""
+        """Return a range of the chunk as views."""
         found = []
         i = bisect_right(self.starts, offset) - 1
         while length > 0:
@@ -64,12 +53,11 @@ class ChunkUpload:
 
 
 class DirtySegment:
-    """`length` bytes of a file at `start`, found at `at` in `source`."""
+    """`length` bytes at file offset `start`. They are stored at offset `at` of `source`."""
 
     __slots__ = ("at", "length", "source", "start")
 
     def __init__(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
-        """See the class."""
         self.start = start
         self.length = length
         self.source = source
@@ -81,7 +69,7 @@ class DirtySegment:
         return self.start + self.length
 
     def read(self, offset: int, length: int) -> list[memoryview]:
-        """Views on a range given in file offsets."""
+        """Return a range, given in file offsets, as views."""
         at = self.at + offset - self.start
         if isinstance(self.source, ChunkUpload):
             return self.source.read(at, length)
@@ -89,12 +77,11 @@ class DirtySegment:
 
 
 class _Window:
-    """Segments of one window of the file, in order, and where each begins."""
+    """The segments of one window in order, and their offsets for binary search."""
 
     __slots__ = ("segments", "starts")
 
     def __init__(self) -> None:
-        """Empty."""
         self.starts: list[int] = []
         self.segments: list[DirtySegment] = []
 
@@ -108,19 +95,17 @@ class _Window:
 
 
 class WriteBuffer:
-    """The segments of one file, in order."""
+    """The dirty segments of one file, ordered by offset."""
 
     __slots__ = ("_order", "_windows", "loose", "size")
 
     def __init__(self) -> None:
-        """Empty."""
-        self._windows: dict[int, _Window] = {}  # none of them is empty
-        self._order: list[int] = []  # their numbers
+        self._windows: dict[int, _Window] = {}  # no window is empty
+        self._order: list[int] = []  # the sorted window numbers
         self.size = 0  # bytes in all segments
-        self.loose: dict[int, int] = {}  # window number -> bytes of it in no Upload
+        self.loose: dict[int, int] = {}  # window number -> its bytes that are in no upload
 
     def __bool__(self) -> bool:
-        """Whether there is anything uncommitted."""
         return bool(self._order)
 
     def __len__(self) -> int:
@@ -129,25 +114,24 @@ class WriteBuffer:
         return sum([len(window.segments) for window in windows])
 
     def __iter__(self) -> Iterator[DirtySegment]:
-        """Segments in order of offsets."""
         windows = self._windows
         return chain.from_iterable([windows[number].segments for number in self._order])
 
     def segments(self) -> list[DirtySegment]:
-        """The same in a list of their own."""
+        """Return a new list of all segments."""
         found: list[DirtySegment] = []
         for number in self._order:
             found += self._windows[number].segments
         return found
 
     @property
-    def uploading(self) -> bool:
+    def has_uploads(self) -> bool:
         """Whether the source of some segment is an `ChunkUpload`."""
         return self.size > sum(self.loose.values())
 
     @property
     def start(self) -> int:
-        """Offset of the first segment; there is one."""
+        """The offset of the first segment. The buffer must not be empty."""
         return self._windows[self._order[0]].segments[0].start
 
     @property
@@ -156,13 +140,13 @@ class WriteBuffer:
         return self._windows[self._order[-1]].segments[-1].end if self._order else 0
 
     def write(self, offset: int, data: Buffer) -> None:
-        """Put bytes over whatever was there."""
+        """Add a write, which replaces any older data in its range."""
         length = len(data)
         if length:
             self._place(offset, length, data, 0)
 
     def _place(self, start: int, length: int, source: "Buffer | ChunkUpload", at: int) -> None:
-        """Put a segment over whatever was there, cut where windows meet."""
+        """Insert data over the existing segments, split at window boundaries."""
         number = start // WINDOW
         edge = (number + 1) * WINDOW
         while start + length > edge:
@@ -175,7 +159,7 @@ class WriteBuffer:
         self._put(number, DirtySegment(start, length, source, at))
 
     def _put(self, number: int, segment: DirtySegment) -> None:
-        """Put a segment that does not leave window `number` over whatever was there."""
+        """Insert a segment that lies within window `number`."""
         start, length = segment.start, segment.length
         window = self._windows.get(number)
         if window is None:
@@ -196,8 +180,8 @@ class WriteBuffer:
         if not isinstance(segment.source, ChunkUpload):
             self.loose[number] = self.loose.get(number, 0) + length
 
-    def _numbers(self, start: int, end: int) -> list[int]:
-        """Numbers of the windows, of those there are, that overlap a range which is not empty."""
+    def _window_numbers(self, start: int, end: int) -> list[int]:
+        """Return the numbers of the existing windows that overlap a non-empty range."""
         first, last = start // WINDOW, (end - 1) // WINDOW
         if first == last:
             return [first] if first in self._windows else []
@@ -205,22 +189,21 @@ class WriteBuffer:
         return order[bisect_left(order, first) : bisect_right(order, last)]
 
     def cut(self, start: int, end: int) -> None:
-        """Forget the bytes in [start, end)."""
+        """Remove the bytes in [start, end)."""
         if start >= end:
             return
-        for number in self._numbers(start, end):
+        for number in self._window_numbers(start, end):
             window = self._windows[number]
             self._cut(number, window, start, end)
             if not window.segments:
-                self._drop(number)
+                self._drop_window(number)
 
-    def _drop(self, number: int) -> None:
-        """Remove a window without segments."""
+    def _drop_window(self, number: int) -> None:
         del self._windows[number]
         del self._order[bisect_left(self._order, number)]
 
     def _cut(self, number: int, window: _Window, start: int, end: int) -> None:
-        """Forget the bytes of one window in [start, end); it may be empty then."""
+        """Remove the bytes in [start, end) from one window, which may become empty."""
         i, j = window.touching(start, end)
         if i == j:
             return
@@ -231,12 +214,12 @@ class WriteBuffer:
             left.append(DirtySegment(first.start, start - first.start, first.source, first.at))
         if last.end > end:
             left.append(DirtySegment(end, last.end - end, last.source, last.at + end - last.start))
-        self._exchange(number, window, i, j, left)
+        self._replace(number, window, i, j, left)
 
-    def _exchange(
+    def _replace(
         self, number: int, window: _Window, i: int, j: int, new: Sequence[DirtySegment]
     ) -> None:
-        """Put other segments in the place of those with the indexes [i, j)."""
+        """Replace the segments with the indexes [i, j)."""
         size = loose = 0
         for sign, segments in ((-1, window.segments[i:j]), (1, new)):
             for s in segments:
@@ -257,24 +240,21 @@ class WriteBuffer:
         """Segments that overlap a range, in order."""
         found: list[DirtySegment] = []
         if start < end:
-            for number in self._numbers(start, end):
+            for number in self._window_numbers(start, end):
                 window = self._windows[number]
                 i, j = window.touching(start, end)
                 found += window.segments[i:j]
         return found
 
-    def gather(
-        self, parts: Sequence[tuple[int, int]], upload: ChunkUpload, offsets: Sequence[int]
-    ) -> None:
-        """Let an upload be the source of `parts` (start, length), at `offsets` in the chunk."""
-        for (start, length), at in zip(parts, offsets, strict=True):
-            self._place(start, length, upload, at)
+    def pack_window(self, number: int) -> ChunkUpload:
+        """Move a window that is completely written, and in no upload, into a new upload."""
+        pieces = [p for s in self._windows[number].segments for p in s.read(s.start, s.length)]
+        upload = ChunkUpload(pieces)
+        self._place(number * WINDOW, WINDOW, upload, 0)
+        return upload
 
     def pack(self) -> list[ChunkUpload]:
-        """Gather what is in no upload yet in new ones, in order; see `extents.plan_pack`.
-
-        Adjacent pieces come together, short ones share chunks.
-        """
+        """Move all data that is in no upload into new uploads; see `extents.plan_pack`."""
         ranges: list[tuple[int, int]] = []
         begin = end = -1
         for number in self._order:
@@ -291,13 +271,13 @@ class WriteBuffer:
                 begin, end = s.start, s.end
         if end > begin:
             ranges.append((begin, end - begin))
-        return [self._gathered(chunk) for chunk in plan_pack(ranges, WINDOW)]
+        return [self._pack_chunk(chunk) for chunk in plan_pack(ranges, WINDOW)]
 
-    def _gathered(self, chunk: Sequence[tuple[int, int, int]]) -> ChunkUpload:
-        """A new upload of parts (start, length, offset in the chunk) that are in none yet."""
+    def _pack_chunk(self, chunk: Sequence[tuple[int, int, int]]) -> ChunkUpload:
+        """Move parts (start, length, offset in the chunk) into one new upload."""
         pieces: list[Buffer] = []
         filled = 0
-        # Most parts are one segment each, which is exchanged in its place.
+        # Most parts are exactly one segment, which is replaced in place.
         single: list[tuple[_Window, int, int]] = []
         others: list[tuple[int, int, int]] = []
         for part in chunk:
@@ -333,11 +313,11 @@ class WriteBuffer:
         return upload
 
     def clear(self) -> None:
-        """Forget everything."""
+        """Remove all segments."""
         self._windows, self._order, self.size, self.loose = {}, [], 0, {}
 
     def shift(self, start: int, by: int) -> None:
-        """Move everything from `start` on; there is nothing where it goes."""
+        """Move all data from `start` on by `by` bytes. The destination must be empty."""
         moved = self.overlapping(start, sys.maxsize) if by else []
         if moved:
             self.cut(start, sys.maxsize)
@@ -346,7 +326,7 @@ class WriteBuffer:
             self._place(s.start + skipped + by, s.length - skipped, s.source, s.at + skipped)
 
     def restore(self, start: int, segments: Sequence[DirtySegment]) -> None:
-        """Put back what was cut from `start` on, except where something was written since."""
+        """Undo a cut from `start` on, except where newer data has been written."""
         for segment in segments:
             at = max(start, segment.start)
             for now in [*self.overlapping(at, segment.end), None]:
@@ -356,11 +336,8 @@ class WriteBuffer:
                     self._place(at, end - at, segment.source, segment.at + skipped)
                 at = at if now is None else max(at, now.end)
 
-    def forget(self, committed: Sequence[DirtySegment]) -> None:
-        """Drop what was committed, except where it was written over since.
-
-        `committed`: some of the segments that were here at one time, in order.
-        """
+    def remove_committed(self, committed: Sequence[DirtySegment]) -> None:
+        """Remove the committed segments, given in order, except where newer data was written."""
         i, count = 0, len(committed)
         while i < count:
             number = committed[i].start // WINDOW
@@ -370,25 +347,27 @@ class WriteBuffer:
                 j += 1
             window = self._windows.get(number)
             if window is not None:
-                self._forget(number, window, committed[i:j])
+                self._remove_committed(number, window, committed[i:j])
             i = j
 
-    def _forget(self, number: int, window: _Window, committed: Sequence[DirtySegment]) -> None:
+    def _remove_committed(
+        self, number: int, window: _Window, committed: Sequence[DirtySegment]
+    ) -> None:
         segments = window.segments
-        left = [] if segments == committed else _later(segments, committed)
+        left = [] if segments == committed else _written_since(segments, committed)
         if len(left) < len(segments):
-            self._exchange(number, window, 0, len(segments), left)
+            self._replace(number, window, 0, len(segments), left)
             if not left:
-                self._drop(number)
+                self._drop_window(number)
 
 
-def _later(
+def _written_since(
     segments: Sequence[DirtySegment], committed: Sequence[DirtySegment]
 ) -> list[DirtySegment]:
-    """Those segments, in order, that are not parts of committed ones.
+    """Return the segments that are not parts of committed ones.
 
-    A segment is never changed, only replaced by parts of itself or by others: with the same source
-    at the same place it is (a part of) the same bytes, not a later write of equal ones.
+    Segments are immutable. One with the same source at the same position is therefore a part of the
+    same write, and not a later write of equal bytes.
     """
     left = []
     c, count = 0, len(committed)

@@ -247,7 +247,7 @@ class BrowsingFileSystem(FileSystem):
                 ino, readable=readable, writable=writable, truncate=truncate, refreshed=refreshed
             )
         if writable or truncate:
-            self._writable(ino)
+            self._require_writable(ino)
         return await self._open_historic(ino, FileSystem.open)
 
     async def read(self, handle: int, offset: int, length: int) -> Buffer:

@@ -1,1 +1,1 @@
-"""What POSIX says of names and inodes, as pure functions on a transaction."""
+"""The POSIX rules for names and inodes, as pure functions on a transaction."""

@@ -1,9 +1,9 @@
-"""POSIX access control lists (IEEE 1003.1e draft 17): their part in modes and in new inodes.
+"""POSIX access control lists (IEEE 1003.1e draft 17), as pure functions on their encoded value.
 
-A list is kept as the kernel writes it, as an extended attribute; the kernel also does the checking,
-on mounts that ask for it.  What is left for a file system is that bits and list agree: a list sets
-the bits, chmod changes the list, and a directory's default list becomes that of what is made in it.
-Pure functions on the attribute's value (linux/posix_acl_xattr.h).
+An ACL is stored as an extended attribute in the kernel's format (linux/posix_acl_xattr.h), and the
+kernel enforces it on mounts that enable ACLs. The file system only keeps ACLs and permission bits
+consistent: setting an ACL sets the bits, chmod changes the ACL, and new inodes inherit the default
+ACL of their directory.
 """
 
 import errno
@@ -21,7 +21,7 @@ Owner = tuple[int, int]  # (uid, gid)
 
 
 def decode(value: bytes) -> list[Entry]:
-    """The entries; raises EINVAL for what the kernel would not have written."""
+    """Parse an ACL. Raises EINVAL for a value that the kernel would not have written."""
     body = value[len(VERSION) :]
     if value[: len(VERSION)] != VERSION or len(body) % _entry.size:
         raise FsError("not an access control list", errno.EINVAL)
@@ -35,56 +35,59 @@ def decode(value: bytes) -> list[Entry]:
 
 
 def encode(entries: list[Entry]) -> bytes:
-    """The attribute's value."""
+    """Return the value of the extended attribute."""
     return VERSION + b"".join(_entry.pack(*e) for e in entries)
 
 
 def is_minimal(entries: list[Entry]) -> bool:
-    """Whether permission bits say as much, so that no list need be kept."""
+    """Whether the permission bits alone express the ACL, so that it need not be stored."""
     return len(entries) == 3
 
 
 def mode_bits(entries: list[Entry]) -> int:
-    """The nine permission bits of a list: the group's are the mask, if there is one."""
+    """Return the nine permission bits of an ACL. The group bits are the mask, if there is one."""
     found = {tag: permissions for tag, permissions, _ in entries if tag not in (USER, GROUP)}
     return found[USER_OBJ] << 6 | found.get(MASK, found[GROUP_OBJ]) << 3 | found[OTHER]
 
 
 def from_mode(mode: int) -> list[Entry]:
-    """The list that says what permission bits do."""
+    """Return the ACL that is equivalent to the permission bits."""
     return [(USER_OBJ, mode >> 6 & 7, 0), (GROUP_OBJ, mode >> 3 & 7, 0), (OTHER, mode & 7, 0)]
 
 
 def grants(entries: list[Entry], owner: Owner, caller: Owner, wanted: int) -> bool:
-    """Whether somebody who is in one group may do all that is wanted: 4 read, 2 write, 1 search.
+    """Whether a caller with one group has all `wanted` permissions: 4 read, 2 write, 1 search.
 
-    The first kind of entry that is about him decides; the mask limits all but the owner's and the
-    others'.
+    The first class of entries that matches the caller decides. The mask limits all entries except
+    those for the owner and for others.
     """
     uid, gid = caller
     found = {tag: permissions for tag, permissions, _ in entries if tag not in (USER, GROUP)}
     if uid == owner[0]:
         return not wanted & ~found[USER_OBJ]
-    about = [permissions for tag, permissions, who in entries if tag == USER and who == uid]
-    if not about:
-        about = [permissions for tag, permissions, who in entries if tag == GROUP and who == gid]
-        about += [found[GROUP_OBJ]] * (gid == owner[1])
-    if not about:
+    matching = [permissions for tag, permissions, ident in entries if tag == USER and ident == uid]
+    if not matching:
+        matching = [
+            permissions for tag, permissions, ident in entries if tag == GROUP and ident == gid
+        ]
+        matching += [found[GROUP_OBJ]] * (gid == owner[1])
+    if not matching:
         return not wanted & ~found[OTHER]
     mask = found.get(MASK, 7)
-    return any(not wanted & ~(permissions & mask) for permissions in about)
+    return any(not wanted & ~(permissions & mask) for permissions in matching)
 
 
 def apply_mode(entries: list[Entry], mode: int, *, keep: bool) -> list[Entry]:
-    """The list with the entries that permission bits stand for replaced by these.
+    """Return the ACL with its owner, group and other entries taken from permission bits.
 
-    `keep`: what the list does not grant stays so (creation), else the bits decide (chmod).
+    With `keep` the bits can only remove permissions, as on creation. Without it they replace them,
+    as in chmod.
     """
     group = MASK if any(tag == MASK for tag, _, _ in entries) else GROUP_OBJ
     wanted = {USER_OBJ: mode >> 6 & 7, group: mode >> 3 & 7, OTHER: mode & 7}
     changed: list[Entry] = []
-    for tag, permissions, who in entries:
+    for tag, permissions, ident in entries:
         if tag in wanted:
             permissions = wanted[tag] & permissions if keep else wanted[tag]
-        changed.append((tag, permissions, who))
+        changed.append((tag, permissions, ident))
     return changed

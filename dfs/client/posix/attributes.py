@@ -1,8 +1,4 @@
-"""Attributes of inodes: what `stat` shows, and the operations that change them.
-
-`Attr` is the value the VFS hands out.  The functions are pure operations on a transaction: they
-read and write through it and raise `FsError`.
-"""
+"""Inode attributes and extended attributes, as pure operations on a transaction."""
 
 import errno
 import os
@@ -20,17 +16,20 @@ S_ISUID, S_ISGID, S_IXGRP = 0o4000, 0o2000, 0o010
 BLOCK = 512  # unit of st_blocks
 FLAG_XATTRS = 1  # INODE.flags: the inode has or had extended attributes
 MAX_SIZE = items.MAX_OFFSET
-MIN_TIME, MAX_TIME = -(1 << 63), (1 << 64) - 1  # nanoseconds that an item can hold: 1677 to 2554
+MIN_TIME, MAX_TIME = (
+    -(1 << 63),
+    (1 << 64) - 1,
+)  # storable times, in nanoseconds: the years 1677 to 2554
 
 
 def fs_error(code: int, what: str = "") -> FsError:
-    """An `FsError` with the system's own words for the errno."""
+    """Return an `FsError` whose message ends with the system's text for the errno."""
     text = os.strerror(code)
     return FsError(f"{what}: {text}" if what else text, code)
 
 
 class Misled(FsError):
-    """A name stands for another file than its caller knows: nothing was done."""
+    """A name refers to another inode than the caller expected. The operation had no effect."""
 
 
 class Attr:
@@ -46,7 +45,6 @@ class Attr:
     )  # fmt: skip
 
     def __init__(self, ino: int, inode: Inode) -> None:
-        """Copy what `stat` needs from an inode."""
         self.ino = ino
         self.kind = inode.kind
         self.mode = inode.mode
@@ -103,12 +101,11 @@ class Attr:
         return self.kind == LNK
 
     def __repr__(self) -> str:
-        """For people."""
         return f"Attr(ino={self.ino}, mode={self.st_mode:o}, nlink={self.nlink}, size={self.size})"
 
 
 def get_inode(txn: Txn, ino: int) -> Inode:
-    """The inode; raises ESTALE when it is gone."""
+    """Return an inode. Raises ESTALE if it does not exist."""
     value = txn.get(items.inode_key(ino))
     if value is None:
         raise fs_error(errno.ESTALE, f"inode {ino:x}")
@@ -126,7 +123,7 @@ def get_target(txn: Txn, ino: int) -> bytes:
 
 
 def get_attr(txn: Txn, ino: int) -> Attr:
-    """Attributes as committed; raises ESTALE when the inode is gone."""
+    """Return the committed attributes. Raises ESTALE if the inode does not exist."""
     value = txn.get(items.inode_key(ino))
     if value is None:
         raise fs_error(errno.ESTALE, f"inode {ino:x}")
@@ -150,12 +147,11 @@ def set_attr(
     mtime: int | None = None,
     ctime: int | None = None,
 ) -> Inode:
-    """chmod, chown and utimens in one; None leaves a field as it is.
+    """Apply chmod, chown and utimens, and return the new inode. None leaves a field unchanged.
 
-    Returns the inode as it becomes.  A change of owner or group clears set-user-ID, and
-    set-group-ID of what its group may execute, on everything but directories, unless the same call
-    sets the mode.  Times beyond what can be kept become the nearest that can, as on other file
-    systems of Linux (`timestamp_truncate`).
+    A change of owner or group clears the set-ID bits that are in effect, except on directories or
+    if the call also sets the mode. Times outside the storable range are clamped, as on other Linux
+    file systems (`timestamp_truncate`).
     """
     inode = get_inode(txn, ino)
     changes: list[fx.Change] = []
@@ -191,7 +187,7 @@ def _storable(time: int) -> int:
 
 
 def _limit_access_list(txn: Txn, ino: int, mode: int) -> None:
-    """An access control list, if there is one, follows the permission bits."""
+    """Update the inode's ACL, if it has one, to match new permission bits."""
     key = items.xattr_key(ino, acl.ACCESS)
     value = txn.get(key)
     if value is not None:
@@ -200,7 +196,7 @@ def _limit_access_list(txn: Txn, ino: int, mode: int) -> None:
 
 
 def without_privileges(mode: int) -> int:
-    """Permission bits after a write or change of owner: set-ID bits cleared where in effect."""
+    """Clear set-user-ID, and set-group-ID if the group may execute, as a write or chown does."""
     mode &= ~S_ISUID
     return mode & ~S_ISGID if mode & S_IXGRP else mode
 
@@ -213,7 +209,7 @@ MAX_XATTR = items.MAX_ITEM - 1024
 
 
 def get_xattr(txn: Txn, ino: int, name: bytes) -> bytes:
-    """One extended attribute; raises ENODATA, EOPNOTSUPP for what no file can have."""
+    """Return an extended attribute. Raises ENODATA, or EOPNOTSUPP for an unsupported name."""
     get_inode(txn, ino)
     value = txn.get(items.xattr_key(ino, name)) if name else None
     if value is None:
@@ -223,10 +219,7 @@ def get_xattr(txn: Txn, ino: int, name: bytes) -> bytes:
 
 
 def _check_xattr_name(name: bytes) -> None:
-    """Raise EOPNOTSUPP, EINVAL for a name in no namespace that there is, or of nothing else.
-
-    Of the `system` namespace there are access control lists only.
-    """
+    """Raise EOPNOTSUPP or EINVAL for a bad name. The `system` namespace has only the ACLs."""
     namespace, dot, rest = name.partition(b".")
     if name in (acl.ACCESS, acl.DEFAULT):
         return
@@ -252,11 +245,11 @@ def set_xattr(
     flags: int = 0,
     groups: Container[int] | None = None,
 ) -> None:
-    """Set an extended attribute; flags as of setxattr(2).
+    """Set an extended attribute, with the flags of setxattr(2).
 
-    An access control list for access sets the permission bits, and is not kept if they say as much.
-    It clears set-group-ID, as chmod does, for a caller with these `groups` if the inode's is not
-    among them; None = the caller may do everything.
+    An access ACL also sets the permission bits, and is not stored if they express it completely.
+    Like chmod, it clears set-group-ID if the inode's group is not among the caller's `groups`. None
+    stands for a privileged caller.
     """
     if not 0 < len(name) <= items.MAX_NAME:
         raise fs_error(errno.ERANGE, "name of an extended attribute")

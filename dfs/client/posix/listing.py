@@ -1,8 +1,8 @@
-"""What a directory contains, a page at a time: with attributes or names only, as pure operations.
+"""Listing a directory one page at a time, as pure operations on a transaction.
 
-A directory's entries lie in the order of a hash, its inodes in the order in which they were made.
-So a page of names is a leaf or two of the tree, and their attributes are spread over as many leaves
-as there are names: in a large directory whoever wants names only should not ask for more.
+Entries are ordered by the hash of their name, and inodes by creation. A page of names therefore
+needs one or two tree leaves, but its attributes may need one leaf per name. A caller that needs
+only names should use `names`.
 """
 
 from collections.abc import Collection, Iterator
@@ -18,7 +18,7 @@ Entry = tuple[bytes, int, Attr]  # (name, cookie, attributes)
 
 
 def names(txn: Txn, ino: int, cookie: int, limit: int, taken: Collection[bytes]) -> Iterator[Name]:
-    """Names after `cookie`, or at it and not in `taken` if that is given, of `limit` buckets."""
+    """Yield the names of `limit` buckets after `cookie`; with `taken`, also the others at it."""
     prefix = items.group(ino, items.ENTRY)
     after = cookie - 1 if taken else cookie
     begin = items.entry_key(ino, after) if after > 0 else b""
@@ -36,10 +36,7 @@ def names(txn: Txn, ino: int, cookie: int, limit: int, taken: Collection[bytes])
 
 
 def entries(txn: Txn, ino: int, cookie: int, limit: int, taken: Collection[bytes]) -> list[Entry]:
-    """The same with attributes.
-
-    Raises `Missing` with all that the attributes of the page need, so that it is fetched at once.
-    """
+    """Like `names`, with attributes. Raises one `Missing` for all tree nodes that they need."""
     found: list[Entry] = []
     absent: list[bytes] = []
     get_attr = attributes.get_attr

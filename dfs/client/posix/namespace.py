@@ -1,23 +1,18 @@
-"""Names: every POSIX operation on directories, as pure functions on a transaction.
+"""The POSIX operations on directories, as pure functions on a transaction.
 
-A function reads through the transaction, buffers effects in it and returns the result, or raises
-`FsError`; it may be run any number of times and knows neither network nor time (`now` is an
-argument).  What makes the concurrency right is what each function *reads*:
+An operation reads through the transaction and buffers its effects there, or raises `FsError`. It
+may run several times and uses neither the network nor the clock. Its read set decides which
+concurrent operations conflict with it:
 
-- creating reads the directory's INODE (so it conflicts with the directory's removal) and the one
-  bucket of the name (so it conflicts with the same name), never the whole directory;
-- the directory's times, size and link count are changed by LAST and ADD, which conflict with
-  nobody;
-- a file's link count is SET, because "was that the last name?" must be decided by one of two
-  unlinks;
-- rmdir reads the directory's whole ENTRY group; moving a directory to another one reads the INODEs
-  of all ancestors of its new place, so that two renames cannot make a loop.
+- A creation reads the directory's INODE, so it conflicts with the directory's removal. It reads
+  only the bucket of its name, so it does not conflict with other names.
+- A directory's times, size and link count change by LAST and ADD effects, which never conflict.
+- A file's link count is SET, so that exactly one of two unlinks removes the last name.
+- rmdir reads all entries of the directory. Moving a directory reads the INODEs of all its new
+  ancestors, so that two renames cannot create a loop.
 
-The module is longer than most so that all rules of names stand in one place.
-
-A directory's `size` is its number of entries, its link count 2 + its subdirectories.
-`Inode.parent` is the directory of the inode's primary name; further names of a file are recorded as
-BACKLINKs.
+A directory's `size` is its number of entries, and its link count is 2 plus its subdirectories.
+`Inode.parent` is the directory of the inode's primary name. Further names are BACKLINK items.
 """
 
 import errno
@@ -45,22 +40,22 @@ from dfs.volume.view import Txn
 
 RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
 MAX_LINKS = 65000
-MAX_DEPTH = 50_000  # of directories that others move into: a commit names no more that it read
+MAX_DEPTH = 50_000  # of a rename's target; a commit cannot list more ancestors as reads
 COOKIES = 4096  # names whose hashes are remembered
 
 
 class Caller(NamedTuple):
-    """Who asks, for the owner of new inodes."""
+    """The user and group that own the inodes that an operation creates."""
 
     uid: int = 0
     gid: int = 0
 
 
 class Namespace:
-    """The operations, bound to what they need to know of the volume.
+    """The directory operations of one volume.
 
-    `salt` keys the hashes of names, `bits` is their width (tests use few to make names collide),
-    `quota` are the volume's limits; default: none.
+    `salt` keys the hashes of names, and `bits` is their width; tests use few bits to force
+    collisions. Without `quota` there is no limit.
     """
 
     def __init__(
@@ -70,19 +65,15 @@ class Namespace:
         bits: int = items.HASH_BITS,
         quota: VolumeLimits | None = None,
     ) -> None:
-        """Keep the volume's parameters."""
         self.salt = salt
         self.bits = bits
         self.quota = quota or VolumeLimits({})
-        self._cookies: dict[bytes, int] = {}  # of names that were asked for lately
+        self._cookies: dict[bytes, int] = {}  # of recently used names
 
     # ------------------------------------------------------------------ looking
 
     def cookie(self, name: bytes) -> int:
-        """Where a name stands in the order of its directory.
-
-        Remembered, because one request asks more than once, and the next is often for the same.
-        """
+        """Return a name's position in its directory. It is cached, since requests repeat names."""
         cookies = self._cookies
         cookie = cookies.get(name)
         if cookie is None:
@@ -92,8 +83,8 @@ class Namespace:
         return cookie
 
     def find(self, txn: Txn, parent: int, name: bytes) -> EntryRecord | None:
-        """The entry of a name, without looking at the directory itself."""
-        return _named(self._bucket(txn, parent, name)[1], name)
+        """Return the entry of a name, without reading the directory's inode."""
+        return _find_in_bucket(self._bucket(txn, parent, name)[1], name)
 
     def _bucket(self, txn: Txn, parent: int, name: bytes) -> tuple[bytes, tuple[EntryRecord, ...]]:
         """(key, entries) of the bucket that a name belongs to."""
@@ -102,7 +93,7 @@ class Namespace:
         return key, items.decode_entries(value) if value is not None else ()
 
     def lookup(self, txn: Txn, parent: int, name: bytes) -> Attr | None:
-        """The inode of a name, None if there is none; raises ENOENT, ENOTDIR for the directory."""
+        """Return the attributes of a name, or None. Raises ENOENT or ENOTDIR for the directory."""
         if name in (b".", b".."):
             inode = self.directory(txn, parent)
             if name == b"." or parent == ROOT_INO:
@@ -126,7 +117,7 @@ class Namespace:
         return inode
 
     def _require_directory(self, txn: Txn, ino: int) -> None:
-        """`directory`, for who only wants to know that it is one."""
+        """A faster `directory` for callers that do not need the inode."""
         value = txn.get(items.inode_key(ino))
         if value is None:
             raise fs_error(errno.ENOENT, f"directory {ino:x}")
@@ -136,9 +127,9 @@ class Namespace:
     def _existing(
         self, txn: Txn, parent: int, name: bytes
     ) -> tuple[bytes, tuple[EntryRecord, ...], EntryRecord]:
-        """(key of its bucket, entries of that, entry) of a name; raises ENOENT."""
+        """Return (bucket key, bucket, entry) of a name. Raises ENOENT."""
         key, bucket = self._bucket(txn, parent, name)
-        record = _named(bucket, name)
+        record = _find_in_bucket(bucket, name)
         if record is None:
             raise fs_error(errno.ENOENT, repr(name))
         return key, bucket, record
@@ -160,14 +151,14 @@ class Namespace:
         target: bytes = b"",
         umask: int = 0,
     ) -> Attr:
-        """Make a new inode of any kind under a new name; raises EEXIST.
+        """Create an inode of any kind under a new name. Raises EEXIST.
 
-        `umask` is taken from `mode`, unless the directory has a default access control list.
+        `umask` is removed from `mode` unless the directory has a default ACL.
         """
         check_name(name)
-        above = self.directory(txn, parent)
+        directory = self.directory(txn, parent)
         key, bucket = self._bucket(txn, parent, name)
-        if _named(bucket, name) is not None or name in (b".", b".."):
+        if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
         if kind == LNK:
             if not target:
@@ -177,12 +168,12 @@ class Namespace:
             txn.put(items.symlink_key(ino), items.encode_symlink(target))
         self.charge(txn, 0, 1)
         gid = caller.gid
-        if above.mode & S_ISGID:
-            gid = above.gid
+        if directory.mode & S_ISGID:
+            gid = directory.gid
             if kind == DIR:
                 mode |= S_ISGID
         flags = 0
-        if above.flags & FLAG_XATTRS and kind != LNK:
+        if directory.flags & FLAG_XATTRS and kind != LNK:
             mode, flags = inherit_access_list(txn, parent, ino, kind, mode, umask)
         elif kind != LNK:
             mode &= ~umask
@@ -206,15 +197,14 @@ class Namespace:
         *,
         admitted: bool = False,
     ) -> None:
-        """Give an inode that is made elsewhere, with all its attributes, its first name here.
+        """Insert a ready-made inode under its first name, inheriting nothing. Raises EEXIST.
 
-        Nothing is inherited.  A directory is to be empty.  Raises EEXIST.
-        `admitted`: the caller has checked the quota.
+        A directory must be empty. `admitted`: the caller has checked the quota.
         """
         check_name(name)
         self._require_directory(txn, parent)
         key, bucket = self._bucket(txn, parent, name)
-        if _named(bucket, name) is not None or name in (b".", b".."):
+        if _find_in_bucket(bucket, name) is not None or name in (b".", b".."):
             raise fs_error(errno.EEXIST, repr(name))
         self.charge(txn, inode.size if inode.kind == REG else 0, 1, admitted=admitted)
         inode.parent, inode.ctime = parent, now
@@ -225,8 +215,8 @@ class Namespace:
     def create_unnamed(
         self, txn: Txn, parent: int, mode: int, ino: int, caller: Caller, now: int, umask: int
     ) -> Attr:
-        """Make a file without a name, as in a directory: an orphan from the start."""
-        name = b".unnamed-%x" % ino  # nobody sees it: it comes and goes in one transaction
+        """Create a file that is an orphan from the start, and inherits from `parent`."""
+        name = b".unnamed-%x" % ino  # never visible: the same transaction removes it
         self.create(txn, parent, name, REG, mode, ino, caller, now, umask=umask)
         self.unlink(txn, parent, name, now, lambda _: True)
         return Attr(ino, get_inode(txn, ino))
@@ -234,9 +224,9 @@ class Namespace:
     def link(
         self, txn: Txn, ino: int, parent: int, name: bytes, now: int, *, unnamed: bool = False
     ) -> Attr:
-        """Give a file one more name; raises EEXIST, EPERM for directories, EMLINK.
+        """Add a name to a file. Raises EEXIST, EMLINK, or EPERM for a directory.
 
-        `unnamed`: it was made without one, and this may be its first; other orphans get none.
+        An orphan can get a name only with `unnamed`, which means that it has never had one.
         """
         check_name(name)
         self._require_directory(txn, parent)
@@ -270,22 +260,22 @@ class Namespace:
     def unlink(
         self, txn: Txn, parent: int, name: bytes, now: int, is_open: Callable[[int], bool]
     ) -> Attr:
-        """Remove a name of anything but a directory; returns what it stood for, as it was.
+        """Remove the name of a non-directory, and return the attributes that it had before.
 
-        With the last name goes the inode, unless it is a file and `is_open(ino)`: then it becomes
-        an orphan.
+        Removing the last name deletes the inode. A regular file with `is_open(ino)` becomes an
+        orphan.
         """
         check_name(name)
         self._require_directory(txn, parent)
         key, bucket, record = self._existing(txn, parent, name)
         if record[2] == DIR:
             raise fs_error(errno.EISDIR, repr(name))
-        _take_out(txn, key, bucket, record)
+        _remove_from_bucket(txn, key, bucket, record)
         self._touch_directory(txn, parent, now, entries=-1)
         return Attr(record[1], self._drop_name(txn, parent, record, now, is_open))
 
     def rmdir(self, txn: Txn, parent: int, name: bytes, now: int) -> Attr:
-        """Remove an empty directory; returns what it was.  Raises ENOTEMPTY, ENOTDIR."""
+        """Remove an empty directory and return its attributes. Raises ENOTEMPTY or ENOTDIR."""
         if name == b".":
             raise fs_error(errno.EINVAL, "rmdir of .")
         if name == b"..":
@@ -296,14 +286,14 @@ class Namespace:
         if record[2] != DIR:
             raise fs_error(errno.ENOTDIR, repr(name))
         self._require_empty(txn, record)
-        _take_out(txn, key, bucket, record)
+        _remove_from_bucket(txn, key, bucket, record)
         inode = get_inode(txn, record[1])
         self._remove_inode(txn, record[1], inode)
         self._touch_directory(txn, parent, now, entries=-1, subdirectories=-1)
         return Attr(record[1], inode)
 
     def purge(self, txn: Txn, ino: int) -> bool:
-        """Remove an orphan for good; returns whether there was one."""
+        """Delete an orphan. Returns False if the inode is not one."""
         if txn.get(items.orphan_key(ino)) is None:
             return False
         txn.delete(items.orphan_key(ino))
@@ -345,7 +335,7 @@ class Namespace:
             self._require_directory(txn, new_parent)
         key, bucket, source = self._existing(txn, parent, name)
         new_key, new_bucket = self._bucket(txn, new_parent, new_name)
-        victim = _named(new_bucket, new_name)
+        victim = _find_in_bucket(new_bucket, new_name)
         if victim is not None and flags & RENAME_NOREPLACE:
             raise fs_error(errno.EEXIST, repr(new_name))
         if victim is None and flags & RENAME_EXCHANGE:
@@ -355,7 +345,7 @@ class Namespace:
             exchange and victim is not None and known[1] not in (0, victim[1])
         ):
             raise Misled(f"{name!r} or {new_name!r} was renamed", errno.ESTALE)
-        if new_parent != parent:  # within one directory nothing changes its place in the tree
+        if new_parent != parent:  # a rename within a directory cannot create a loop
             if source[2] == DIR and source[1] in self._ancestors(txn, new_parent):
                 raise fs_error(errno.EINVAL, "a directory cannot move into itself")
             if (
@@ -367,10 +357,10 @@ class Namespace:
         if victim is not None and victim[1] == source[1]:
             return source[1], 0  # two names of one file: POSIX says do nothing
         if victim is None and key != new_key:
-            _take_out(txn, key, bucket, source)
+            _remove_from_bucket(txn, key, bucket, source)
             txn.put(new_key, items.encode_entries((*new_bucket, (new_name, *source[1:]))))
-            self._follow(txn, source, parent, new_parent, new_name, now)
-        else:  # some of what was read changes on the way
+            self._update_moved_inode(txn, source, parent, new_parent, new_name, now)
+        else:  # the steps change the buckets, so each reads them again
             if victim is not None and not exchange:
                 self._replace(txn, source, new_parent, victim, now, is_open)
             self._remove_entry(txn, parent, source)
@@ -422,14 +412,14 @@ class Namespace:
     def _move(
         self, txn: Txn, record: EntryRecord, parent: int, new_parent: int, new_name: bytes, now: int
     ) -> None:
-        """Add the new name of an entry whose old one was removed, and follow it in the inode."""
+        """Add the new name of an entry whose old name was removed, and update its inode."""
         self._add_entry(txn, new_parent, (new_name, *record[1:]))
-        self._follow(txn, record, parent, new_parent, new_name, now)
+        self._update_moved_inode(txn, record, parent, new_parent, new_name, now)
 
-    def _follow(
+    def _update_moved_inode(
         self, txn: Txn, record: EntryRecord, parent: int, new_parent: int, new_name: bytes, now: int
     ) -> None:
-        """Have the inode follow its entry to another name."""
+        """Update the ctime and the parent or backlink of an inode whose entry has moved."""
         name, ino, kind = record
         inode = get_inode(txn, ino)
         changes: list[fx.Change] = [(items.F_CTIME, fx.LAST, now)]
@@ -440,7 +430,7 @@ class Namespace:
         patch_inode(txn, ino, *changes)
 
     def _ancestors(self, txn: Txn, ino: int) -> set[int]:
-        """The directory and all above it."""
+        """Return the directory and all of its ancestors."""
         found = {ino}
         while ino != ROOT_INO:
             ino = self.directory(txn, ino).parent
@@ -486,7 +476,7 @@ class Namespace:
 
     def _remove_entry(self, txn: Txn, parent: int, record: EntryRecord) -> None:
         key, bucket = self._bucket(txn, parent, record[0])
-        _take_out(txn, key, bucket, record)
+        _remove_from_bucket(txn, key, bucket, record)
 
     def _require_empty(self, txn: Txn, record: EntryRecord) -> None:
         if txn.scan(items.group(record[1], items.ENTRY), limit=1):
@@ -495,7 +485,7 @@ class Namespace:
     def _drop_name(
         self, txn: Txn, parent: int, record: EntryRecord, now: int, is_open: Callable[[int], bool]
     ) -> Inode:
-        """Account in a file's inode for a name that was removed; returns the inode as it was."""
+        """Update or delete a file's inode after the removal of a name; return the old inode."""
         name, ino, _ = record
         inode = get_inode(txn, ino)
         if inode.nlink <= 1:
@@ -536,7 +526,7 @@ class Namespace:
         txn.put(key, items.encode_backlinks((*names, name)))
 
     def _remove_backlink(self, txn: Txn, ino: int, parent: int, name: bytes) -> bool:
-        """Forget an additional name; False when the name is the primary one."""
+        """Remove the record of an additional name. Returns False if the name is the primary one."""
         key = items.backlink_key(ino, parent, self.cookie(name))
         value = txn.get(key)
         names = items.decode_backlinks(value) if value is not None else ()
@@ -560,16 +550,16 @@ class Namespace:
         return parent
 
 
-def _named(bucket: tuple[EntryRecord, ...], name: bytes) -> EntryRecord | None:
-    """The entry of a name in its bucket."""
+def _find_in_bucket(bucket: tuple[EntryRecord, ...], name: bytes) -> EntryRecord | None:
     for record in bucket:
         if record[0] == name:
             return record
     return None
 
 
-def _take_out(txn: Txn, key: bytes, bucket: tuple[EntryRecord, ...], record: EntryRecord) -> None:
-    """Remove an entry from its bucket."""
+def _remove_from_bucket(
+    txn: Txn, key: bytes, bucket: tuple[EntryRecord, ...], record: EntryRecord
+) -> None:
     if len(bucket) == 1:
         txn.delete(key)
     else:
@@ -579,7 +569,7 @@ def _take_out(txn: Txn, key: bytes, bucket: tuple[EntryRecord, ...], record: Ent
 def inherit_access_list(
     txn: Txn, parent: int, ino: int, kind: int, mode: int, umask: int = 0
 ) -> tuple[int, int]:
-    """Give a new inode what its directory's default list says; returns (its mode, its flags)."""
+    """Apply the directory's default ACL to a new inode, and return its (mode, flags)."""
     default = txn.get(items.xattr_key(parent, acl.DEFAULT))
     if default is None:
         return mode & ~umask, 0
@@ -595,7 +585,7 @@ def inherit_access_list(
 
 
 def check_name(name: bytes) -> None:
-    """Raise ENAMETOOLONG, ENOENT or EINVAL for what cannot be the name of an entry."""
+    """Raise ENAMETOOLONG, ENOENT or EINVAL for an invalid name."""
     if len(name) > items.MAX_NAME:
         raise fs_error(errno.ENAMETOOLONG, repr(name[:32]) + "...")
     if not name:

@@ -1,7 +1,4 @@
-"""Privileges of a file: its set-ID bits and its capabilities, and how a change takes them away.
-
-The functions are pure operations on a transaction, as those of `attributes` are.
-"""
+"""Clearing a file's set-ID bits and capabilities, as pure operations on a transaction."""
 
 from collections.abc import Container
 
@@ -21,9 +18,9 @@ CAPABILITY = b"security.capability"
 
 
 def find(txn: Txn, ino: int) -> tuple[bool, bool]:
-    """Whether an inode has set-ID bits, and whether it has capabilities; raises ESTALE.
+    """Return whether an inode has set-ID bits, and whether it has capabilities. Raises ESTALE.
 
-    A directory has neither: its set-group-ID bit is no privilege.
+    A directory has neither, because its set-group-ID bit is not a privilege.
     """
     inode = get_inode(txn, ino)
     if inode.kind == items.DIR:

@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from dfs.client.data.files import Files
+from dfs.client.data.write_errors import WriteErrors
 from dfs.client.session.committer import Committer
 from dfs.client.session.freshness import Freshness
 from dfs.client.session.lease_holder import LeaseHolder
@@ -84,11 +84,11 @@ def _view_kept() -> list[Patch]:
 
 
 def _data_kept() -> list[Patch]:
-    def on_fenced(self: Files, _held: bool, lost: set[int]) -> None:
+    def on_fenced(self: WriteErrors, _held: bool, lost: set[int]) -> None:
         real(self, False, lost)
 
-    real = Files._on_fenced
-    return [(Files, "_on_fenced", on_fenced)]
+    real = WriteErrors.record_loss
+    return [(WriteErrors, "record_loss", on_fenced)]
 
 
 def _late_values() -> list[Patch]:

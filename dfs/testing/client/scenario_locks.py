@@ -23,7 +23,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import FileLocks, LockClaim
-from dfs.client.data.files import Files
+from dfs.client.data.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.lock_client import LockClient
 from dfs.errors import DfsError, FsError
@@ -305,7 +305,7 @@ _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
     "blind": (LockClient, "_see", _see),
-    "data_kept": (Files, "give_up", _keep),
+    "data_kept": (WriteErrors, "discard_writes", _keep),
 }
 
 

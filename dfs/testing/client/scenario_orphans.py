@@ -193,8 +193,8 @@ def _exchanged(where: Any, name: str, value: Any) -> Iterator[None]:
 def _hurried() -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(_exchanged(open_orphans, "REPORT_TIMEOUT", SILENT))
-        stack.enter_context(_exchanged(orphans, "REST", 5.0))
-        stack.enter_context(_exchanged(orphans, "MOMENT", 0.1))
+        stack.enter_context(_exchanged(orphans, "INTERVAL", 5.0))
+        stack.enter_context(_exchanged(orphans, "BATCH_DELAY", 0.1))
         yield
 
 
@@ -214,5 +214,5 @@ def _broken(mutant: str | None) -> Iterator[None]:
         elif mutant == "trusting":
             stack.enter_context(_exchanged(OpenOrphanReports, "usage", trusting))
         elif mutant == "silent":
-            stack.enter_context(_exchanged(FileSystem, "_holding", lambda _: ()))
+            stack.enter_context(_exchanged(FileSystem, "_open_orphans", lambda _: ()))
         yield

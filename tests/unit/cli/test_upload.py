@@ -20,7 +20,7 @@ async def upload(fs, *sources, to=ROOT, recursive=False, force=False, preserve=F
     """Returns (files copied, what was told)."""
     problems = ErrorReporter()
     done = PutTransfer(
-        fs, fs.files._chunks, problems, recursive=recursive, force=force, preserve=preserve
+        fs, fs._chunks, problems, recursive=recursive, force=force, preserve=preserve
     )
     await done.run([os.fsencode(source) for source in sources], to)
     return done.files, problems.count

@@ -29,7 +29,6 @@ async def filesystem(
     flush=True,
     delegate=False,
     succession=None,
-    purge_after=None,
     **options,
 ):
     """A FileSystem with `.rpc` (the knobs of its network) and `.chunks`."""
@@ -48,7 +47,7 @@ async def filesystem(
         if mode != "ro":
             await session.transact(lambda txn: make_root(txn, 1))
         fs = FileSystem(session, home.chunk_client(), **options)
-        fs.rpc, fs.purge_after = cluster.rpc, purge_after
+        fs.rpc = cluster.rpc
         await nursery.start(fs.run)
         yield fs
         if flush:

@@ -222,7 +222,7 @@ async def test_a_server_that_ends_takes_its_descriptors_along(tmp_path):
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
         assert w.held() == 2
-        (place,) = w.client._reader.short_circuit._places.values()
+        (place,) = w.client._reader.short_circuit._locations.values()
         other = 3 - place.node
         await w.stop(place.node)
         await settle(lambda: w.held() == 0)
@@ -282,7 +282,7 @@ async def test_a_bad_copy_is_reported_and_repaired_and_never_returned(tmp_path):
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
         await w.opened(chunk_id)
-        (place,) = w.client._reader.short_circuit._places.values()
+        (place,) = w.client._reader.short_circuit._locations.values()
         path, entry = w.segment_of(place.node, chunk_id)
         fd = os.open(path, os.O_WRONLY)
         os.pwrite(fd, b"rotten", entry.offset + 500_000)
@@ -325,7 +325,7 @@ async def test_a_bad_header_is_reported_too(tmp_path):
 
 
 async def test_places_are_forgotten_in_order_of_use(tmp_path, monkeypatch):
-    monkeypatch.setattr(short_circuit, "PLACES", 2)
+    monkeypatch.setattr(short_circuit, "MAX_LOCATIONS", 2)
     async with world(tmp_path) as w:
         rng = random.Random(3)
         datas = [rng.randbytes(70_000) for _ in range(4)]
@@ -377,7 +377,7 @@ def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
         return args
 
     monkeypatch.setattr(short_circuit, "perf_counter", clock)
-    quick = short_circuit._Quick()
+    quick = short_circuit._MediumSpeed()
     for _ in range(short_circuit.READS):
         assert not quick.inline(4096)
         assert quick.timed(pull, 1, 2) == (1, 2)
@@ -408,7 +408,7 @@ async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monke
         assert not local._quick.inline(4096)
         for k in range(short_circuit.READS + 1):  # the slow way, on threads
             assert bytes(await w.client.read(chunk_id, 65_536 + k, 100)) == data[65_536 + k :][:100]
-        (place,) = local._places.values()
+        (place,) = local._locations.values()
         os.posix_fadvise(place.file.fd, 0, 0, os.POSIX_FADV_DONTNEED)
         for k in range(0, SIZE - 65_536, 65_536):
             assert bytes(w.client.read_nowait(chunk_id, k, 65_536)) == data[k : k + 65_536]
@@ -425,7 +425,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
     tmp_path, monkeypatch, mutant
 ):
     if mutant == "unverified":
-        monkeypatch.setattr(short_circuit, "_pull", _unverified)
+        monkeypatch.setattr(short_circuit, "_read_range", _unverified)
     if mutant == "never revoked":
         monkeypatch.setattr(DescriptorServer, "revoke", lambda _self, _number: None)
     if mutant == "never reported":
@@ -433,7 +433,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         async def good(*_args):
             return False
 
-        monkeypatch.setattr(short_circuit.ShortCircuitReader, "_is_bad", good)
+        monkeypatch.setattr(short_circuit.ShortCircuitReader, "_confirm_corrupt", good)
     wrong = []
     async with world(tmp_path, 2) as w:
         rng = random.Random(2)
@@ -442,7 +442,7 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         await w.opened(ids[0])
         for chunk_id in ids:
             await w.client.read(chunk_id, 0, SIZE)
-        node = w.client._reader.short_circuit._places[ids[0]].node
+        node = w.client._reader.short_circuit._locations[ids[0]].node
         path, entry = w.segment_of(node, ids[0])
         fd = os.open(path, os.O_WRONLY)
         os.pwrite(fd, b"rotten", entry.offset + 500_000)

@@ -24,7 +24,9 @@ PAGE = 4096
 @pytest.mark.parametrize(("share", "limit"), [(1, 2.5), (contents.INLINE_SHARE, 1.0)])
 async def test_small_appends_are_not_written_again_and_again(monkeypatch, share, limit):
     monkeypatch.setattr(contents, "INLINE_SHARE", share)
-    monkeypatch.setattr(compaction, "HURRY", 0.3)  # often, though somebody always writes
+    monkeypatch.setattr(
+        compaction, "SESSION_IDLE_TIMEOUT", 0.3
+    )  # often, though somebody always writes
     home = new_home()
     async with filesystem(home) as fs:
         data = random.Random(1).randbytes(700 * PAGE)
@@ -38,7 +40,7 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
         written = sum(len(chunk) for chunk in home.chunks.stored.values())
         assert written < limit * len(data)
         _, seen = await fs.session.read(lambda t: find_overwritten(t, attr.ino, [(0, len(data))]))
-        assert seen < 2 * contents.CROWDED * 2
+        assert seen < 2 * contents.FRAGMENTED * 2
         assert await read_file(fs, attr.ino) == data
         await fs.release(fh)
 
@@ -73,7 +75,7 @@ async def test_what_a_range_touches_is_found_among_many():
             assert overlapping(found, start, end) == overlapping(placed, start, end)
             assert len(found) <= len(overlapping(placed, start, end)) + 1
             looked = scan_extents(txn, attr.ino, start, end)
-            short = sum(e.data is None or e.length < contents.SHORT - 8 for e in looked)
+            short = sum(e.data is None or e.length < contents.MAX_CHUNK_ITEM - 8 for e in looked)
             assert seen == short - (-(len(looked) - short) // contents.INLINE_SHARE)
             found = find_extents(txn, attr.ino, start, end)
             assert overlapping(found, start, end) == overlapping(placed, start, end)
@@ -104,9 +106,9 @@ async def test_who_syncs_all_the_time_is_not_disturbed_for_long():
             await trio.sleep(0.01)
             if fs.files.statistics()["compacted"] and first == began:
                 first = trio.current_time()
-        crowded_at = began + 0.01 * 2 * contents.CROWDED * contents.INLINE_SHARE
-        assert first > crowded_at + compaction.HURRY
-        await trio.sleep(compaction.HURRY + 1)
+        crowded_at = began + 0.01 * 2 * contents.FRAGMENTED * contents.INLINE_SHARE
+        assert first > crowded_at + compaction.SESSION_IDLE_TIMEOUT
+        await trio.sleep(compaction.SESSION_IDLE_TIMEOUT + 1)
         assert await read_file(fs, attr.ino) == data
         await fs.release(fh)
 
@@ -163,10 +165,12 @@ async def write_here_and_there(fs, seconds, low, high):
 async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
-        attr, fh, content, at = await write_here_and_there(fs, compaction.ENOUGH - 2, 0, size)
+        attr, fh, content, at = await write_here_and_there(
+            fs, compaction.FILE_IDLE_TIMEOUT - 2, 0, size
+        )
         assert at is None
         assert len(await fs.session.read(lambda t: scan_extents(t, attr.ino, 0, size))) > 1000
-        await trio.sleep(compaction.STILL + 3)
+        await trio.sleep(compaction.FILE_IDLE + 3)
         assert len(await fs.session.read(lambda t: scan_extents(t, attr.ino, 0, size))) < 10
         assert await read_file(fs, attr.ino) == content
         await fs.release(fh)
@@ -176,20 +180,22 @@ async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended()
 async def test_what_is_written_for_long_is_compacted_meanwhile():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
-        attr, fh, content, at = await write_here_and_there(fs, compaction.ENOUGH + 4, 0, size)
+        attr, fh, content, at = await write_here_and_there(
+            fs, compaction.FILE_IDLE_TIMEOUT + 4, 0, size
+        )
         assert at is not None
-        assert compaction.ENOUGH < at < compaction.ENOUGH + 4
+        assert compaction.FILE_IDLE_TIMEOUT < at < compaction.FILE_IDLE_TIMEOUT + 4
         assert await read_file(fs, attr.ino) == content
         await fs.release(fh)
 
 
 class AtOnce(compaction.Compactor):
-    async def _still(self, file):
+    async def _wait_file_idle(self, file):
         """Whoever writes may be in the midst of it."""
 
 
 class MuchLater(compaction.Compactor):
-    async def _still(self, file):
+    async def _wait_file_idle(self, file):
         await trio.sleep(60)
 
 
@@ -220,7 +226,7 @@ async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too
             content[page : page + PAGE] = bytes(PAGE)
             await fs.write(fh, page, bytes(PAGE))
         assert at is None
-        await trio.sleep(compaction.STILL + 4)
+        await trio.sleep(compaction.FILE_IDLE + 4)
         assert len(await fs.session.read(lambda t: scan_extents(t, attr.ino, 0, size))) < 20
         assert await read_file(fs, attr.ino) == content
         await fs.release(fh)
@@ -232,10 +238,10 @@ async def test_who_changes_something_is_not_disturbed_for_long(monkeypatch):
     async with filesystem(new_home()) as fs:
         size = 8 * items.MAX_EXTENT
         attr, fh, content, _ = await write_here_and_there(fs, 3, 0, size)
-        began, joined = trio.current_time() + compaction.STILL, []
-        while trio.current_time() < began + 3 * compaction.HURRY:
+        began, joined = trio.current_time() + compaction.FILE_IDLE, []
+        while trio.current_time() < began + 3 * compaction.SESSION_IDLE_TIMEOUT:
             await fs.mkdir(1, b"%d" % len(joined), 0o755)
-            await trio.sleep(compaction.CALM / 4)
+            await trio.sleep(compaction.SESSION_IDLE / 4)
             joined.append(fs.files.statistics()["compacted"])
         await trio.sleep(8)
         assert 0 < joined[-1] < 0.7 * fs.files.statistics()["compacted"]

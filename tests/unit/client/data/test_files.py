@@ -6,7 +6,8 @@ import random
 import pytest
 import trio
 
-from dfs.client.data import compaction, contents, files
+from dfs.client.data import compaction, contents, writeback
+from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
 from tests.pinned import violates
@@ -25,7 +26,7 @@ async def test_a_small_file_is_inline_and_costs_two_commits():
     async with filesystem(home) as fs:
         before = home.calls["vol.commit"]
         ino = await write_file(fs, 1, b"a", b"x" * 4096)
-        await fs.files.flush_all()
+        await fs.files.writeback.flush_all()
         assert home.calls["vol.commit"] - before == 2
         assert home.chunks.puts == 0
         assert await read_file(fs, ino) == b"x" * 4096
@@ -377,7 +378,7 @@ async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
             if n % 10 == 9:
                 await fs.fsync(fh)
                 mtime = (await fs.getattr(ino)).mtime
-        await trio.sleep(compaction.STILL + 2)
+        await trio.sleep(compaction.FILE_IDLE + 2)
         assert len(await extents_of(fs, ino)) < 150
         assert fs.files.statistics()["compacted"] > 100
         assert await read_file(fs, ino) == bytes(whole)
@@ -386,7 +387,7 @@ async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
 
 
 async def test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch):
-    monkeypatch.setattr(compaction, "HURRY", 0.01)  # it waits for nobody
+    monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it waits for nobody
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         ino = await write_file(a, 1, b"a", bytes(MIB))
@@ -426,7 +427,8 @@ async def test_two_first_contents_of_a_file_conflict():
         content = contents.FileContents(fs.namespace, clear_privileges=True)
 
         def publish(txn, data):
-            content.publish(txn, attr.ino, [extents.inline(0, data)], 1)
+            inode = get_inode(txn, attr.ino)
+            content.write(txn, attr.ino, inode, [extents.inline(0, data)], 1, scan=True)
             return txn
 
         first, second = (publish(fs.session.view.begin(), data) for data in (b"1", b"22"))
@@ -666,7 +668,7 @@ async def test_an_unmount_commits_all_files_though_one_cannot_be():
             assert await read_file(b, ino) == b"%d" % n
         for _, handle in [(stale, fh), *handles]:
             await a.release(handle)
-        assert not a.files._files
+        assert not a.files.table.files
 
 
 async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
@@ -682,7 +684,7 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
 
 
 async def test_what_goes_wrong_with_a_file_is_not_told_to_the_writer_of_another(monkeypatch):
-    for module in ("dirty", "files"):
+    for module in ("dirty", "writeback"):
         monkeypatch.setattr(f"dfs.client.data.{module}.MAX_DIRTY", 100_000)
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
@@ -707,27 +709,27 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
     home = new_home()
     async with filesystem(home) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
-        real = fs.files._chunks.put_prepared
+        real = fs._chunks.put_prepared
         broken = trio.Event()
 
         async def put(prepared, **options):
             await broken.wait()
             raise ValueError("a defect")
 
-        fs.files._chunks.put_prepared = put
+        fs._chunks.put_prepared = put
         upload = None
         try:
             async with trio.open_nursery() as nursery:
-                outer = fs.files._uploads._nursery
-                fs.files._uploads.begin(nursery)
+                outer = fs.files._tasks._nursery
+                fs.files._tasks.attach(nursery)
                 await fs.write(fh, 0, b"x" * 10_000)
-                fs.files.commits._pack(fs.files._files[attr.ino].buffer)
-                [upload] = fs.files._uploads._ends
+                fs.files.commits._start_uploads(fs.files.table.files[attr.ino].buffer)
+                [upload] = fs.files._uploads._running
                 broken.set()
         except* ValueError:
             pass
-        fs.files._uploads.begin(outer)
-        fs.files._chunks.put_prepared = real
+        fs.files._tasks.attach(outer)
+        fs._chunks.put_prepared = real
         assert isinstance(upload.error, FsError)
         await fs.fsync(fh)
         await fs.release(fh)
@@ -738,12 +740,12 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
 async def test_many_pieces_are_committed_early(many):
     async with filesystem(new_home()) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
-        await trio.sleep(2 * files.AGE)
-        for n in range(files.MANY + 1 if many else files.MANY // 2):
+        await trio.sleep(2 * writeback.MAX_AGE)
+        for n in range(writeback.MAX_SEGMENTS + 1 if many else writeback.MAX_SEGMENTS // 2):
             await fs.write(fh, n * 9000, b"%d" % n)
-        await trio.sleep(0.5 * files.AGE)
+        await trio.sleep(0.5 * writeback.MAX_AGE)
         assert fs.files.is_dirty(attr.ino) != many
-        await trio.sleep(files.AGE)
+        await trio.sleep(writeback.MAX_AGE)
         assert not fs.files.is_dirty(attr.ino)
         await fs.release(fh)
 
@@ -762,9 +764,9 @@ async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
             await real(file)
 
         fs.files.commits.commit = commit
-        for n in range(files.MANY + 1):
+        for n in range(writeback.MAX_SEGMENTS + 1):
             await fs.write(fh, n * 9000, b"%d" % n)
-        await trio.sleep(10 * files.AGE)
+        await trio.sleep(10 * writeback.MAX_AGE)
         assert 2 <= len(tried) <= 11
         home.chunks.full = False
         await fs.fsync(fh)
@@ -820,24 +822,24 @@ async def test_an_open_that_cannot_truncate_leaves_nothing_open():
     home = new_home()
     async with filesystem(home, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
-        real = fs.files.truncate
+        real = fs.files.truncator.truncate
 
         async def truncate(ino, size):
             fs.rpc.down = {1, 2, 3}
             await real(ino, size)
 
-        fs.files.truncate = truncate
+        fs.files.truncator.truncate = truncate
         with pytest.raises(FsError):
             await fs.open(ino, writable=True, truncate=True)
         assert len(fs.handles) == 0
-        assert not fs.files._files
+        assert not fs.files.table.files
         fs.rpc.down = set()
         await trio.sleep(3)
         assert await read_file(fs, ino) == b"a" * 100
 
 
 async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(monkeypatch):
-    monkeypatch.setattr(contents, "CROWDED", 2)
+    monkeypatch.setattr(contents, "FRAGMENTED", 2)
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * MIB)
@@ -879,12 +881,12 @@ async def test_a_reader_gets_no_less_when_a_fetch_has_a_defect(length):
         cache._chunks.read = read
         try:
             async with trio.open_nursery() as nursery:
-                outer, cache._nursery = cache._nursery, nursery
+                outer, cache._tasks = cache._tasks, nursery
                 nursery.start_soon(reader)
         except* ValueError:
             pass
         assert found == [errno.EIO]
         del cache._chunks.read
-        cache._nursery = outer
+        cache._tasks = outer
         assert len(await fs.read(fh, 0, length)) == length
         await fs.release(fh)

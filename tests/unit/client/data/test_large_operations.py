@@ -44,7 +44,7 @@ async def volume(delegated):
             await fs.mkdir(1, b"warm-%d" % number, 0o755)
         await trio.sleep(1)
         assert fs.session.here == delegated
-        fs.files.commits.compactor = None  # files stay as fragmented as they were written
+        fs.files._compactor.schedule = lambda *_, bulk: None  # files stay fragmented
         yield fs, expected
         await fs.shut_down()
         assert fs.session.generation == 1, "the session was lost"

@@ -52,7 +52,7 @@ async def test_what_another_client_removes_lives_until_the_last_close(how, mode)
         await trio.sleep(60)
         assert await read(b, two) == (b"older" if mode == "rw" else b"old")
         await b.release(two)
-        await trio.sleep(SOON if mode == "rw" else orphans.REST + SOON)
+        await trio.sleep(SOON if mode == "rw" else orphans.INTERVAL + SOON)
         assert await inodes(a) == left - 1
 
 
@@ -74,7 +74,7 @@ async def test_what_nobody_has_open_is_gone_soon_many_at_a_time():
 
 @pytest.mark.full
 async def test_of_very_many_some_are_remembered_and_the_others_found(monkeypatch):
-    monkeypatch.setattr(orphans, "MOST", 30)
+    monkeypatch.setattr(orphans, "MAX_TRACKED", 30)
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         handles = []
@@ -89,7 +89,7 @@ async def test_of_very_many_some_are_remembered_and_the_others_found(monkeypatch
         for handle in handles:
             assert await read(b, handle) == b"x"
             await b.release(handle)
-        await trio.sleep(3 * orphans.REST)
+        await trio.sleep(3 * orphans.INTERVAL)
         assert await inodes(a) == 1
 
 
@@ -188,13 +188,13 @@ async def test_homes_of_an_older_version_go_on():
         ino = await write_file(a, 1, b"f", b"x")
         handle = await b.open(ino)
         await a.unlink(1, b"f")
-        await trio.sleep(orphans.BLIND / 2)
+        await trio.sleep(orphans.UNCONFIRMED_DELAY / 2)
         assert await read(b, handle) == b"x"
         await b.release(handle)
         await write_file(a, 1, b"g", b"x")
         await a.unlink(1, b"g")
         assert await inodes(a) > 1
-        await trio.sleep(orphans.BLIND + 2 * orphans.REST)
+        await trio.sleep(orphans.UNCONFIRMED_DELAY + 2 * orphans.INTERVAL)
         assert await inodes(a) == 1
 
 
@@ -217,7 +217,7 @@ async def test_who_lost_his_session_is_told_what_is_gone_and_keeps_the_rest():
         assert await read(b, handles[1]) == b"x"
         for handle in handles:
             await b.release(handle)
-        assert not b.files._files
+        assert not b.files.table.files
 
 
 async def test_what_is_made_and_removed_at_once_by_another_is_open_all_the_same():

@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -204,8 +205,8 @@ async def test_a_volume_without_a_quota_looks_once(monkeypatch):
 class Forgetful(Quota):
     """A mutant: what was accepted is not held."""
 
-    def _hold(self, file, end, get):
-        held = super()._hold(file, end, get)
+    def _reserve(self, file, end, get):
+        held = super()._reserve(file, end, get)
         self.release(file)
         return held
 
@@ -272,10 +273,9 @@ async def test_writes_wait_while_the_collector_makes_room():
 
 async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_room():
     home = new_home()
-    async with filesystem(home) as fs:
+    looks = []
+    async with filesystem(home, cluster_watch=SimpleNamespace(look=lambda: looks.append(1))) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
-        looks = []
-        fs.quota.look = lambda: looks.append(1)
         home.chunks.full = True
         async with trio.open_nursery() as nursery:
             await fs.write(fh, 0, b"x" * 10 * KIB)
@@ -292,9 +292,9 @@ async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_room():
 async def test_a_chunk_that_finds_no_room_is_told_though_some_seem_to_have_it():
     """A server is full, one is down, and the collector says that it makes room."""
     home = new_home()
-    async with filesystem(home, flush=False) as fs:
+    watch = SimpleNamespace(look=lambda: None)
+    async with filesystem(home, flush=False, cluster_watch=watch) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
-        fs.quota.look = lambda: None
         fs.refuse("", "", coming=True)
         home.chunks.full = True
         await fs.write(fh, 0, b"x" * 10 * KIB)

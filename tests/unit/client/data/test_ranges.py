@@ -145,7 +145,7 @@ async def test_any_sequence_leaves_what_arrays_would_have(seed, delegate):
 
 @pytest.mark.parametrize("counted", [1000, 3])
 async def test_blocks_are_those_of_data(monkeypatch, counted):
-    monkeypatch.setattr(contents, "COUNTED", counted)
+    monkeypatch.setattr(contents, "MAX_COUNTED", counted)
     rnd = random.Random(5)
     async with filesystem(new_home()) as fs:
         _, fh = await fs.create(1, b"f", 0o644)

@@ -23,7 +23,7 @@ async def make(fs, spots, size):
 
 
 def count_lookups(fs, monkeypatch):
-    session = fs.files._session
+    session = fs.session
     counted = []
     original = session.read
 
@@ -58,7 +58,7 @@ async def test_scattered_reads_of_a_file_of_few_extents_stop_looking_them_up(mon
 
 
 async def test_of_a_file_of_many_extents_only_a_part_is_kept(monkeypatch):
-    monkeypatch.setattr(reader, "MANY", 8)
+    monkeypatch.setattr(reader, "MAX_CACHED", 8)
     async with filesystem(new_home()) as fs:
         size = 96 * MIB
         handle, content = await make(fs, range(0, size, MIB), size)
@@ -68,8 +68,8 @@ async def test_of_a_file_of_many_extents_only_a_part_is_kept(monkeypatch):
             at = rng.randrange(size)
             assert bytes(await fs.read(handle, at, 5000)) == content[at : at + 5000]
         assert len(counted) > 20
-        (file,) = fs.files._files.values()
-        assert len(file.span[2]) < 40
+        (file,) = fs.files.table.files.values()
+        assert len(file.cached_extents[2]) < 40
 
 
 async def test_reading_in_order_finds_everything(monkeypatch):
@@ -89,7 +89,7 @@ async def test_reading_in_order_finds_everything(monkeypatch):
 async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatch):
     """4096 extents, all within reach of any lookup: a read must not pay for the others."""
     async with filesystem(new_home()) as fs:
-        monkeypatch.setattr(contents, "CROWDED", 1 << 30)  # no compaction
+        monkeypatch.setattr(contents, "FRAGMENTED", 1 << 30)  # no compaction
         size = 16 * MIB
         _, handle = await fs.create(1, b"f", 0o644)
         rng = random.Random(3)
@@ -118,14 +118,14 @@ async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatc
             length = rng.choice((1, 4096, 20_000, 131_072))
             want = bytes(content[where : where + length])
             assert bytes(await fs.read(handle, where, length)) == want
-            scattered.next = 1 << 40  # the next read is a jump, wherever it goes
+            scattered.next_read = 1 << 40  # the next read is a jump, wherever it goes
         assert len(decoded) > 390
         assert max(decoded) <= 64
 
 
 async def test_who_reads_and_writes_in_turns_looks_up_only_what_he_reads(monkeypatch):
     async with filesystem(new_home()) as fs:
-        monkeypatch.setattr(contents, "CROWDED", 1 << 30)  # no compaction
+        monkeypatch.setattr(contents, "FRAGMENTED", 1 << 30)  # no compaction
         handle, content = await make(fs, range(0, 100 * 8192, 8192), MIB)
         decode, decoded = extents.decode, []
         monkeypatch.setattr(extents, "decode", lambda x: decoded.append(x) or decode(x))
@@ -134,6 +134,6 @@ async def test_who_reads_and_writes_in_turns_looks_up_only_what_he_reads(monkeyp
             await fs.write(handle, at, b"new")
             await fs.fsync(handle)
             decoded.clear()
-            fs.handles.file(handle).next = 1 << 40  # a jump: nothing is read ahead
+            fs.handles.file(handle).next_read = 1 << 40  # a jump: nothing is read ahead
             assert bytes(await fs.read(handle, at, 4096)) == content[at : at + 4096]
             assert 0 < sum(map(len, decoded)) < 10

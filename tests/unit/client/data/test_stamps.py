@@ -170,12 +170,12 @@ async def test_chunks_that_waited_too_long_for_their_commit_are_put_again():
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await trio.sleep(0.3)
         await stand.chunks.sync()
-        [file] = fs.files._files.values()
+        [file] = fs.files.table.files.values()
         [upload] = {segment.source for segment in file.buffer}
         stand.crash()
         await fs.write(fh, WINDOW, servers.random.randbytes(50_000))
         await trio.sleep(60)
-        upload.stamp -= int(uploads.RENEW * 1e9)  # stands for a day of trying
+        upload.gc_epoch -= int(uploads.RENEW * 1e9)  # stands for a day of trying
         await stand.restart()
         await fsynced(fs, fh)
         [(age, named)] = stand.commits
@@ -240,14 +240,14 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
 @pytest.mark.full
 @pytest.mark.parametrize("lie", [0, 3600 * 10**9])
 async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie, monkeypatch):
-    store = commits.FileCommitter._store
+    store = commits.FileCommitter._store_chunks
 
     async def lying(self, buffer):
         segments, oldest = await store(self, buffer)
         await trio.sleep(1800)
         return segments, oldest + lie if lie else 0
 
-    monkeypatch.setattr(commits.FileCommitter, "_store", lying)
+    monkeypatch.setattr(commits.FileCommitter, "_store_chunks", lying)
     found = pytest.RaisesExc(AssertionError, match="its commit says")
     with pytest.RaisesGroup(found, flatten_subgroups=True):
         async with filesystem(new_home()) as fs:

@@ -4,71 +4,71 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.openfile import OpenFile
-from dfs.client.data.sync_prediction import FIRST, SyncPredictor
+from dfs.client.data.sync_prediction import MIN_STREAK, SyncPredictor
 from tests.unit.client.session.test_write_lease import delegating, holder
 
 
-def interval(foresight, file, writes):
+def interval(predictor, file, writes):
     """Some writes and a sync: at which of the writes it was expected."""
     expected = []
     for number in range(1, writes + 1):
-        foresight.wrote(file)
-        if foresight.due:
+        predictor.wrote(file)
+        if predictor.due:
             expected.append(number)
-            foresight.due.clear()
-    foresight.synced(file)
+            predictor.due.clear()
+    predictor.synced(file)
     return expected
 
 
 def test_what_was_done_twice_is_expected():
-    foresight, file = SyncPredictor(), OpenFile(1)
-    foresight.made(file)
-    assert [interval(foresight, file, n) for n in (2, 2, 2, 2)] == [[], [], [2], [2]]
-    assert interval(foresight, file, 3) == [2]  # wrongly, once
-    assert [interval(foresight, file, n) for n in (2, 3, 2)] == [[], [], []]
-    foresight.synced(file)  # nothing was written: that says nothing
-    assert file.before == 2
+    predictor, file = SyncPredictor(), OpenFile(1)
+    predictor.opened(file)
+    assert [interval(predictor, file, n) for n in (2, 2, 2, 2)] == [[], [], [2], [2]]
+    assert interval(predictor, file, 3) == [2]  # wrongly, once
+    assert [interval(predictor, file, n) for n in (2, 3, 2)] == [[], [], []]
+    predictor.synced(file)  # nothing was written: that says nothing
+    assert file.previous_writes == 2
 
 
 def test_new_files_are_expected_to_be_like_the_last():
-    foresight = SyncPredictor()
-    for number in range(FIRST):
+    predictor = SyncPredictor()
+    for number in range(MIN_STREAK):
         file = OpenFile(number)
-        foresight.made(file)
-        assert interval(foresight, file, 1) == []
-        foresight.closed(file)
+        predictor.opened(file)
+        assert interval(predictor, file, 1) == []
+        predictor.closed(file)
     file = OpenFile(100)
-    foresight.made(file)
-    assert interval(foresight, file, 1) == [1]
-    assert interval(foresight, file, 1) == [1]
+    predictor.opened(file)
+    assert interval(predictor, file, 1) == [1]
+    assert interval(predictor, file, 1) == [1]
     unsynced = OpenFile(101)
-    foresight.made(unsynced)
-    foresight.wrote(unsynced)
-    foresight.closed(unsynced)
-    foresight.due.clear()
+    predictor.opened(unsynced)
+    predictor.wrote(unsynced)
+    predictor.closed(unsynced)
+    predictor.due.clear()
     file = OpenFile(102)
-    foresight.made(file)
-    assert interval(foresight, file, 1) == []
+    predictor.opened(file)
+    assert interval(predictor, file, 1) == []
 
 
 def test_new_files_may_have_two_intervals_in_common():
-    foresight = SyncPredictor()
+    predictor = SyncPredictor()
     seen = []
-    for number in range(FIRST + 2):
+    for number in range(MIN_STREAK + 2):
         file = OpenFile(number)
-        foresight.made(file)
-        seen.append((interval(foresight, file, 8), interval(foresight, file, 1)))
-        foresight.closed(file)
-    assert seen == [([], [])] * FIRST + [([8], [1])] * 2
+        predictor.opened(file)
+        seen.append((interval(predictor, file, 8), interval(predictor, file, 1)))
+        predictor.closed(file)
+    assert seen == [([], [])] * MIN_STREAK + [([8], [1])] * 2
     file = OpenFile(100)
-    foresight.made(file)
-    interval(foresight, file, 8)
-    foresight.wrote(file)
-    foresight.closed(file)  # this one did not sync again
-    foresight.due.clear()
+    predictor.opened(file)
+    interval(predictor, file, 8)
+    predictor.wrote(file)
+    predictor.closed(file)  # this one did not sync again
+    predictor.due.clear()
     file = OpenFile(101)
-    foresight.made(file)
-    assert (interval(foresight, file, 8), interval(foresight, file, 1)) == ([8], [])
+    predictor.opened(file)
+    assert (interval(predictor, file, 8), interval(predictor, file, 1)) == ([8], [])
 
 
 async def test_the_commit_is_on_its_way_before_the_sync():
@@ -80,7 +80,7 @@ async def test_the_commit_is_on_its_way_before_the_sync():
         times = []
         for at in range(5):
             await fs.write(fh, at, b"x")
-            fs.files.start_predicted_commits()
+            fs.files.writeback.start_predicted_commits()
             await trio.sleep(0.05)  # the program is on its way to call fsync
             began = trio.current_time()
             await fs.fsync(fh)
@@ -88,7 +88,7 @@ async def test_the_commit_is_on_its_way_before_the_sync():
         assert times == [0.1, 0.1, 0.05, 0.05, 0.05]
         commits = fs.session.statistics()["commits"]
         await fs.write(fh, 5, b"x")
-        fs.files.start_predicted_commits()
+        fs.files.writeback.start_predicted_commits()
         await trio.sleep(1)  # this one is not synced: it was committed all the same, and once
         assert fs.session.statistics()["commits"] == commits + 1
         assert fs.session.statistics()["pending"] == 0
@@ -105,7 +105,7 @@ async def test_a_sync_that_comes_early_waits_for_the_same_commit():
         home.latency = 0.1
         commits = fs.session.statistics()["commits"]
         await fs.write(fh, 2, b"x")
-        fs.files.start_predicted_commits()
+        fs.files.writeback.start_predicted_commits()
         await fs.fsync(fh)
         assert fs.session.statistics()["commits"] == commits + 1
         await fs.release(fh)
@@ -122,11 +122,11 @@ async def test_a_sync_behind_a_kernel_that_keeps_writes_back_is_one_commit():
         for at in range(6):
             before = fs.session.statistics()["commits"]
             await fs.write(fh, at, b"x")
-            fs.files.start_predicted_commits()
+            fs.files.writeback.start_predicted_commits()
             await trio.sleep(0.01)
             now = fs.session.cluster.clock.time_ns()
             await fs.setattr(attr.ino, mtime=now, ctime=now)
-            fs.files.start_predicted_commits()
+            fs.files.writeback.start_predicted_commits()
             await trio.sleep(0.04)
             began = trio.current_time()
             await fs.fsync(fh)

@@ -61,7 +61,8 @@ def run(todo):
             pieces = [piece for s in within for piece in s.read(s.start, s.length)]
             offsets = [sum(s.length for s in within[:i]) for i in range(len(within))]
             upload = ChunkUpload(pieces)
-            buffer.gather([(s.start, s.length) for s in within], upload, offsets)
+            for s, at in zip(within, offsets, strict=True):
+                buffer._place(s.start, s.length, upload, at)
             assert {id(s.source) for s in buffer.overlapping(start, stop)} == {id(upload)}
             for s in within:
                 model.update({k: (*model[k][:2], n) for k in range(s.start, s.end)})
@@ -77,7 +78,7 @@ def run(todo):
             committed = list(buffer)[start % 3 :]
             then = {k: model[k] for s in committed for k in range(s.start, s.end)}
         elif what == "f":
-            buffer.forget(committed)
+            buffer.remove_committed(committed)
             model = {k: v for k, v in model.items() if then.get(k) != v}
             committed, then = [], {}
         check(buffer, model)
@@ -103,7 +104,7 @@ def later_by_identity(segments, committed):
 
 @pytest.mark.parametrize("mutant", [later_without_places, later_by_identity])
 def test_a_buffer_that_forgets_the_wrong_bytes_is_found(monkeypatch, mutant):
-    monkeypatch.setattr(writebuffer, "_later", mutant)
+    monkeypatch.setattr(writebuffer, "_written_since", mutant)
     with violates("check: assert held =="):
         run([("w", 0, 30), ("s", 0, 0), ("w", 5, 3), ("f", 0, 0)])
 
@@ -116,6 +117,6 @@ def test_nothing_is_copied():
     (upload,) = buffer.pack()
     assert all(piece.obj is page for piece, page in zip(upload.pieces, pages, strict=True))
     whole = b"".join(pages)
-    upload.exchange(PreparedChunk(b"id", [whole], [whole]))
+    upload.share_memory(PreparedChunk(b"id", [whole], [whole]))
     assert len(upload.pieces) == 1
     check(buffer, {i * 10_000 + k: (i,) for i in range(100) for k in range(4096)})

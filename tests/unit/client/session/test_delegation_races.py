@@ -272,7 +272,7 @@ async def test_what_a_silent_session_may_have_open_is_not_purged():
         handle = await silent.open(ino)
         await silent.unlink(ROOT_INO, b"f")
         await fs.session.refresh()
-        orphans = OrphanPurger(fs.session, fs.namespace, fs.files)
+        orphans = OrphanPurger(fs.session, fs.namespace, fs.files.table)
         fs.session._delegation.epoch = 1  # granted, because the other one is silent
         assert fs.session.view_is_current
         assert await orphans.purge() == 0

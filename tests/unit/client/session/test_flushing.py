@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.client.data.files import AGE
+from dfs.client.data.writeback import MAX_AGE
 from dfs.client.registry import open_registry
 from dfs.client.session import flushing
 from dfs.client.session.session import Session, open_session
@@ -47,7 +47,7 @@ async def test_what_was_written_before_is_in_the_snapshot_if_it_is_asked_for(ask
         if asked:
             assert await flush_volume(volumes, "v") == ()
         state = await create_snapshot(volumes, "v", "s")
-        assert trio.current_time() < began + AGE / 2  # before they would have by themselves
+        assert trio.current_time() < began + MAX_AGE / 2  # before they would have by themselves
         await clone_volume(volumes, "v", "then", state)
         async with world.filesystem(world.connect("d"), "then") as fs:
             found = {name: await read(fs, name) for name in await names(fs, ROOT_INO)}
@@ -91,7 +91,7 @@ async def test_an_error_is_left_for_the_program_that_wrote(monkeypatch):
             raise FsError("no room for chunks", 28)
 
         with monkeypatch.context() as patched:
-            patched.setattr(fs.files.commits, "_store", fail)
+            patched.setattr(fs.files.commits, "_store_chunks", fail)
             assert len(await flush_volume(volumes, "v")) == 1
             with pytest.raises(FsError, match="no room for chunks"):
                 await fs.fsync(handle)

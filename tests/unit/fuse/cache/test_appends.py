@@ -17,7 +17,6 @@ class File:
 
     def __init__(self, data):
         self.data, self.invalidated, self.more = bytearray(data), 0, []
-        self.files = SimpleNamespace(commits=SimpleNamespace(moved=None))
         self.session = SimpleNamespace(has_peers=True, exclusive=False)
 
     async def append(self, handle, data, *, at, more):
@@ -91,7 +90,7 @@ async def test_pages_in_the_wrong_place_are_gone_before_a_close_is_answered():
     await appends.write(HANDLE, 5, b"6")
     await appends.drop_misplaced_pages(HANDLE)
     assert not waited
-    file.files.commits.moved(INO)
+    appends.moved(INO)
     await appends.drop_misplaced_pages(HANDLE)
     await appends.drop_misplaced_pages(HANDLE)
     assert waited == [INO]

@@ -85,14 +85,14 @@ async def test_nothing_is_held_while_no_open_fails():
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
         await look_up(ops, b"f")
-        assert not ops._fs.files._files
+        assert not ops._fs.files.table.files
         ops.cache.pins.open_failed()
         ino = await look_up(ops, b"f")
         assert ops._fs.files.is_open(ino)
         await trio.sleep(2 * pins.PIN_SECONDS)
-        assert not ops._fs.files._files
+        assert not ops._fs.files.table.files
         await look_up(ops, b"f")
-        assert not ops._fs.files._files
+        assert not ops._fs.files.table.files
 
 
 async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped():
@@ -109,7 +109,7 @@ async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped
         assert bytes(await ops.read(handle, 0, 100)) == b"first"
         await ops.release(handle)
         await trio.sleep(2 * pins.PIN_SECONDS)
-        assert not ops._fs.files._files
+        assert not ops._fs.files.table.files
 
 
 async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(monkeypatch):
@@ -158,7 +158,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         assert done["opened"] == "ESTALE"
         assert done["at"] >= ended
         assert done.get("found", 0) == 0
-        assert not fs._leaving
+        assert not fs._removals.deleting
 
 
 async def test_the_second_attempt_opens_what_it_found_though_another_mount_removes_it():

@@ -80,7 +80,7 @@ async def test_only_what_the_kernel_can_know_no_better_is_pushed():
         await read_only(operations, open_here, os.O_RDWR)
         dirty = await write_file(fs, 1, b"b", b"abc")
         file = fs.files.open(dirty)
-        await fs.files.write(file, 0, b"ABC")
+        await fs.files.writeback.write(file, 0, b"ABC")
         file.handles -= 1
         await read_only(operations, dirty)
         for name, size in ((b"empty", 0), (b"large", LIMIT + 1)):

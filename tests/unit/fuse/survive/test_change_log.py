@@ -31,7 +31,7 @@ def handoff():
 
 async def restored(fs, handoff, successor):
     changes = LoggedChanges(handoff())
-    fs.files.dirty.unsaved = changes
+    fs.files.dirty.recorder = changes
     fs.session.set_change_recorder(changes)
     return await changes.restore(fs, next(iter(successor.last_commits), ()), lambda _known: None)
 
@@ -126,7 +126,7 @@ async def test_nor_what_a_process_committed_while_it_was_restoring(handoff, piec
         successor = Successor(nonces)
         async with filesystem(home, seed=2, succession=successor, flush=False) as fs:
 
-            async def slowly(file, data, append=fs.files.append):
+            async def slowly(file, data, append=fs.files.writeback.append):
                 await append(file, data)
                 await trio.sleep(3)
                 if data == lines[pieces - 1]:
@@ -165,7 +165,7 @@ async def test_what_an_operation_has_is_not_appended_again(handoff, size, monkey
         def killed(*_):
             raise Killed
 
-        monkeypatch.setattr(fs.files.dirty.unsaved, "data_committed", killed)
+        monkeypatch.setattr(fs.files.dirty.recorder, "data_committed", killed)
         with pytest.raises(Killed):
             await fs.flush(handle)
     successor = Successor(nonces)

@@ -65,7 +65,7 @@ async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process
     home = new_home()
     async with process(home, file, 0) as (fs, handles, _):
         ino, handle = await create(fs, handles)
-        fs.files.record_loss({ino}, dirty=False)
+        fs.files.errors.record_loss(False, {ino})
     async with process(home, file, 1) as (fs, handles, _):
         assert await error_of(fs.fsync(handle)) == errno.EIO
         handles.answered()

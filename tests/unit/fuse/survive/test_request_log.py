@@ -152,7 +152,7 @@ async def process(home, file, seed, *, delegate=False):
     async with filesystem(home, seed=seed, **options) as fs:
         requests = request_buffer(handoff)
         changes = TracedChanges(handoff, requests)
-        fs.files.dirty.unsaved = changes
+        fs.files.dirty.recorder = changes
         fs.session.set_change_recorder(changes)
         inodes = LoggedInodes(handoff, fs)
         hooks = RecoveryHooks(on_pin=inodes.note_pin)

@@ -213,14 +213,14 @@ async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills(
 async def test_an_upload_that_takes_many_rounds_is_committed_whole():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-            real = fs.files._chunks.sync
+            real = fs._chunks.sync
             pauses = [30.0]
 
             async def slow():
                 await real()
                 await trio.sleep(pauses.pop() if pauses else 0)
 
-            fs.files._chunks.sync = slow
+            fs._chunks.sync = slow
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(stand.write, fs, b"slow")
                 await stand.round(5, urgent=True)

@@ -136,16 +136,16 @@ async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collect
 @pytest.mark.full
 async def test_what_is_on_its_way_when_the_first_round_begins_is_spared():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-        real = fs.files._chunks.sync
+        real = fs._chunks.sync
 
         async def sync():  # the chunk is there, and its commit comes after the round
             await real()
             report = await stand.round(urgent=True)
             assert (report.round, report.deleted) == (1, 0)
 
-        fs.files._chunks.sync = sync
+        fs._chunks.sync = sync
         await stand.write(fs, b"file", 3 << 20)
-        fs.files._chunks.sync = real
+        fs._chunks.sync = real
         await stand.round(3, urgent=True)
         assert (await fsck(stand.cluster, "v", all_copies=True)).ok
 

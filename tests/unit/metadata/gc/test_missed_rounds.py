@@ -26,7 +26,7 @@ async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
         number = (await stand.round(4)).round
         server.cycles.hear = hear
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-            chunk_id = await fs.files._chunks.put(b"uploaded, not yet committed", durable=True)
+            chunk_id = await fs._chunks.put(b"uploaded, not yet committed", durable=True)
             if overtaken:
                 await hear(number + 2)
             await stand.round(urgent=True)

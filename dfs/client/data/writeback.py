@@ -1,0 +1,245 @@
+"""Write-back: buffering writes, and deciding when to upload and commit them.
+
+A complete 4 MiB window of a file is uploaded at once, in the background. The rest is uploaded when
+the file is committed: on flush or fsync, when it is `MAX_AGE` old or has `MAX_SEGMENTS`, or when
+the client has too much uncommitted data. After a failure the data stays buffered and is retried.
+"""
+
+import errno
+import logging
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.data.commits import FileCommitter
+from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
+from dfs.client.data.openfile import OpenFile
+from dfs.client.data.orphans import OrphanPurger
+from dfs.client.data.quota import Quota
+from dfs.client.data.sync_prediction import SyncPredictor
+from dfs.client.data.uploads import ChunkUploader
+from dfs.client.data.write_errors import WriteErrors
+from dfs.client.data.writebuffer import WINDOW
+from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
+from dfs.client.session.session import Session
+from dfs.errors import FsError
+
+log = logging.getLogger(__name__)
+
+PARALLEL = 64  # files that are committed concurrently
+MAX_AGE = 1.0  # seconds after which dirty data is committed in the background
+MAX_SEGMENTS = 2000  # more are committed early, because building their commit blocks the event loop
+APPENDED = (1 << 64) - 1  # the offset that `ChangeRecorder` gets for appended data
+
+
+class WriteBack:
+    """Accepts the writes of one client and schedules their commits."""
+
+    def __init__(
+        self,
+        session: Session,
+        quota: Quota,
+        orphans: OrphanPurger,
+        dirty: DirtyFiles,
+        uploads: ChunkUploader,
+        commits: FileCommitter,
+        errors: WriteErrors,
+        predictor: SyncPredictor,
+        kernel_times: bool,
+    ) -> None:
+        self._session = session
+        self._quota = quota
+        self._orphans = orphans
+        self._dirty = dirty
+        self._uploads = uploads
+        self._commits = commits
+        self._errors = errors
+        self._predictor = predictor
+        self._kernel_times = kernel_times
+        self._clock = session.cluster.clock
+
+    async def write(self, file: OpenFile, offset: int, data: Buffer) -> int:
+        """Buffer a write and return its length. Normally this does not wait."""
+        self._errors.raise_file_error(file)
+        self._session.check()
+        length = len(data)
+        if offset < 0:
+            raise fs_error(errno.EINVAL, f"offset {offset}")
+        if offset + length > MAX_SIZE:
+            raise fs_error(errno.EFBIG)
+        if not length:
+            return 0
+        file.end_append()
+        while 0 <= file.append_start < offset + length:  # appended data needs its final offset
+            if not self._commits.commit_nowait(file):
+                await self._commits.commit(file)
+        if self._quota.limited:
+            await self._reserve(file, offset + length)
+        self._buffer(file, offset, data)
+        if self._dirty.over_limit or self._uploads.bytes > MAX_DIRTY:
+            await self._throttle(file)
+        return length
+
+    async def append(
+        self, file: OpenFile, data: Buffer, *, at: int = -1, more: bool = False
+    ) -> int:
+        """Buffer an append and return its provisional offset; see `FileSystem.append`."""
+        self._errors.raise_file_error(file)
+        self._session.check()
+        length, reserved_to = len(data), -1
+        while True:  # the end of the file may move during each wait
+            if (end := _known_end(file)) < 0:
+                file.size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+                continue
+            if at not in (-1, end):
+                await self.write(file, at, data)
+                return at
+            if end + length > MAX_SIZE:
+                raise fs_error(errno.EFBIG)
+            if not length or not self._quota.limited or reserved_to >= end + length:
+                break
+            reserved_to = end + length
+            await self._reserve(file, reserved_to)
+        if length:
+            if file.append_start < 0:
+                file.append_start = end
+            self._buffer(file, end, data)
+            file.end_append()
+            if self._dirty.over_limit or self._uploads.bytes > MAX_DIRTY:
+                await self._throttle(file)
+            elif more:
+                file.append_rest = trio.Event()
+        return end
+
+    async def _reserve(self, file: OpenFile, end: int) -> None:
+        """Reserve quota for a write that ends at `end`. Raises ENOSPC or EDQUOT."""
+        if self._quota.full or self._quota.full_of_data:
+            await self._quota.require_space(end)
+        try:
+            await self._quota.reserve(file, end)
+        except FsError as e:
+            if not await self._orphans.free_quota(e):
+                raise
+            await self._quota.reserve(file, end)
+
+    def _buffer(self, file: OpenFile, offset: int, data: Buffer) -> None:
+        """Add a write to the file's buffer, and upload the windows that it completes."""
+        dirty, buffer = self._dirty, file.buffer
+        before = buffer.size
+        if not before:
+            dirty.add(file)
+        buffer.write(offset, data)
+        may_move = 0 <= file.append_start <= offset and self._session.has_peers
+        dirty.recorder.data_written(file.ino, APPENDED if may_move else offset, data)
+        dirty.size += buffer.size - before
+        self._predictor.wrote(file)
+        if not self._kernel_times:
+            file.mtime = self._clock.time_ns()
+        if buffer.size >= WINDOW:
+            for window in range(offset // WINDOW, (offset + len(data) - 1) // WINDOW + 1):
+                if buffer.loose.get(window, 0) == WINDOW:
+                    self._uploads.start(buffer.pack_window(window))
+
+    async def _throttle(self, file: OpenFile) -> None:
+        """Commit the writer's file, then the oldest ones, until the client is below its limit.
+
+        If other files fail and the limit is still exceeded, the writer gets an error too. Its data
+        stays buffered, but it should stop writing.
+        """
+        await self._commits.commit(file)
+        while self._dirty.over_limit and self._dirty.files:
+            failed: FsError | None = None
+            for other in list(self._dirty.files.values()):
+                if self._dirty.over_limit:
+                    failed = await self.try_commit(other) or failed
+            if failed is not None and self._dirty.over_limit:
+                message = f"too much data is waiting to be committed: {failed}"
+                raise FsError(message, failed.errno) from failed
+        await self._uploads.wait_below(MAX_DIRTY)
+
+    async def flush(self, file: OpenFile) -> None:
+        """Commit the file's writes. Raises the error of this commit or the file's pending error."""
+        if file.buffer or file.truncating_to >= 0:
+            await self._commits.commit(file)
+        self._errors.raise_file_error(file)
+
+    async def try_commit(self, file: OpenFile) -> FsError | None:
+        """Commit the file's writes. An error is returned, and recorded for the file's next user."""
+        try:
+            await self._commits.commit(file)
+        except FsError as e:
+            self._errors.record_failure(file, e)
+            file.dirty_since = self._clock.monotonic() + MAX_AGE  # delays the retry
+            log.warning("write-back of inode %x: %s", file.ino, e)
+            return e
+        return None
+
+    async def flush_all(self) -> None:
+        """`flush` until every file is clean or has failed, then raise the first error."""
+        failures: dict[int, FsError] = {}
+
+        async def flush(file: OpenFile) -> None:
+            try:
+                await self.flush(file)
+            except FsError as e:
+                failures[file.ino] = e
+
+        while due := [f for f in self._dirty.files.values() if f.ino not in failures]:
+            async with trio.open_nursery() as nursery:
+                for file in due[:PARALLEL]:
+                    nursery.start_soon(flush, file)
+        for error in failures.values():
+            raise error
+
+    async def commit_all(self) -> None:
+        """Commit the files that are dirty now, and raise the first error.
+
+        Unlike `flush_all`, this leaves each error pending, so that a later fsync does not miss it.
+        """
+        failures: list[FsError] = []
+        slots = trio.Semaphore(PARALLEL)
+
+        async def commit(file: OpenFile) -> None:
+            async with slots:
+                if error := await self.try_commit(file):
+                    failures.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for file in list(self._dirty.files.values()):
+                nursery.start_soon(commit, file)
+        for error in failures:
+            raise error
+
+    def start_predicted_commits(self) -> None:
+        """Start the commits for which an fsync is expected. A mount calls this after each reply."""
+        due = self._predictor.due
+        while due:
+            file = due.popleft()
+            # With `kernel_times`, setting the times has already emptied the buffer.
+            has_changes = file.buffer.size or self._kernel_times
+            if has_changes and self._commits.commit_nowait(file, syncing=True):
+                self._session.start_sync()
+
+    async def run(self) -> None:
+        """Commit old or heavily fragmented buffers until cancelled."""
+        while True:
+            await self._dirty.wait()
+            now = self._clock.monotonic()
+            due = [
+                file
+                for file in self._dirty.files.values()
+                if (age := now - file.dirty_since) >= MAX_AGE
+                or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
+            ]
+            async with trio.open_nursery() as nursery:
+                for file in due[:PARALLEL]:
+                    nursery.start_soon(self.try_commit, file)
+            await trio.sleep(MAX_AGE / 4)
+
+
+def _known_end(file: OpenFile) -> int:
+    """Return the end of the file including its buffer, or -1 if its size must be looked up."""
+    if file.append_start >= 0:
+        return file.buffer.end
+    size = file.size if file.truncating_to < 0 else file.truncating_to
+    return -1 if size < 0 else max(size, file.buffer.end)
