@@ -17,7 +17,7 @@ from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reason
 from dfs.client.membership import Membership
-from dfs.cluster.address import is_local
+from dfs.cluster.address import is_local, is_nowhere
 from dfs.cluster.edits import Add, Edit, Replace, SetWeight
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import MARKER
@@ -28,6 +28,8 @@ log = logging.getLogger(__name__)
 START_TIMEOUT = 30.0  # seconds for nodes that start by themselves
 PASTE_TIMEOUT = 600.0  # seconds for nodes that the operator starts on another machine
 _POLL = 1.0  # seconds
+_REPEAT = "No data has moved yet; when the new nodes are running, run: dfs cluster apply --epoch {}"
+_BEGUN = "The change has begun; when the new nodes are running, run: dfs cluster wait"
 
 
 async def apply(
@@ -44,15 +46,15 @@ async def apply(
         _check_directories(directory, present, edits)
         # An earlier run may have ended after its nodes joined and before they started.
         if present.epoch + 1 == epoch and (empty := _gaining_weight(present, edits)):
-            await _wait_for_nodes(cluster, empty, epoch, start_timeout or START_TIMEOUT)
+            advice = _REPEAT.format(epoch)
+            await _wait_for_nodes(cluster, empty, advice, start_timeout or START_TIMEOUT)
         names = await members.join(epoch)
         if names:
             newest = cluster.get_map()
             log.info(f"epoch {newest.epoch}: {', '.join(names)} joined, without data yet")
-            away = await _start(directory, cluster, [n for n in newest.nodes if n.name in names])
             epoch = newest.epoch + 1
-            seconds_to_start = start_timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
-            await _wait_for_nodes(cluster, names, epoch, seconds_to_start)
+            nodes = [node for node in newest.nodes if node.name in names]
+            await _start_and_wait(directory, cluster, nodes, start_timeout, _REPEAT.format(epoch))
             if not (await members.staged()).edits:
                 log.info("done: the new nodes receive no data while their weight is 0")
                 return
@@ -60,6 +62,10 @@ async def apply(
         new = await members.begin(epoch)
         log.info(f"epoch {new.epoch}: the change has begun")
         _save_map(directory, new)
+        # A replacement with the old node's address could not join before the old node left.
+        known = {node.number for node in before.nodes}
+        if late := [node for node in new.nodes if node.number not in known]:
+            await _start_and_wait(directory, cluster, late, start_timeout, _BEGUN)
         await _wait_for_moved(cluster, before, new, start_timeout or START_TIMEOUT)
         if new.transition is None:
             return
@@ -122,11 +128,14 @@ async def update_files(file: Path, timeout: float) -> None:
     log.info(f"{directory.path}: updated map and cluster.json to epoch {newest.epoch}")
 
 
-async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[ClusterNode]) -> bool:
-    """Format and start the new local nodes, and print join commands for the others.
-
-    Returns whether any node must be started by the operator.
-    """
+async def _start_and_wait(
+    directory: ClusterDir,
+    cluster: Cluster,
+    nodes: Sequence[ClusterNode],
+    timeout: float | None,
+    advice: str,
+) -> None:
+    """Start the new local nodes, print join commands for the others, and wait for all of them."""
     newest = cluster.get_map()
     here: list[ClusterNode] = []
     if directory.has_map() and directory.local_nodes(newest):
@@ -143,7 +152,8 @@ async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Cluste
         with directory.locked(LOCK_TIMEOUT):
             await start(directory.path, tuple(node.name for node in here), LOCK_TIMEOUT)
     away = [node for node in nodes if node not in here]
-    seeds = [n.metadata_addr for n in newest.nodes if n.metadata_addr and n not in nodes][:2]
+    seeds = [n.metadata_addr for n in newest.nodes if n.metadata_addr and n not in nodes]
+    seeds = [address for address in seeds if not is_nowhere(address)][:2]
     for node in away:
         local = all(is_local(a) for role in ROLES if (a := node.address(role)))
         invitation = None if local else await invite(cluster, node)
@@ -152,13 +162,14 @@ async def _start(directory: ClusterDir, cluster: Cluster, nodes: Sequence[Cluste
             words = [node.name, *seeds, "--cluster-id", newest.cluster_id.hex()]
             words.append("--dir DIR" if local else "--insecure-listen-any")
         log.info(f"start {node.name} now, on its machine: dfs node join {' '.join(words)}")
-    return bool(away)
+    timeout = timeout or (PASTE_TIMEOUT if away else START_TIMEOUT)
+    await _wait_for_nodes(cluster, [node.name for node in nodes], advice, timeout)
 
 
 async def _wait_for_nodes(
-    cluster: Cluster, names: Sequence[str], epoch: int, seconds: float
+    cluster: Cluster, names: Sequence[str], advice: str, seconds: float
 ) -> None:
-    """Wait until the nodes answer. Raises `DfsError`, which explains how to continue."""
+    """Wait until the nodes answer. Raises `DfsError`, which ends with `advice`."""
     nodes = [node for node in cluster.get_map().nodes if node.name in names]
     end = trio.current_time() + seconds
     silent = ""
@@ -172,10 +183,7 @@ async def _wait_for_nodes(
             except DfsError as e:
                 silent = f"{node.name} does not answer: {e}"
     if silent:
-        raise DfsError(
-            f"{silent}. No data has moved yet; when the new nodes are running, run: dfs cluster "
-            f"apply --epoch {epoch}"
-        )
+        raise DfsError(f"{silent}. {advice}")
 
 
 async def _wait_for_moved(

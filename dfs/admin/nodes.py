@@ -18,6 +18,7 @@ from dfs.base.hashing import digest_parts
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster, load_map
 from dfs.client.diagnosis import grouped, ping_all, reached, reason
+from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
 from dfs.env import Priority, Rpc
@@ -292,33 +293,42 @@ async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
 async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode) -> str:
     """Return a node whose answer shows that `newcomer` must not start empty, or "".
 
-    A metadata node may have made promises if the cluster is in use and the node is a replica, is a
-    voter or was seen running. If the gossip has forgotten it, its recorded boot number still stops
-    it.
+    A metadata node may have made promises if the cluster is in use and the node was seen running.
+    The gossip can forget that, so a replica or voter is presumed to have run, unless it provably
+    never started. A node serves nothing before a majority has recorded its boot number, so the
+    proof is that too many nodes have no such record. Nodes that joined after it do not count.
     """
     holders: list[str] = []
     witnesses: list[str] = []
+    without_record: list[str] = []
+    nodes = [n for n in cluster.nodes if n.metadata_addr and not is_nowhere(n.metadata_addr)]
 
     async def ask(node: ClusterNode) -> None:
+        address = node.metadata_addr
         with contextlib.suppress(DfsError):  # an unresponsive node proves nothing
-            if await has_journal(rpc, node.metadata_addr, SYSTEM_VOLUME):
+            if await has_journal(rpc, address, SYSTEM_VOLUME):
                 holders.append(node.name)
         with contextlib.suppress(DfsError):
-            (seen,), _ = await rpc.call(node.metadata_addr, "node.members", timeout=PING_TIMEOUT)
-            if any(
-                member["boot"] > 0
-                for member in seen
-                if (member["number"], member["role"]) == (newcomer.number, METADATA)
-            ):
+            (seen,), _ = await rpc.call(address, "node.members", timeout=PING_TIMEOUT)
+            daemon = (newcomer.number, METADATA)
+            if any(m["boot"] > 0 for m in seen if (m["number"], m["role"]) == daemon):
                 witnesses.append(node.name)
+            query = (newcomer.number, newcomer.node_id, 0, b"")  # boot number 0 records nothing
+            (boot, _), _ = await rpc.call(address, "node.boot", query, timeout=JOURNAL_TIMEOUT)
+            if boot:
+                witnesses.append(node.name)
+            elif node.number < newcomer.number:
+                without_record.append(node.name)
 
     async with trio.open_nursery() as nursery:
-        for node in cluster.nodes:
-            if node.metadata_addr and node.number != newcomer.number:
+        for node in nodes:
+            if node.number != newcomer.number:
                 nursery.start_soon(ask, node)
+    if not holders or witnesses:
+        return min(witnesses) if holders else ""
     rows = [row for table in _metadata_tables(cluster) for row in table]
     has_share = newcomer.number in cluster.voters or any(newcomer.number in row for row in rows)
-    return min(holders if has_share else witnesses, default="") if holders else ""
+    return min(holders) if has_share and 2 * len(without_record) < len(nodes) else ""
 
 
 def _metadata_tables(cluster: ClusterMap) -> list[Table]:

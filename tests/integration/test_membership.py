@@ -8,6 +8,7 @@ import hashlib
 import json
 import os
 import random
+import shutil
 import subprocess
 import sys
 import threading
@@ -132,3 +133,45 @@ def started(cluster, *args):
         stderr=subprocess.PIPE,
         text=True,
     )
+
+
+@pytest.mark.parametrize("late", [False, True])
+def test_a_replacement_takes_over_the_ports_of_the_old_node(tmp_path, late):
+    """`late`: `apply` runs as on another machine, so it only prints the join command."""
+    c = LocalCluster(tmp_path).init().up()
+    try:
+        (tmp_path / "a").write_bytes(os.urandom(100_000))
+        c.dfs("volume", "create", "v")
+        c.dfs("put", tmp_path / "a", "v:/a")
+        status = json.loads(c.dfs("cluster", "status", "--json").stdout)
+        metadata, chunk = (role["address"] for role in status["nodes"][1]["roles"].values())
+        c.down("node2")
+        c.dfs(
+            "cluster", "node", "replace", "node2", "new", "--metadata", metadata, "--chunk", chunk
+        )
+        join = ("node", "join", "new", "--dir", c.dir)
+        if late:
+            remote = shutil.copy(c.dir / "cluster.json", tmp_path)
+            apply = ("cluster", "apply", "--cluster", remote, "--epoch", 2, "--start-timeout", 0.1)
+            assert "dfs node join new" in c.dfs(*apply, check=False).stdout
+            c.dfs(*join)
+            c.dfs("cluster", "wait", "--timeout", CHANGED)
+        else:
+            c.apply(wait=CHANGED)
+        c.nodes[1] = "new"
+        wait_until(
+            lambda: c.dfs("fsck", "--all-copies", "v", check=False).returncode == 0,
+            CHANGED,
+            "the new node has its chunks",
+        )
+        c.down("node1")  # every quorum now needs the new node
+        c.dfs("put", tmp_path / "a", "v:/b")
+        c.up("node1")
+
+        c.down("new")
+        shutil.rmtree(c.dir / "new")
+        c.down()
+        c.up("node1", "node3")  # the gossip has forgotten the new node, but its boot record stays
+        assert "new has served before" in c.refused(*join)
+    finally:
+        c.destroy()

@@ -237,3 +237,26 @@ def test_options_that_make_another_cluster_are_refused():
     done = CliRunner().invoke(cli, ["cluster", "init", "--nodes=3", "--machines=a,b"])
     assert done.exit_code == 2
     assert "--nodes and --machines cannot be used together" in done.output
+
+
+@pytest.mark.parametrize(
+    ("name", "records", "refused"),
+    [
+        ("far", (0, 0, 0), False),
+        ("far", (0, 0, None), False),
+        ("far", (0, None, None), True),  # the two that are down may be a majority with it
+        ("far", (0, 0, 1), True),  # it has started, although the gossip has forgotten that
+        ("node2", (0, 0, 0), True),  # nodes that came after it prove nothing
+    ],
+)
+def test_a_replica_starts_empty_only_if_it_has_never_started(
+    cluster, machine, name, records, refused
+):
+    cluster.map = cluster.map.successor(cluster.map.nodes, voters=[1, 2, 4])
+    boots = {cluster.address(f"node{i}"): boot for i, boot in enumerate(records, 1)}
+    cluster.down = {address for address, boot in boots.items() if boot is None}
+    cluster.answers["node.boot"] = lambda address, _args: (boots.get(address, 0), b"")
+    result = run(cluster, "--insecure-listen-any", name=name)
+    assert (f"{name} has served before" in str(result.exception)) == refused
+    assert result.exit_code == refused
+    assert {args[2] for _, method, args in cluster.asked if method == "node.boot"} == {0}

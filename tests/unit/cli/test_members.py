@@ -696,3 +696,24 @@ def test_settings_that_cannot_be_read_are_set_again(cluster):
         assert "after 2h" in run("cluster", "set")
     cluster.registers[register] = (codec.pack((settings.FORMAT + 1, {})),)
     run("cluster", "set", "--out-after", "2h", fails=WrongVersion)
+
+
+SAME = ("--metadata", "tcp://127.0.0.1:7400", "--chunk", "tcp://127.0.0.1:7401")  # as node1 has
+
+
+def test_a_replacement_at_the_old_address_gets_a_join_command(cluster):
+    cluster.moves = False
+    node("replace", "node1", "new", *SAME)
+    assert run("cluster", "apply", "--epoch", 2).splitlines()[:2] == [
+        "epoch 2: the change has begun",
+        "start new now, on its machine: dfs node join new tcp://127.0.0.1:7402 tcp://127.0.0.1:7404 "
+        f"--cluster-id {cluster.map.cluster_id.hex()} --dir DIR",
+    ]
+
+
+def test_a_replacement_at_the_old_address_is_waited_for(cluster):
+    cluster.down.add(SAME[3])
+    node("replace", "node1", "new", *SAME)
+    told = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.1, fails=DfsError)
+    assert told.startswith("new does not answer")
+    assert told.endswith("when the new nodes are running, run: dfs cluster wait")
