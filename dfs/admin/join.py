@@ -18,10 +18,12 @@ from dfs.admin.node_credentials import NodeCredentials, read, store, subject_of
 from dfs.admin.nodes import bootstrap, endpoint, has_journal, served_before, wait_for_ping
 from dfs.admin.processes import LOCK_TIMEOUT, start
 from dfs.admin.sharedfile import replace_file
-from dfs.auth.credentials import FILE, Credential
+from dfs.auth.credentials import FILE, NODE, Credential
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import CLUSTER_ID_SIZE, ClusterRef, connect
+from dfs.client.membership import Membership
 from dfs.cluster.address import is_local
+from dfs.cluster.edits import Remove, Replace
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA, DIRECTORIES, MARKER, PROGRAMS
 from dfs.errors import ConfigError, DfsError
@@ -107,6 +109,7 @@ async def join_directory(
         )
     here.become_owner(newest)
     _write_files(here, newest)
+    await _replace_banned_credential(here, ref, newest, papers)
     format_node(here.path / name, newest, node)
     if papers is not None:
         _install_credentials(here, here.path / name, papers)
@@ -123,6 +126,7 @@ async def join_machine(
         _allow_address(node, allow=allow)
     await machine.prepare()
     _write_files(ClusterDir(machine.ETC), newest)
+    await _replace_banned_credential(ClusterDir(machine.ETC), ref, newest, papers)
     await serve_here(newest, node, papers)
     if papers is not None:
         await _complete(newest)
@@ -212,6 +216,39 @@ def _install_credentials(here: ClusterDir, data: Path, papers: NodeCredentials) 
     store(data, papers)
     if not (here.path / FILE).exists():
         replace_file(here.path / FILE, papers.credential, secret=True)
+
+
+async def _replace_banned_credential(
+    here: ClusterDir, ref: ClusterRef, newest: ClusterMap, papers: NodeCredentials | None
+) -> None:
+    """Replace the machine's credential if it belongs to a node that is or will be banned."""
+    file = here.path / FILE
+    if papers is None or not file.exists():
+        return
+    try:
+        old = subject_of(NodeCredentials(file.read_bytes(), b""))
+        if old.kind != NODE or old == subject_of(papers):
+            return
+        banned = {node_id for _, node_id in newest.removed} | await _leaving(ref, newest)
+    except (DfsError, OSError, ValueError) as e:  # the invitation is used up, so continue
+        log.warning(f"keeping {file}, because its validity cannot be checked: {e}")
+        return
+    if old.name in {node_id.hex() for node_id in banned}:
+        replace_file(file, papers.credential, secret=True)
+        log.info(f"replaced {file}, which belonged to a removed node")
+
+
+async def _leaving(ref: ClusterRef, newest: ClusterMap) -> set[bytes]:
+    """Return the IDs of the nodes whose removal has begun or is staged.
+
+    The removal of a replaced node normally stays staged until its replacement runs.
+    """
+    async with connect(ref, name="dfs") as cluster:
+        edits = (await Membership(cluster).staged()).edits
+    names = {edit.name for edit in edits if isinstance(edit, Remove)}
+    names |= {edit.old for edit in edits if isinstance(edit, Replace)}
+    numbers = newest.transition.leaving if newest.transition is not None else ()
+    return {n.node_id for n in newest.nodes if n.name in names or n.number in numbers}
 
 
 def _write_files(here: ClusterDir, newest: ClusterMap) -> None:

@@ -14,10 +14,12 @@ from dfs.admin import join
 from dfs.admin import machine as here
 from dfs.admin.founding import members
 from dfs.admin.invitations import Invitation
-from dfs.admin.node_credentials import issue
+from dfs.admin.node_credentials import NodeCredentials, issue, operator, subject_of
 from dfs.auth.authority import CertificateAuthority
 from dfs.cli.commands import cli
-from dfs.cluster.map import METADATA
+from dfs.client.membership import Membership
+from dfs.cluster.edits import Remove, SetWeight, apply_edits
+from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.daemon.datadir import read_map
 from dfs.errors import ConfigError
 
@@ -260,3 +262,33 @@ def test_a_replica_starts_empty_only_if_it_has_never_started(
     assert (f"{name} has served before" in str(result.exception)) == refused
     assert result.exit_code == refused
     assert {args[2] for _, method, args in cluster.asked if method == "node.boot"} == {0}
+
+
+@pytest.mark.parametrize("old", ["member", "operator", "damaged", "staged", "leaving", "banned"])
+def test_only_the_credential_of_a_removed_node_is_replaced(cluster, machine, invited, old):
+    authority = CertificateAuthority.create(cluster.map.cluster_id)
+    before = issue(authority, cluster.map.node(2)).credential
+    edits = [Remove("node2"), *(SetWeight("far", role, 1.0) for role in ROLES)]
+    if old == "operator":
+        before = authority.credential(operator(cluster.map).uri())
+    elif old == "damaged":
+        before = before[:100]
+    elif old == "staged":
+        trio.run(Membership(cluster.client()).stage, edits)
+    elif old != "member":
+        cluster.map = apply_edits(cluster.map, edits)
+        while old == "banned" and cluster.map.transition is not None:
+            cluster.map = cluster.map.step(METADATA if cluster.map.phase(METADATA) else CHUNK)
+    cluster.answers["node.boot"] = (0, b"")
+    file = machine.etc / "credential.pem"
+    machine.etc.mkdir()
+    file.write_bytes(before)
+    file.chmod(0o640)
+    result = invoke("far", invited[0])
+    assert result.exit_code == 0, result.exception
+    if old in ("member", "operator", "damaged"):
+        assert file.read_bytes() == before
+    else:
+        new = subject_of(NodeCredentials(file.read_bytes(), b""))
+        assert new.name == cluster.map.node(4).node_id.hex()
+    assert file.stat().st_mode & 0o777 == 0o640
