@@ -230,35 +230,26 @@ class FileSystem:
         self._require_writable(ino)
         if size is not None:
             h = None if through is None else self.handles.file(through)
-            await self.files.truncator.truncate(
-                ino, size, partial(self.locks.check, h) if h else None
+            check = partial(self.locks.check, h) if h else None
+            await self.files.truncator.truncate(ino, size, check)
+            if mode is uid is gid is atime is mtime is ctime is None:
+                return await self.getattr(ino)
+        if mtime is not None or mode is not None:
+            await self._commits.commit_inode(ino)
+        now = self._time_ns()
+
+        def change(txn: Txn) -> items.Inode:
+            inode = attributes.set_attr(
+                txn, ino, now, mode=mode, uid=uid, gid=gid, atime=atime, mtime=mtime, ctime=ctime
             )
-        if size is None or not (mode is uid is gid is atime is mtime is ctime is None):
-            if mtime is not None or mode is not None:
-                await self._commits.commit_inode(ino)
-            now = self._time_ns()
+            if self._clear_privileges and (uid is not None or gid is not None):
+                privileges.drop_capabilities(txn, ino, inode)
+            return inode
 
-            def change(txn: Txn) -> items.Inode:
-                inode = attributes.set_attr(
-                    txn,
-                    ino,
-                    now,
-                    mode=mode,
-                    uid=uid,
-                    gid=gid,
-                    atime=atime,
-                    mtime=mtime,
-                    ctime=ctime,
-                )
-                if self._clear_privileges and (uid is not None or gid is not None):
-                    privileges.drop_capabilities(txn, ino, inode)
-                return inode
-
-            inode = await self.session.transact(change)
-            if mtime is not None and (file := self.files.table.files.get(ino)):
-                self.files.predictor.times_set(file)
-            return self.files.overlay(Attr(ino, inode))
-        return await self.getattr(ino)
+        inode = await self.session.transact(change)
+        if mtime is not None and (file := self.files.table.files.get(ino)):
+            self.files.predictor.times_set(file)
+        return self.files.overlay(Attr(ino, inode))
 
     async def statfs(self) -> FsStats:
         """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
@@ -374,23 +365,10 @@ class FileSystem:
         umask: int = 0,
     ) -> Attr:
         self._require_writable(parent)
-        ino, now = ino or self.session.mint_ino(), self._time_ns()
-        create = self.namespace.create
+        new = parent, name, kind, mode, ino or self.session.mint_ino(), caller, self._time_ns()
 
         def op(txn: Txn) -> Attr:
-            return create(
-                txn,
-                parent,
-                name,
-                kind,
-                mode,
-                ino,
-                caller,
-                now,
-                rdev=rdev,
-                target=target,
-                umask=umask,
-            )
+            return self.namespace.create(txn, *new, rdev=rdev, target=target, umask=umask)
 
         try:
             return await self.session.transact(op)
@@ -543,13 +521,12 @@ class FileSystem:
         self._require_data_writable(parent)
         ino, now = self.session.mint_ino(), self._time_ns()
         file = self.files.open_orphan(ino, unnamed=True)
-        create = self.namespace.create_unnamed
+
+        def op(txn: Txn) -> Attr:
+            return self.namespace.create_unnamed(txn, parent, mode, ino, caller, now, umask)
+
         try:
-            attr = await self.files.orphans.retry_on_quota(
-                lambda: self.session.transact(
-                    lambda txn: create(txn, parent, mode, ino, caller, now, umask)
-                )
-            )
+            attr = await self.files.orphans.retry_on_quota(partial(self.session.transact, op))
         except BaseException:
             await self.files.close(file)
             raise
@@ -883,10 +860,19 @@ class FileSystem:
             overlay(entry[2])
         return entries
 
-    # COMPAT(0.2): the released names of these methods.
-    fsync_soon = fsync_with_callback
-    unlock_here = unlock_nowait
-    whole_nowait = read_whole_nowait
+    # Released names. They forward, so that they reach the overrides of subclasses.
+
+    def fsync_soon(self, handle: int, then: Callable[[bool], None]) -> bool:
+        """COMPAT(0.2): `fsync_with_callback`."""
+        return self.fsync_with_callback(handle, then)
+
+    def unlock_here(self, handle: int, claim: LockClaim) -> bool:
+        """COMPAT(0.2): `unlock_nowait`."""
+        return self.unlock_nowait(handle, claim)
+
+    def whole_nowait(self, handle: int, limit: int, held: int = 0) -> Buffer | None:
+        """COMPAT(0.2): `read_whole_nowait`."""
+        return self.read_whole_nowait(handle, limit, held)
 
 
 __all__ = ["ROOT_INO", "Attr", "Caller", "Entry", "FileSystem", "FsStats"]

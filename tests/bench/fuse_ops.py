@@ -54,10 +54,8 @@ class FakeFileSystem:
         )
         self.files = SimpleNamespace(
             add_listener=lambda listener: None,
-            commits=SimpleNamespace(),
-            dirty=SimpleNamespace(),
             is_open=lambda ino: False,
-            start_predicted_commits=lambda: None,
+            writeback=SimpleNamespace(start_predicted_commits=lambda: None),
         )
         self.namespace = SimpleNamespace(
             cookie=lambda name: items.name_hash(b"salt" * 4, name), salt=b"salt" * 4

@@ -244,7 +244,7 @@ class ShortCircuitReader:
         self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
         return True
 
-    # ---------------------------------------------------------------------------------- locations
+    # ------------------------------------------------------------------------------------ locations
 
     async def _find(self, chunk_id: bytes, nodes: Callable[[], Iterable[int]]) -> _Location | None:
         """Locate the chunk on a local server. Concurrent readers share one search."""
@@ -300,7 +300,7 @@ class ShortCircuitReader:
             return None
         return None if found is None else (run_id, *found)
 
-    # --------------------------------------------------------------------------------- servers
+    # -------------------------------------------------------------------------------------- servers
 
     def _connected_server(self, node: int) -> _LocalServer | None:
         """Return the server if it is connected. Otherwise start connecting in the background."""
@@ -398,7 +398,7 @@ def _read_direct(fd: int, start: int, size: int) -> memoryview:
     skip = start % PAGE
     pages = allocate_aligned(-(-(skip + size) // PAGE) * PAGE)
     got = os.preadv(fd, [pages], start - skip)
-    while got < skip + size:  # the last page of a file may be short, what is before may not
+    while got < skip + size:  # only the last page of a file may be short
         if not got or got % PAGE:
             raise Corrupt("a segment ends in the middle of a chunk")
         more = os.preadv(fd, [pages[got:]], start - skip + got)

@@ -34,17 +34,23 @@ class PreparedChunk:
         """Return a range of the plain bytes, as a view if possible. Raises `InvalidArgument`."""
         if not 0 <= offset <= offset + length <= self.length:
             raise InvalidArgument(f"bytes {offset}+{length} of a chunk of {self.length} bytes")
-        if not length:
-            return b""
-        i = bisect_right(self.starts, offset) - 1
-        found: list[memoryview] = []
-        while length:
-            begin = offset - self.starts[i]
-            found.append(self.pieces[i][begin : begin + length])
-            offset += len(found[-1])
-            length -= len(found[-1])
-            i += 1
+        found = slice_pieces(self.pieces, self.starts, offset, length)
         return found[0] if len(found) == 1 else b"".join(found)
+
+
+def slice_pieces(
+    pieces: list[memoryview], starts: list[int], offset: int, length: int
+) -> list[memoryview]:
+    """Return views of a range of concatenated pieces, which begin at the offsets `starts`."""
+    found: list[memoryview] = []
+    i = bisect_right(starts, offset) - 1
+    while length > 0:
+        begin = offset - starts[i]
+        found.append(pieces[i][begin : begin + length])
+        offset += len(found[-1])
+        length -= len(found[-1])
+        i += 1
+    return found
 
 
 class ChunkStore(Protocol):

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain
 
 from dfs.base.codec import Buffer
-from dfs.client.chunks.store import PreparedChunk
+from dfs.client.chunks.store import PreparedChunk, slice_pieces
 from dfs.volume.extents import plan_pack
 
 WINDOW = 4 << 20  # aligned part of a file that is uploaded as one chunk
@@ -38,19 +38,6 @@ class ChunkUpload:
         """Use the prepared chunk's copy of the data, in which short pieces may be joined."""
         self.pieces, self.starts = prepared.pieces, prepared.starts
 
-    def read(self, offset: int, length: int) -> list[memoryview]:
-        """Return a range of the chunk as views."""
-        found = []
-        i = bisect_right(self.starts, offset) - 1
-        while length > 0:
-            begin = offset - self.starts[i]
-            view = self.pieces[i][begin : begin + length]
-            found.append(view)
-            offset += len(view)
-            length -= len(view)
-            i += 1
-        return found
-
 
 class DirtySegment:
     """`length` bytes at file offset `start`. They are stored at offset `at` of `source`."""
@@ -72,7 +59,7 @@ class DirtySegment:
         """Return a range, given in file offsets, as views."""
         at = self.at + offset - self.start
         if isinstance(self.source, ChunkUpload):
-            return self.source.read(at, length)
+            return slice_pieces(self.source.pieces, self.source.starts, at, length)
         return [memoryview(self.source)[at : at + length]]
 
 
@@ -126,7 +113,7 @@ class WriteBuffer:
 
     @property
     def has_uploads(self) -> bool:
-        """Whether the source of some segment is an `ChunkUpload`."""
+        """Whether the source of some segment is a `ChunkUpload`."""
         return self.size > sum(self.loose.values())
 
     @property

@@ -70,7 +70,7 @@ class Namespace:
         self.quota = quota or VolumeLimits({})
         self._cookies: dict[bytes, int] = {}  # of recently used names
 
-    # ------------------------------------------------------------------ looking
+    # ------------------------------------------------------------------ lookups
 
     def cookie(self, name: bytes) -> int:
         """Return a name's position in its directory. It is cached, since requests repeat names."""
@@ -441,7 +441,7 @@ class Namespace:
                 raise fs_error(errno.ELOOP, f"more than {MAX_DEPTH} nested directories")
         return found
 
-    # ------------------------------------------------------------------ parts
+    # ------------------------------------------------------------------ shared steps
 
     def charge(self, txn: Txn, size: int, inodes: int, *, admitted: bool = False) -> None:
         """Add to the volume's usage; raises EDQUOT over its quota, unless it was `admitted`."""

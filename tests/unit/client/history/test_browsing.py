@@ -228,7 +228,8 @@ def test_every_operation_on_a_handle_knows_of_the_past():
         if not name.startswith("_") and "handle" in inspect.signature(method).parameters
     }
     writing = {"write", "append", "allocate", "clear"}  # for these EBADF is right
-    assert on_handles - vars(BrowsingFileSystem).keys() == writing
+    aliases = {"fsync_soon", "unlock_here", "whole_nowait"}  # these call the overridden methods
+    assert on_handles - vars(BrowsingFileSystem).keys() == writing | aliases
 
 
 async def test_a_file_of_the_past_is_locked_and_unlocked():
@@ -241,5 +242,5 @@ async def test_a_file_of_the_past_is_locked_and_unlocked():
         first, second = await fs.open(attr.ino), await fs.open(attr.ino)
         await fs.lock(first, LockClaim(1, flock=True))
         assert await fs.find_lock(second, LockClaim(2, flock=True)) is not None
-        assert fs.unlock_nowait(first, LockClaim(1, flock=True))
+        assert fs.unlock_here(first, LockClaim(1, flock=True))
         await fs.lock(second, LockClaim(2, flock=True), wait=False)

@@ -132,7 +132,7 @@ async def test_nor_what_a_process_committed_while_it_was_restoring(handoff, piec
                 if data == lines[pieces - 1]:
                     raise Killed
 
-            monkeypatch.setattr(fs.files, "append", slowly)
+            monkeypatch.setattr(fs.files.writeback, "append", slowly)
             with pytest.raises(Killed):
                 await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"".join(lines[:pieces])

@@ -363,7 +363,7 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
         for unique in (2, 4)[1 - earlier :]:
             arrive(requests, unique, Opcode.WRITE)
             await handler()
-        await operations._fs.files.commit(ino)
+        await operations._fs.files.commits.commit_inode(ino)
     async with process(home, file, 2) as (requests, operations):
         with pytest.raises(FUSEError) as e:
             await requests.replay(await appender(operations, ino), *APPEND)
