@@ -212,7 +212,7 @@ def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data
         seq = f.view.seq + 1
         done, after = waiting.pop(0)
         wanted = done.effects
-        here.confirm(f.view, done.last, seq)
+        here.confirm(f.view, done.last_op, seq)
         follower(follower.view.apply_entry, seq, entry(wanted))
         assert follower(lambda: dict(follower.view.scan())) == after
         covered.extend(wanted)
@@ -226,7 +226,7 @@ def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data
         def operation(wanted=wanted):
             txn = LocalTxn(f.view)
             txn.extend(wanted)
-            here.commit(f.view, txn, 0, 0.0)
+            here.apply(f.view, txn, 0, 0.0)
 
         f(operation)
         state = reference(state, wanted)
@@ -235,15 +235,15 @@ def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data
             assert f(f.view.get, key) == state.get(key)
         if close:
             if not waiting:
-                waiting.append((here.first(f.view), state))
+                waiting.append((here.close_oldest(f.view), state))
             elif data.draw(st.booleans()):
                 confirm()
         assert f(lambda: dict(f.view.scan())) == state
     while here.batches:
         if not waiting:
-            waiting.append((here.first(f.view), state))
+            waiting.append((here.close_oldest(f.view), state))
         confirm()
-    assert here.pending == 0
+    assert here.pending_bytes == 0
     # Nothing is ahead of the journal any more: a checkpoint takes the place of all of it.
     f.view.rebase(f.checkpoint(b"", covered), f.view.seq)
     assert not f.view._overlay.items

@@ -49,7 +49,7 @@ async def test_usage_has_the_tree_the_journal_and_what_a_holder_has_synced(daemo
             for n in range(5):
                 await write_file(fs, ROOT_INO, b"%d" % n, bytes(100))
             await fs.session.commit_pending()
-            await fs.session._standing.router.ask("vol.mark", (used, entries.SAME), timeout=3)
+            await fs.session._state.router.ask("vol.mark", (used, entries.SAME), timeout=3)
             assert leader(world, used).term.core.covered > 1
             await set_limits(fs.session, 1 << 20, 50)
             for size in (600, 700):
@@ -94,7 +94,7 @@ async def test_a_copy_of_an_open_that_comes_after_the_close_makes_no_session():
     async with make_whole_cluster(Random(4)) as world:
         volume, client = await make_volume(world, "v"), world.connect("client")
         async with open_session(client, volume) as session:
-            standing = session._standing
+            state = session._state
         with pytest.raises(Fenced):
-            await standing.router.ask("vol.open", (volume, "rw", standing.nonce, ""), timeout=3)
+            await state.router.ask("vol.open", (volume, "rw", state.nonce, ""), timeout=3)
         assert not leader(world, volume).term.core.sessions

@@ -1,1 +1,1 @@
-"""One client's standing at one volume: its view, and its commits."""
+"""A client's session on one volume: its view, its commits, its write lease and its locks."""

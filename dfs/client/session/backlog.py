@@ -1,4 +1,4 @@
-"""The journal of a volume as far back as its home has it: further than sessions need it."""
+"""Reading all journal entries that the leader still has, including those before the view's tree."""
 
 from typing import Any
 
@@ -10,24 +10,24 @@ from dfs.volume.entries import JournalEntry
 
 
 async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEntry]]]:
-    """(floor, all entries after it up to now, in order).
+    """Return `(floor, entries)` with all entries after `floor`, in order.
 
-    A home keeps the journal back to the checkpoint before the newest one, at least.  Raises
-    `Fenced`, `VolumeDeleted`, `FsError` EIO.
+    The leader keeps at least the entries since the second newest checkpoint; a binary search finds
+    the exact floor. Raises `Fenced`, `VolumeDeleted`, or `FsError` EIO.
     """
-    gone, floor = -1, session.view.root_seq
-    while floor - gone > 1:
-        middle = (gone + floor) // 2
+    dropped, floor = -1, session.view.root_seq
+    while floor - dropped > 1:
+        middle = (dropped + floor) // 2
         _, _, reset, *_ = await _watch(session, middle)
         if reset is None:
             floor = middle
         else:
-            gone = middle
+            dropped = middle
     found: list[tuple[int, JournalEntry]] = []
     have = floor
     while True:
         seq, received, reset, *_ = await _watch(session, have)
-        if reset is not None:  # it has just been shortened
+        if reset is not None:  # The leader has just truncated the journal.
             found, have = [], reset[0]
             floor = have
             continue
@@ -38,17 +38,17 @@ async def read_backlog(session: Session) -> tuple[int, list[tuple[int, JournalEn
 
 
 async def _watch(session: Session, have: int) -> Any:
-    """What a home says of the entries after `have`."""
-    homes, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
+    """The leader's reply to a request for the entries after `have`."""
+    router, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
     give_up, attempt = clock.monotonic() + session.deadline, 0
     while True:
         try:
             request = (session.volume, session.sid, have, 0.0)
-            return await homes.ask_any("vol.watch", request, timeout=2 * ATTEMPT_TIMEOUT)
+            return await router.ask_any("vol.watch", request, timeout=2 * ATTEMPT_TIMEOUT)
         except (Fenced, VolumeDeleted):
             raise
         except DfsError as e:
             if clock.monotonic() > give_up:
-                raise homes.no_quorum(session.deadline, e) from e
+                raise router.no_quorum(session.deadline, e) from e
             attempt += 1
-            await homes.back_off(attempt)
+            await router.back_off(attempt)

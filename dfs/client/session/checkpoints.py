@@ -1,4 +1,4 @@
-"""Asking a home for the state of now as a tree, with a round of the collector or without."""
+"""Forcing a checkpoint of a volume, which may also begin a GC cycle in it."""
 
 import contextlib
 from math import inf
@@ -12,17 +12,17 @@ from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.volume.entries import SAME
 
-WAITS = 0.5  # seconds that a home waits for the fold before it answers
+LEADER_WAIT = 0.5  # seconds that the leader waits for the checkpoint before it replies
 
 
 class ForcedCheckpoint(NamedTuple):
-    """A state that was folded into a tree of its own."""
+    """The tree that holds a volume's state at one journal entry."""
 
     gc_cycle: int
     seq: int  # of the last journal entry in it
     root: bytes  # b"" is the empty tree
-    time_ns: int  # ns: of the newest entry when it was made
-    writers: tuple[tuple[str, bool], ...]  # sessions open for writing, and whether they tell rounds
+    time_ns: int  # of the newest entry at the time of the checkpoint
+    writers: tuple[tuple[str, bool], ...]  # names, and whether each reports GC cycles
 
 
 async def force_checkpoint(
@@ -33,22 +33,21 @@ async def force_checkpoint(
     deadline: float = DEADLINE,
     patience: float = inf,
 ) -> ForcedCheckpoint:
-    """The volume's state, everything in it that was committed before the call.
+    """Return a checkpoint that contains everything committed before the call.
 
-    `number`: a round, or what `dfs.volume.entries` has instead of one.
-
-    Raises `VolumeDeleted`, `VolumeNotFound`, `UnknownMethod` from a home of an older version, and
-    `FsError` EIO when there was no majority, or no fold, for `deadline` seconds, or no answer for
-    `patience` seconds: a fold may take long, and others are not to wait for who is away.
+    `number` is the GC cycle to begin, or one of the special values in `dfs.volume.entries`.
+    Raises `VolumeDeleted`, `VolumeNotFound`, `UnknownMethod` from an older leader, or `FsError` EIO
+    after `deadline` seconds in all. A checkpoint may take long, so `patience` separately limits
+    the seconds without any reply.
     """
-    homes, clock = VolumeRouter(cluster, volume), cluster.clock
+    router, clock = VolumeRouter(cluster, volume), cluster.clock
     began = heard = clock.monotonic()
     attempt, wanted = 0, -1
     last: DfsError | None = None
     while True:
         try:
-            answer = await homes.ask_any(
-                "vol.mark", (volume, number), timeout=2 * ATTEMPT_TIMEOUT, waits=WAITS
+            answer = await router.ask_any(
+                "vol.mark", (volume, number), timeout=2 * ATTEMPT_TIMEOUT, waits=LEADER_WAIT
             )
         except (InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound):
             raise
@@ -56,33 +55,32 @@ async def force_checkpoint(
             last = e
         else:
             heard = clock.monotonic()
-            begun, marked, covered, root, stamp, writers, _ = answer
+            gc_cycle, marked, covered, root, time_ns, writers, _ = answer
             wanted = marked if wanted < 0 else wanted
             if covered >= wanted:
-                return ForcedCheckpoint(begun, covered, root, stamp, writers)
+                return ForcedCheckpoint(gc_cycle, covered, root, time_ns, writers)
             if number < 0:
-                number = begun  # it is in the journal: the rest is waiting
+                number = gc_cycle  # The cycle has begun; further requests only wait for the tree.
         now = clock.monotonic()
         for limit, since in ((deadline, began), (patience, heard)):
             if now > since + limit:
-                raise homes.no_quorum(limit, last) from last
+                raise router.no_quorum(limit, last) from last
         attempt += 1
-        await homes.back_off(attempt)
+        await router.back_off(attempt)
 
 
 async def recent_writers(
     cluster: Cluster, volume: bytes, *, patience: float = 2 * ATTEMPT_TIMEOUT
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Names of sessions that changed the volume: between the last two rounds, and since.
+    """The names of the sessions that wrote between the last two GC cycles, and since then.
 
-    They are for people: what is not known within `patience` seconds, or to a home of an older
-    version, is left out.
+    They are only for display, and are empty after `patience` seconds or from an older leader.
     """
-    homes = VolumeRouter(cluster, volume)
+    router = VolumeRouter(cluster, volume)
     with trio.move_on_after(patience):
         for _ in cluster.get_map().volume_replicas(volume):  # one may be down
             with contextlib.suppress(DfsError):
-                before, since, _ = await homes.ask_any(
+                before, since, _ = await router.ask_any(
                     "vol.wrote", (volume,), timeout=ATTEMPT_TIMEOUT
                 )
                 return before, since

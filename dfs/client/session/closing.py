@@ -1,8 +1,7 @@
-"""Ending a session at its home, also one whose opening was cancelled or never answered.
+"""Ending a session at the leader, including one whose open request was never answered.
 
-A session that stays open counts as a user of the volume: deleted files keep their space for it, and
-writers wait before they get the delegation.  The home notices its silence only after minutes, so
-the client tries to end it.  That is best effort, and never holds the caller up for long.
+A session that stays open keeps deleted files alive and delays the write lease of other clients,
+and it expires only after minutes. Closing is best effort and never blocks the caller for long.
 """
 
 import logging
@@ -15,36 +14,36 @@ from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 
 log = logging.getLogger(__name__)
 
-BRIEF = 1.0  # seconds to wait after an open has failed; the home goes on without the client
+BRIEF = 1.0  # seconds to wait for a withdrawal; the leader completes it without the client
 
 
-async def close(homes: VolumeRouter, volume: bytes, sid: int) -> None:
+async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
     """End an open session."""
     try:
-        await _ask(homes, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
+        await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
     except DfsError as e:
         log.debug("session %x at volume %s may stay open: %s", sid, volume.hex(), e)
 
 
-async def withdraw(homes: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
-    """End the session that an open with this nonce has made, or may still make."""
+async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
+    """End the session that an open request with this nonce has created or may still create."""
     try:
         try:
-            await _ask(homes, "vol.withdraw", (volume, nonce), BRIEF)
-        except UnknownMethod:  # an older home: repeating the open is the way to learn the id
-            sid, *_ = await _ask(homes, "vol.open", (volume, mode, nonce, ""), ATTEMPT_TIMEOUT)
-            await close(homes, volume, sid)
+            await _ask(router, "vol.withdraw", (volume, nonce), BRIEF)
+        except UnknownMethod:  # An older leader reveals the session ID if the open is repeated.
+            sid, *_ = await _ask(router, "vol.open", (volume, mode, nonce, ""), ATTEMPT_TIMEOUT)
+            await close(router, volume, sid)
     except DfsError as e:
         log.debug("a session at volume %s may stay open: %s", volume.hex(), e)
 
 
-async def _ask(homes: VolumeRouter, method: str, args: tuple[Any, ...], seconds: float) -> Any:
-    """Ask one home after the other, for so many seconds; raises the last failure."""
+async def _ask(router: VolumeRouter, method: str, args: tuple[Any, ...], seconds: float) -> Any:
+    """Try each replica once within a time limit; raises the last failure."""
     error: DfsError = DeadlineExceeded(f"no replica answered {method} in time")
-    with trio.move_on_after(homes.stretch(seconds)):
-        for _ in homes.numbers():
+    with trio.move_on_after(router.stretch(seconds)):
+        for _ in router.replicas():
             try:
-                return await homes.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
+                return await router.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
             except (UnknownMethod, NotFound):
                 raise
             except DfsError as e:

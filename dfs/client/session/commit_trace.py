@@ -1,4 +1,4 @@
-"""What became of a transaction whose answer never came, for who must not repeat it blindly."""
+"""Finding out whether a transaction took effect, for callers that must not repeat it blindly."""
 
 from collections.abc import Callable
 
@@ -6,51 +6,46 @@ from dfs.client.session.recovery import LastCommit
 
 
 class CommitTrace:
-    """How a transaction went to the home last, and its verdict once there is one."""
+    """Records in which request a transaction was last sent, and its result once that is known."""
 
-    __slots__ = ("_index", "_no", "_note", "committed", "nonce")
+    __slots__ = ("_index", "_note", "_number", "committed", "nonce")
 
-    def __init__(self, note: Callable[[int, int], None] = lambda _no, _index: None) -> None:
-        """Not sent yet; `note` is told in which request it goes, and where in that.
-
-        No request, if it did not take effect.
-        """
+    def __init__(self, note: Callable[[int, int], None] | None = None) -> None:
+        """`note(request number, index)` is called before each send, and with zeros on a refusal."""
         self._note = note
         self.nonce = b""  # of the session that sent it
-        self._no = 0  # of its request
-        self._index = 0  # in that
+        self._number = 0  # of the commit request
+        self._index = 0  # of the transaction within the request
         self.committed: bool | None = None
 
     @property
     def in_doubt(self) -> bool:
-        """Whether it may have taken effect without our knowledge."""
-        return self._no > 0 and self.committed is None
+        """Whether the transaction was sent and its outcome is unknown."""
+        return self._number > 0 and self.committed is None
 
-    def note_sending(self, nonce: bytes, no: int, index: int) -> None:
-        """It is about to be sent."""
-        self.nonce, self._no, self._index, self.committed = nonce, no, index, None
-        self._note(no, index)
+    def note_sending(self, nonce: bytes, number: int, index: int) -> None:
+        """Record that the transaction is about to be sent."""
+        self.nonce, self._number, self._index, self.committed = nonce, number, index, None
+        if self._note is not None:
+            self._note(number, index)
 
-    def note_result(self, verdict: bool) -> None:
-        """The home has judged it."""
-        self.committed = verdict
-        if not verdict:
+    def note_result(self, committed: bool) -> None:
+        """Record the leader's decision."""
+        self.committed = committed
+        if not committed and self._note is not None:
             self._note(0, 0)
 
-    def result_from(self, outcome: LastCommit) -> bool | None:
-        """Whether it took effect, by the last request of its session, which is over.
-
-        None: nobody knows.
-        """
-        if not outcome or outcome[0] > self._no:
+    def result_from(self, last: LastCommit) -> bool | None:
+        """Derive the result from the last commit of the ended session; None if it is unknown."""
+        if not last or last[0] > self._number:
             return None
-        no, _, verdicts = outcome
-        return no == self._no and bool(verdicts[self._index])
+        number, _, results = last
+        return number == self._number and bool(results[self._index])
 
 
-def was_committed(outcome: LastCommit, no: int, index: int) -> bool:
-    """Whether part `index` of request `no` took effect, by the last request of its session.
+def was_committed(last: LastCommit, number: int, index: int) -> bool:
+    """Whether a transaction took effect, given the last commit of its session.
 
-    For who forgets what was refused before the next request leaves.
+    The caller must have dropped refused transactions before the session sent its next request.
     """
-    return bool(outcome) and (outcome[0] > no or (outcome[0] == no and bool(outcome[2][index])))
+    return bool(last) and (last[0] > number or (last[0] == number and bool(last[2][index])))

@@ -1,473 +1,463 @@
-"""Committer: the one task of a session that changes the volume.
+"""The commit task of a session, and the client's half of `fsync`.
 
-One request is in flight at most.  What it carries depends on who may write: transactions that the
-home judges (`Submission`), or, while the session holds the volume's delegation, batches of what was
-done here already (`WriteLease`).  The switch from one to the other happens here, between two
-requests, so a transaction is never judged by both rules.
+At most one `vol.commit` request is in flight. It carries either transactions that the leader
+validates (`Submission`), or one batch of changes made under the write lease (`LeaseBatch`). The
+task also requests and returns the lease, between two commits, so the two kinds never overlap.
 
-Who syncs has witnesses take what was done (`IntentSender`), and its batch lingers on.  Where they do
-not, he waits for the batch (`settle`): that is sent at once if nothing is in flight, and its answer
-tells all who waited for it, so no task has to be woken for either (`_launch`).  What is not as
-simple as that, above all an answer that did not come, is left to the task, with the request as it
-was sent.
-
-A *verdict* is final.  Anything else than a verdict means "unknown", so the identical request is
-sent again, to any home.  A transaction that somebody waits for has a deadline: then the session is
-over, because whether its last request took effect can no longer be learned, and a new one is opened
-in its place.  A batch has none; its operations were acknowledged, and only `Fenced` ends the hope.
-
-While the homes' disks are full (`StallMonitor`) those are told who need no verdict: who waits for a batch,
-which is kept and goes on being sent; whose transaction never left the queue; and who keeps what the
-transaction commits, and commits it again.
+Only a commit result is final. After any other reply the outcome is unknown, and the task resends
+the identical request. A transaction has a deadline, at which the session counts as lost, because
+the outcome can no longer be determined. A batch has none: its operations are already acknowledged,
+so it is resent until the leader fences the session.
 """
 
 import errno
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 import trio
 
 from dfs.base.gc_epochs import CYCLE_BASE
+from dfs.client.session.commit_trace import CommitTrace
+from dfs.client.session.follower import JournalFollower
 from dfs.client.session.intents import IntentSender
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.router import ATTEMPT_TIMEOUT
-from dfs.client.session.stall import StallMonitor
+from dfs.client.session.stall import STALLED, StallMonitor
 from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission, select_for_request
-from dfs.client.session.waiter import ResultCallback, ResultWaiter
+from dfs.client.session.waiter import ResultCallback, ResultWaiter, SyncCallback
 from dfs.client.session.write_lease import LeaseBatch
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
 
 log = logging.getLogger(__name__)
 
-SPILL = 0.25  # seconds that a batch waits for `before_commit`
-RENEW = 15.0  # seconds of waiting after which chunks are renewed: less than a round takes
-
-BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
+BEFORE_COMMIT_TIMEOUT = 0.25  # seconds that a batch waits for the `before_commit` hook
+RENEW_AFTER = 15.0  # seconds after which a delayed batch renews its chunks; less than a GC cycle
 
 
 class Committer:
-    """The queue of transactions, the request in flight, and the task that sends."""
+    """Sends a session's changes to the leader, and lets callers wait until they are durable."""
 
-    def __init__(self, standing: SessionState, holder: LeaseHolder) -> None:
-        """Nothing to commit."""
+    def __init__(self, state: SessionState, follower: JournalFollower, holder: LeaseHolder) -> None:
         self.counts = dict.fromkeys(
             ("commits", "transactions", "conflicts", "local_conflicts", "resends"), 0
         )
-        self.settled_at = float("-inf")  # when somebody last waited for stable storage
-        self.stall = StallMonitor(standing.cluster, standing.volume, standing.router, self._refuse)
-        self.before_commit: BeforeCommit | None = None  # see `Session.before_commit`
-        self.intents = IntentSender(standing, self._settle_syncs)
-        self._standing = standing
-        self._delegation = standing.lease
+        self.synced_at = float("-inf")  # when a caller last had to wait for durability
+        self.stall = StallMonitor(state, self._fail_waiters)
+        self.intents = IntentSender(state, self._fall_back_to_journal)
+        self._state = state
+        self._lease = state.lease
+        self._follower = follower
         self._holder = holder
-        self._clock = standing.clock
+        self._clock = state.clock
         self._queue: deque[Submission] = deque()
-        self._judged: list[Submission] = []  # the transactions in the request in flight
-        self._work = holder.work
-        self._flight: object | None = None  # a request without the task is under way
-        self._sending = False  # the task has a request under way
-        self._lingering = False
-        standing.on_opened.append(self._opened)
-        standing.on_fenced.append(self._lost)
+        self._submitted: list[Submission] = []  # the transactions of the request in flight
+        self._wakeup = holder.commit_wakeup
+        self._direct_request: object | None = None  # the request of `_send_nowait` in flight
+        self._sending = False  # the task has a batch in flight
+        self._lingering = False  # the task sleeps in `_linger`
+        state.hooks.opened.append(self._on_opened)
+        state.hooks.fenced.append(self._on_fenced)
 
-    def _opened(self) -> None:
-        self._delegation.no = 0
-        self._flight = None
-        self.stall.decided()
-        self._work.unpark_all()
+    def _on_opened(self) -> None:
+        self._lease.last_op = 0
+        self._direct_request = None
+        self.stall.note_result()
+        self._wakeup.unpark_all()
 
-    def _lost(self, _held: bool, _inos: set[int]) -> None:
-        # Transactions that never left the queue are as good as never run: run them again.
+    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
+        self._resolve_queued(False)  # They were never sent, so they can safely run again.
+        self._direct_request = None
+        self.stall.note_result()
+
+    def _resolve_queued(self, result: bool | DfsError) -> None:
         while self._queue:
-            self._queue.popleft().resolve(False)
-        self._flight = None
-        self.stall.decided()
+            self._queue.popleft().resolve(result)
 
-    # ------------------------------------------------------------------ what is to be committed
+    def _fail_waiters(self, error: FsError) -> None:
+        """Report full disks to every caller that can do without a commit result.
+
+        Batches stay pending, queued transactions were never sent, and `kept` ones will be retried.
+        """
+        self._lease.resolve_waiters(error)
+        self._resolve_queued(error)
+        for submission in self._submitted:
+            if submission.kept:
+                submission.resolve(error)
+        self._lease.notify_change()
+
+    # ------------------------------------------------------------------ for transactions
 
     def submit(self, submission: Submission) -> None:
-        """Queue a transaction to be judged."""
+        """Queue a transaction for validation by the leader."""
         self._queue.append(submission)
-        self._work.unpark_all()
+        self._wakeup.unpark_all()
 
     def wake(self) -> None:
-        """An operation was done here: let its batch be sent, in time.
+        """Wake the task after a local change, unless it already waits for that batch to be due."""
+        batches = self._lease.batches
+        if not self._lingering or len(batches) > 1 or batches[0].ready:
+            self._wakeup.unpark_all()
 
-        A batch that has been given time for company already needs no turn for each that comes.
+    async def wait_unblocked(self, give_up: float) -> None:
+        """Wait until a recalled lease is returned and the backlog of batches has shrunk."""
+        lease = self._lease
+        with trio.move_on_at(give_up):
+            while lease.recalled or lease.backlogged:
+                self.stall.check()
+                await lease.wait_change()
+            return
+        raise self._state.router.no_quorum(self._state.deadline)
+
+    async def outcome(self, trace: CommitTrace, deadline: float) -> bool | None:
+        """See `Session.outcome`."""
+        state, give_up = self._state, self._clock.monotonic() + deadline
+        while trace.in_doubt:
+            state.check()
+            if trace.nonce != state.nonce and state.active:
+                return trace.result_from(state.last_commits.get(trace.nonce, ()))
+            if self._clock.monotonic() >= give_up:
+                raise state.router.no_quorum(deadline)
+            self.stall.check()
+            with trio.move_on_after(STALLED):
+                await state.freshness.wait_news()
+        return trace.committed
+
+    # ------------------------------------------------------------------ the route of fsync
+
+    async def sync(self) -> None:
+        """See `Session.sync`."""
+        waiter = ResultWaiter()
+        if not (self.sync_with_callback(waiter.resolve) and await waiter.wait()):
+            await self._commit_through_task()
+
+    def sync_with_callback(self, then: SyncCallback) -> bool:
+        """Start a sync through the intent log, or else through the journal.
+
+        Returns False if only the task can send now. Otherwise `then` is called once, possibly
+        before this returns: with True when the changes are durable, with False if the caller must
+        use `sync` after all, or with an error.
         """
-        batches = self._delegation.batches
-        if not self._lingering or len(batches) > 1 or batches[0].ripe:
-            self._work.unpark_all()
-
-    def sync_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`sync` without a task that waits; as `commit_pending_with_callback`."""
-        held = self._delegation
-        if not held.frail:
+        lease = self._lease
+        if not lease.volatile:
             then(True)
             return True
-        now = self.settled_at = self._clock.monotonic()
-        if self.stall.full or not self.intents.send(now):
+        now = self.synced_at = self._clock.monotonic()
+        if self.stall.disk_full_reason or not self.intents.send(now):
             return self.commit_pending_with_callback(then)
-        held.syncs.append((held.no, then))
+        lease.sync_waiters.append((lease.last_op, then))
         self.wake()
         return True
 
-    async def sync(self) -> None:
-        """Wait until all that was done here is durable; raises `FsError`."""
-        waiter = ResultWaiter()
-        if not (self.sync_with_callback(waiter.resolve) and await waiter.wait()):
-            await self._wait_settled()
+    def start_sync(self) -> None:
+        """See `Session.start_sync`."""
+        if not self._lease.volatile:
+            return
+        if not self.stall.disk_full_reason and self.intents.send(self._clock.monotonic()):
+            self.wake()
+        elif not self._send_nowait():
+            self._wakeup.unpark_all()
 
-    def _settle_syncs(self) -> None:
-        """Witnesses have failed: who waits for them waits for the journal."""
-        syncs = self._delegation.syncs
-        while syncs:
-            then = syncs.popleft()[1]
+    def _fall_back_to_journal(self) -> None:
+        """Let the callers that wait for a failed intent wait for the journal instead."""
+        waiters = self._lease.sync_waiters
+        while waiters:
+            then = waiters.popleft()[1]
             if not self.commit_pending_with_callback(then):
                 then(False)
 
-    def commit_pending_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """`settle` without a task that waits; whether it was begun.
+    async def commit_pending(self) -> None:
+        """See `Session.commit_pending`."""
+        waiter = ResultWaiter()
+        if not (self.commit_pending_with_callback(waiter.resolve) and await waiter.wait()):
+            await self._commit_through_task()
 
-        If so `then` is called once, perhaps before this returns: with True once all that was done
-        here is in the journal, with False if that is to be waited for, or with an error.
-        """
-        held = self._delegation
-        if not held.batches:
+    def commit_pending_with_callback(self, then: SyncCallback) -> bool:
+        """As `sync_with_callback`, but True is reported when the changes are in the journal."""
+        lease = self._lease
+        if not lease.batches:
             then(True)
             return True
-        self.settled_at = self._clock.monotonic()
-        waiters = held.batches[-1].waiters
+        self.synced_at = self._clock.monotonic()
+        waiters = lease.batches[-1].waiters
         waiters.append(ResultCallback(then))
-        if self._launch():
+        if self._send_nowait():
             return True
         waiters.pop()
         return False
 
-    async def commit_pending(self) -> None:
-        """Wait until all that was done here is in the journal; raises `FsError`."""
-        waiter = ResultWaiter()
-        if not (self.commit_pending_with_callback(waiter.resolve) and await waiter.wait()):
-            await self._wait_settled()
+    def _send_nowait(self) -> bool:
+        """Fast path: send the oldest batch without waking the task; False if the task must."""
+        state, lease = self._state, self._lease
+        if self._direct_request is not None:
+            return True  # Its reply sends the next batch.
+        if self._sending or lease.in_flight is not None or not state.active or not lease.batches:
+            return False
+        batch = lease.close_oldest(state.view)
+        request = self._batch_request(batch)
+        token = self._direct_request = object()
+        asked_at = self._clock.monotonic()
 
-    async def _wait_settled(self) -> None:
-        held = self._delegation
-        if not held.batches:
+        def on_reply(reply: Any) -> None:
+            if token is self._direct_request:  # Otherwise the session has ended in the meantime.
+                self._direct_request = None
+                self._on_direct_reply(batch, asked_at, reply)
+
+        try:
+            state.router.ask_with_callback(
+                "vol.commit", request, timeout=ATTEMPT_TIMEOUT, then=on_reply
+            )
+        except DfsError:
+            self._direct_request = None
+            return False
+        return True
+
+    def _on_direct_reply(self, batch: LeaseBatch, asked_at: float, reply: Any) -> None:
+        """Handle a plain success, and leave every other case to the task, which resends."""
+        view, lease = self._state.view, self._lease
+        if not isinstance(reply, DfsError):
+            _, seq, results, received, leader, lease_status = reply
+            unconfirmed = batch is lease.in_flight  # Otherwise a watch has brought its entry.
+            in_order = view.seq == seq - 1 if unconfirmed else view.seq >= seq
+            if results == (True,) and in_order and all(at == seq for at, _ in received):
+                if unconfirmed:
+                    lease.confirm(view, batch.last_op, seq)
+                self.stall.note_result()
+                self.counts["commits"] += 1
+                self._holder.note_reply(asked_at, leader, lease_status)
+                if any(b.waiters for b in lease.batches) and self._send_nowait():
+                    return
+                if lease.batches or lease.recalled:
+                    self._wakeup.unpark_all()
+                return
+        lease.resolve_waiters(False)
+        self._wakeup.unpark_all()
+
+    async def _commit_through_task(self) -> None:
+        """The general path: wait until the task has committed the newest batch."""
+        if not self._lease.batches:
             return
         waiter = ResultWaiter()
-        held.batches[-1].waiters.append(waiter)
-        self._work.unpark_all()
-        deadline = self._standing.deadline
+        self._lease.batches[-1].waiters.append(waiter)
+        self._wakeup.unpark_all()
+        deadline = self._state.deadline
         with trio.move_on_after(deadline):
             await waiter.wait()
             return
         raise FsError(f"written data did not reach a quorum within {deadline:g} s", errno.EIO)
 
-    def _refuse(self, error: FsError) -> None:
-        """Tell an error to all who need not know whether what they wait for will take effect."""
-        for batch in self._delegation.batches:
-            waiters, batch.waiters = batch.waiters, []
-            for waiter in waiters:
-                waiter.resolve(error)
-        while self._queue:
-            self._queue.popleft().resolve(error)
-        for submission in self._judged:
-            if submission.kept:
-                submission.resolve(error)
-        self._delegation.stir()
-
-    # ------------------------------------------------------------------ without the task
-
-    def start_sync(self) -> None:
-        """Send what a sync will wait for, or see that it is sent in time."""
-        if not self._delegation.frail:
-            return
-        if not self.stall.full and self.intents.send(self._clock.monotonic()):
-            self.wake()
-        elif not self._launch():
-            self._work.unpark_all()
-
-    def _launch(self) -> bool:
-        """Send the oldest batch unless one is on its way; False: that is for the task to do.
-
-        If not, everybody who waits for a batch is told: True once it is in the journal, False when
-        it is left to the task after all, or the error when the session is lost.
-        """
-        standing, held = self._standing, self._delegation
-        if self._flight is not None:
-            return True
-        if self._sending or held.sent is not None or standing.over or not held.batches:
-            return False
-        batch = held.first(standing.view)
-        request = self._request_of(batch)
-        flight = self._flight = object()
-        asked_at = self._clock.monotonic()
-
-        def answered(answer: Any) -> None:
-            if flight is self._flight:  # else the session has ended meanwhile
-                self._flight = None
-                self._landed(batch, asked_at, answer)
-
-        try:
-            standing.router.ask_with_callback(
-                "vol.commit", request, timeout=ATTEMPT_TIMEOUT, then=answered
-            )
-        except DfsError:
-            self._flight = None
-            return False
-        return True
-
-    def _landed(self, batch: LeaseBatch, asked_at: float, answer: Any) -> None:
-        """What was sent without the task was answered; never called for a session that is over."""
-        standing, held = self._standing, self._delegation
-        if not isinstance(answer, DfsError):
-            _, seq, verdicts, received, owner, state = answer
-            ours = batch is held.sent  # else its entry came by a watch
-            at = standing.view.seq
-            alone = all(other == seq for other, _ in received)  # no entry came in between
-            if verdicts == (True,) and alone and (at == seq - 1 if ours else at >= seq):
-                if ours:
-                    held.confirm(standing.view, batch.last, seq)
-                self.stall.decided()
-                self.counts["commits"] += 1
-                self._holder.heard(asked_at, owner, state)
-                if any(b.waiters for b in held.batches) and self._launch():
-                    return
-                if held.batches or held.recalled:
-                    self._work.unpark_all()
-                return
-        for waiting in held.batches:
-            waiters, waiting.waiters = waiting.waiters, []
-            for waiter in waiters:
-                waiter.resolve(False)
-        self._work.unpark_all()
-
-    # ------------------------------------------------------------------ the task
+    # ------------------------------------------------------------------ the commit task
 
     async def run(self) -> None:
-        """Until cancelled."""
-        standing, held, holder = self._standing, self._delegation, self._holder
+        """Send commits, and request and return the write lease, until cancelled."""
+        state, lease, holder = self._state, self._lease, self._holder
         while True:
-            if standing.over or self._flight is not None:
-                await self._work.park()
-            elif held.batches:
+            if not state.active or self._direct_request is not None:
+                await self._wakeup.park()
+            elif lease.batches:
                 await self._linger()
-                if held.batches and not standing.over and self._flight is None:
+                if lease.batches and state.active and self._direct_request is None:
                     self._sending = True
-                    await self._send_batch(held.first(standing.view))
+                    await self._send_batch(lease.close_oldest(state.view))
                     self._sending = False
-            elif held.recalled:
-                await holder.give_back(held.epoch)
-            elif held.held:
-                while self._queue:  # from before the grant
-                    self._queue.popleft().resolve(False)
-                await self._work.park()
-            elif holder.stray:
-                await holder.give_back(holder.stray)
+            elif lease.recalled:
+                await holder.give_back(lease.epoch)
+            elif lease.held:
+                self._resolve_queued(False)  # They predate the lease and run again under it.
+                await self._wakeup.park()
+            elif holder.unclaimed_epoch:
+                await holder.give_back(holder.unclaimed_epoch)
             elif self._queue:
                 await self._send_transactions()
-            elif holder.wants():
-                await holder.ask()
+            elif holder.should_request():
+                await holder.request()
             else:
-                await self._work.park()
+                await self._wakeup.park()
 
     async def _linger(self) -> None:
-        """Give a batch that nobody waits for a little company, and time to get smaller."""
-        held = self._delegation
-        while self._idle() and (left := held.due(now := self._clock.monotonic()) - now) > 0:
+        """Delay a batch that has no waiter, so that later operations coalesce into it."""
+        lease = self._lease
+        while self._may_linger() and (left := lease.due(now := self._clock.monotonic()) - now) > 0:
             self._lingering = True
             try:
                 with trio.move_on_after(left):
-                    await self._work.park()
+                    await self._wakeup.park()
             finally:
                 self._lingering = False
-        if self._idle() and self.before_commit is not None:
-            batch = held.batches[0]
+        before_commit = self._state.hooks.before_commit
+        if self._may_linger() and before_commit is not None:
+            batch = lease.batches[0]
             if batch.witnessed and not (batch.effects or batch.waiters):
-                with trio.move_on_after(SPILL):
-                    await self.before_commit(batch.keys)
+                with trio.move_on_after(BEFORE_COMMIT_TIMEOUT):
+                    await before_commit(batch.keys)
 
-    def _idle(self) -> bool:
-        """Whether there is a batch, and nothing but its time says when it is sent."""
-        held = self._delegation
-        return bool(held.batches) and not (held.recalled or self._standing.over or self._flight)
+    def _may_linger(self) -> bool:
+        lease, active = self._lease, self._state.active
+        return bool(lease.batches) and active and not (lease.recalled or self._direct_request)
 
     async def _send_transactions(self) -> None:
-        batch, self._queue, lost = select_for_request(self._queue, self._standing.view)
-        for submission in lost:
+        state = self._state
+        group, self._queue, conflicting = select_for_request(self._queue, state.view)
+        for submission in conflicting:
             self.counts["local_conflicts"] += 1
             submission.resolve(False)
-        if not batch:
+        if not group:
             return
-        oldest = min((s.oldest for s in batch if s.oldest), default=0)
-        txns = tuple((tuple(s.txn.keys), tuple(s.txn.groups), tuple(s.txn.effects)) for s in batch)
-        self._judged = batch
-        no = self._delegation.no = self._delegation.no + 1
-        standing, request = self._standing, self._request(no, txns, oldest, 0)
-        traced = [(index, s.sent) for index, s in enumerate(batch) if s.sent is not None]
-        for index, sent in traced:
-            sent.note_sending(standing.nonce, no, index)
-        standing.doubtful = standing.nonce if traced else b""
-        generation = standing.generation
+        oldest = min((s.oldest for s in group if s.oldest), default=0)
+        txns = tuple((tuple(s.txn.keys), tuple(s.txn.groups), tuple(s.txn.effects)) for s in group)
+        self._submitted = group
+        number = self._lease.last_op = self._lease.last_op + 1
+        request = self._request(number, txns, oldest, 0)
+        traces = [(index, s.trace) for index, s in enumerate(group) if s.trace is not None]
+        for index, trace in traces:
+            trace.note_sending(state.nonce, number, index)
+        state.traced_nonce = state.nonce if traces else b""
+        generation = state.generation
         try:
-            verdicts = await self._send(request)
-        except Outdated as e:  # whoever is not concerned tries again, the others are told
-            log.debug("volume %s: %s", standing.volume.hex(), e)
-            for _, sent in traced:
-                sent.note_result(False)
-            for submission in batch:
-                submission.resolve(False)
-            return
+            results = await self._send(request)
         except DfsError as e:
-            if generation == standing.generation and not standing.over:  # it was refused
-                for _, sent in traced:
-                    sent.note_result(False)
-            for submission in batch:
-                submission.resolve(e)
+            outdated = isinstance(e, Outdated)
+            if outdated:  # All run again, and `transact` raises for those with outdated chunks.
+                log.debug("volume %s: %s", state.volume.hex(), e)
+            if outdated or state.is_current(generation):  # The leader has refused the request.
+                for _, trace in traces:
+                    trace.note_result(False)
+            for submission in group:
+                submission.resolve(False if outdated else e)
             return
         finally:
-            self._judged = []
-            self.stall.decided()
-        for index, sent in traced:
-            sent.note_result(bool(verdicts[index]))
-        self.counts["transactions"] += len(batch)
-        self._holder.round_trips += len(batch)
-        for submission, verdict in zip(batch, verdicts, strict=True):
-            submission.resolve(bool(verdict))
+            self._submitted = []
+            self.stall.note_result()
+        for index, trace in traces:
+            trace.note_result(bool(results[index]))
+        self.counts["transactions"] += len(group)
+        self._holder.round_trips += len(group)
+        for submission, committed in zip(group, results, strict=True):
+            submission.resolve(bool(committed))
 
     async def _send_batch(self, batch: LeaseBatch) -> None:
-        standing, generation = self._standing, self._standing.generation
-        # One that was sent already, and not answered, is to be sent as it was.
-        request = batch.request if batch is self._delegation.sent else self._request_of(batch)
+        state, generation = self._state, self._state.generation
+        # A batch that `_send_nowait` has already sent must be resent unchanged.
+        request = batch.request if batch is self._lease.in_flight else self._batch_request(batch)
         try:
-            verdicts = await self._send(request, batch)
-        except DfsError as e:  # nothing that was acknowledged may be left out
-            standing.lose(f"the leader refused this client's changes: {e}", generation)
+            results = await self._send(request, batch)
+        except DfsError as e:  # The journal must not skip an acknowledged operation.
+            state.lose(f"the leader refused this client's changes: {e}", generation)
             return
-        if verdicts != (True,):
+        if results != (True,):
             why = "the leader found a conflict in changes made under the write lease"
-            standing.lose(why, generation)
+            state.lose(why, generation)
 
-    def _request_of(self, batch: LeaseBatch) -> tuple[Any, ...]:
-        """The next request, of what was done here; the batch counts as sent from now on.
-
-        Nothing is judged, so it names no reads.
-        """
-        held = self._delegation
-        request = self._request(batch.last, (((), (), batch.effects),), batch.oldest, held.epoch)
-        batch.request, held.sent = request, batch
-        held.unsaved.batch_sending(batch.number, batch.last)
-        return request
+    def _batch_request(self, batch: LeaseBatch) -> tuple[Any, ...]:
+        """Build the request for a batch, which has no reads to validate, and mark it as sent."""
+        lease = self._lease
+        txns = (((), (), batch.effects),)
+        batch.request = self._request(batch.last_op, txns, batch.oldest, lease.epoch)
+        lease.in_flight = batch
+        lease.recorder.batch_sending(batch.number, batch.last_op)
+        return batch.request
 
     def _request(self, no: int, txns: tuple[Any, ...], oldest: int, epoch: int) -> tuple[Any, ...]:
-        """A request of the session; `epoch`: of the delegation, if that is what permits it.
+        """The arguments of `vol.commit`; `epoch` is that of the write lease, or 0."""
+        state = self._state
+        self.stall.note_request(self._clock.monotonic())
+        seq = state.view.seq  # All reads were just checked up to here, so it is also their base.
+        return (state.volume, state.sid, no, seq, seq, txns, self._chunk_age(oldest), epoch)
 
-        Every read was just found unchanged up to the view's seq: that is its base.
-        """
-        standing = self._standing
-        self.stall.requested(self._clock.monotonic())
-        seq = standing.view.seq
-        return (standing.volume, standing.sid, no, seq, seq, txns, self._told(oldest), epoch)
+    def _chunk_age(self, oldest: int) -> int:
+        """Encode a GC epoch; a clock time from before the first cycle becomes a negative age.
 
-    def _told(self, oldest: int) -> int:
-        """What a commit says of its chunks: their stamp, or, before the first round, their age.
-
-        Clocks of other machines may tell anything.
+        The clocks of two machines cannot be compared.
         """
         if not oldest or oldest >= CYCLE_BASE:
             return oldest
         return -max(1, self._clock.elapsed_ns() - oldest)
 
-    async def _renewed(self, batch: LeaseBatch) -> tuple[Any, ...]:
-        """Renew the chunks of all that waits; the request of `batch` that says so.
+    async def _renew_chunks(self, batch: LeaseBatch) -> tuple[Any, ...]:
+        """Renew the chunks of all pending batches, and return the updated request of `batch`.
 
-        Raises `FsError` EIO if one is gone: then what was done here cannot be committed.
+        Raises `FsError` EIO if a chunk is gone, because the changes can then never be committed.
         """
-        standing, held = self._standing, self._delegation
-        waiting = {each: each.chunks(standing.view) for each in held.batches}
-        named = {chunk_id: size for chunks in waiting.values() for chunk_id, size in chunks.items()}
-        if standing.renew is not None and named:
+        state, renew = self._state, self._state.hooks.renew_chunks
+        pending = {each: each.chunks(state.view) for each in self._lease.batches}
+        sizes = {chunk_id: size for chunks in pending.values() for chunk_id, size in chunks.items()}
+        if renew is not None and sizes:
             try:
-                stamp = await standing.renew(named)
+                gc_epoch = await renew(sizes)
             except NotFound as e:
                 raise FsError(f"{e}; the commit was delayed for too long", errno.EIO) from e
             except DfsError as e:
-                log.debug("volume %s: chunks are not renewed yet: %s", standing.volume.hex(), e)
+                log.debug("volume %s: chunks are not renewed yet: %s", state.volume.hex(), e)
                 return batch.request
-            for each, chunks in waiting.items():
+            for each, chunks in pending.items():
                 if chunks:
-                    each.oldest = stamp
-        request = batch.request
-        batch.request = (*request[:6], self._told(batch.oldest), *request[7:])
+                    each.oldest = gc_epoch
+        batch.request = (*batch.request[:6], self._chunk_age(batch.oldest), *batch.request[7:])
         return batch.request
 
     async def _send(
         self, request: tuple[Any, ...], batch: LeaseBatch | None = None
     ) -> tuple[bool, ...]:
-        """Send one request until there is a verdict; raises `FsError` when there will be none."""
-        standing, held = self._standing, self._delegation
-        view, generation = standing.view, standing.generation
-        give_up = self._clock.monotonic() + standing.deadline
-        renew_at = self._clock.monotonic() + RENEW
+        """Resend one request until it has a result; raises `FsError` if it never will."""
+        state, lease = self._state, self._lease
+        view, generation = state.view, state.generation
+        give_up = self._clock.monotonic() + state.deadline
+        renew_at = self._clock.monotonic() + RENEW_AFTER
         attempt = 0
         while True:
-            if generation != standing.generation or standing.over:
+            if generation != state.generation or not state.active:
                 raise _unknown("the session was lost while a commit was in flight")
             asked_at = self._clock.monotonic()
             if batch is not None and asked_at >= renew_at:
-                request = await self._renewed(batch)
-                renew_at = self._clock.monotonic() + RENEW
+                request = await self._renew_chunks(batch)
+                renew_at = self._clock.monotonic() + RENEW_AFTER
             try:
-                _, seq, verdicts, received, owner, state = await standing.router.ask(
+                _, seq, results, received, leader, lease_status = await state.router.ask(
                     "vol.commit", request, timeout=ATTEMPT_TIMEOUT
                 )
-                if generation != standing.generation:
+                if generation != state.generation:
                     continue
-                if batch is not None and batch is held.sent and view.seq == seq - 1:
-                    held.confirm(view, batch.last, seq)
-                await standing.absorb(received)
+                if batch is not None and batch is lease.in_flight and view.seq == seq - 1:
+                    lease.confirm(view, batch.last_op, seq)
+                await self._follower.absorb(received)
             except Fenced as e:
-                standing.lose(str(e), generation)
+                state.lose(str(e), generation)
                 raise _unknown(str(e)) from e
             except InvalidArgument as e:
                 number = e.details[0] if e.details else errno.EINVAL
                 raise FsError(f"commit refused: {e}", number) from e
             except Outdated as e:
-                standing.note_gc_cycle(e.details[0] + 1 if e.details else 0)
+                state.note_gc_cycle(e.details[0] + 1 if e.details else 0)
                 if batch is None:
                     raise
                 renew_at = asked_at
                 continue
             except DfsError as e:
-                log.debug("commit to volume %s: %s", standing.volume.hex(), e)
-                if isinstance(e, Forbidden) and standing.router.access_denied:
-                    standing.lose(str(e), generation)
+                log.debug("commit to volume %s: %s", state.volume.hex(), e)
+                if isinstance(e, Forbidden) and state.router.access_denied:
+                    state.lose(str(e), generation)
                     raise FsError(f"commit refused: {e}", errno.EACCES) from e
-                if batch is None and self._clock.monotonic() > give_up and self.stall.full:
-                    for submission in self._judged:
-                        submission.resolve(_unknown(self.stall.full))
-                elif batch is None and self._clock.monotonic() > give_up:
-                    why = f"no commit result within {standing.deadline:g} s: {e}"
-                    standing.lose(why, generation)
-                    raise standing.router.no_quorum(standing.deadline, e) from e
+                if batch is None and self._clock.monotonic() > give_up:
+                    if not self.stall.disk_full_reason:
+                        state.lose(f"no commit result within {state.deadline:g} s: {e}", generation)
+                        raise state.router.no_quorum(state.deadline, e) from e
+                    for submission in self._submitted:  # No new session could be opened: go on.
+                        submission.resolve(_unknown(self.stall.disk_full_reason))
                 attempt += 1
                 self.counts["resends"] += 1
-                await standing.router.back_off(attempt)
+                await state.router.back_off(attempt)
                 continue
             self.counts["commits"] += 1
-            self.stall.decided()
-            while view.seq < seq and generation == standing.generation and not standing.over:
-                # The tail was cut: the watch task resets the view.
-                await standing.freshness.wait_news()
-            # An answer without a commit says nothing about now, one to an older session neither.
-            if True in verdicts and generation == standing.generation:
-                if batch is not None and batch is held.sent:
-                    held.confirm(view, batch.last, seq)
-                self._holder.heard(asked_at, owner, state)
-            return tuple(map(bool, verdicts))
+            self.stall.note_result()
+            while view.seq < seq and state.is_current(generation):
+                await state.freshness.wait_news()  # Entries were missing; the watch task gets them.
+            # Only a successful commit of the current session confirms that the view is fresh.
+            if True in results and generation == state.generation:
+                if batch is not None and batch is lease.in_flight:
+                    lease.confirm(view, batch.last_op, seq)
+                self._holder.note_reply(asked_at, leader, lease_status)
+            return tuple(map(bool, results))
 
 
 def _unknown(why: str) -> FsError:

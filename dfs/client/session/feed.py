@@ -1,4 +1,4 @@
-"""Feeding a view: journal entries in order, tree nodes when they are missing."""
+"""Applying journal entries to a view in order, and fetching the tree nodes that the view lacks."""
 
 import errno
 from collections.abc import Callable, Iterable, Sequence
@@ -14,45 +14,50 @@ from dfs.volume import entries
 from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, View
 
-LOOK_AHEAD = 256  # entries
-AT_ONCE = 16  # nodes that whoever misses some waits for; the others follow, and are on their way
+LOOK_AHEAD = 256  # pending entries whose tree nodes are fetched together
+AT_ONCE = 16  # missing nodes that a caller waits for; the rest are fetched in the background
 
-Entries = Iterable[tuple[int, bytes]]
-Note = Callable[[entries.JournalEntry, list[bytes]], None]
-Known = Callable[[entries.JournalEntry, int], bool]
+Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
+OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
+IsOwn = Callable[[entries.JournalEntry, int], bool]
 
 
 class Gone(FsError):
-    """Tree nodes are on none of their homes: the collector has taken what the tree was made of."""
+    """No replica has a tree node, because the garbage collector has deleted the tree."""
 
 
 class JournalFeed:
-    """The view of one session, and what keeps it up.
+    """Owns a view and applies entries to it, which several tasks deliver in any order.
 
-    Entries come from several tasks in any order; they wait in a dict until it is their turn.  No
-    lock is needed, because an entry leaves the dict in the same step that applies it.
-    `known(entry, seq)` is asked before each: True = the view holds it already, and was told so.
-    `note(entry, changed keys)` is called for each one applied.
+    No lock is needed, because an entry leaves `_pending` in the same step that applies it. An entry
+    is skipped if `is_own(entry, seq)` returns True, which must then have advanced the view itself.
+    `on_applied(entry, changed keys)` is called after every entry.
     """
 
     def __init__(
-        self, blobs: BlobSource, volume: bytes, known: Known, note: Note, timeout: float
+        self,
+        blobs: BlobSource,
+        volume: bytes,
+        nodes: NodeCache,
+        timeout: float,
+        is_own: IsOwn,
+        on_applied: OnApplied,
     ) -> None:
-        """`timeout` seconds are given to a fetch of tree nodes."""
-        self.nodes = NodeCache()
+        """`timeout` is the limit for one fetch of tree nodes, in seconds."""
+        self.nodes = nodes
         self.view: View
         self.fetched = 0
         self._blobs = blobs
         self._volume = volume
-        self._known = known
-        self._note = note
+        self._is_own = is_own
+        self._on_applied = on_applied
         self._timeout = timeout
         self._pending: dict[int, bytes] = {}
         self._fetching: dict[bytes, trio.Event] = {}
         self.warmup = Warmup(partial(self.fetch, ahead=True))
 
     def start(self, root: bytes, seq: int, salt: bytes) -> None:
-        """The view from a checkpoint, when there is none yet or another session begins."""
+        """Create the view at a checkpoint, or reset it there for a new session."""
         self._pending.clear()
         if hasattr(self, "view"):
             self.view.reset(root, seq)
@@ -60,14 +65,14 @@ class JournalFeed:
             self.view = View(self.nodes, root, seq, salt)
         self.warmup.begin(self.view)
 
-    def reset(self, root: bytes, seq: int) -> None:
-        """Jump ahead to a checkpoint; what was done here and is in no entry yet is kept."""
+    def jump(self, root: bytes, seq: int) -> None:
+        """Skip ahead to a checkpoint, keeping the local changes that are not in the journal yet."""
         self.view.jump(root, seq)
         self.warmup.begin(self.view)
         self._pending = {at: e for at, e in self._pending.items() if at > seq}
 
     async def absorb(self, received: Entries) -> bool:
-        """Apply entries in order, fetching the tree nodes that needs; whether the view moved."""
+        """Apply all entries that are next in order; returns whether the view advanced."""
         seq = self.view.seq
         for at in [at for at in self._pending if at <= seq]:
             del self._pending[at]
@@ -79,7 +84,7 @@ class JournalFeed:
         return self.view.seq > seq
 
     def _missing_later(self) -> tuple[bytes, ...]:
-        """Nodes that the entries after the next one need: one round trip for many of them."""
+        """The nodes that later pending entries need, so that one round trip fetches them all."""
         wanted: list[fx.Effect] = []
         first = self.view.seq + 2
         for seq in range(first, first + LOOK_AHEAD):
@@ -94,9 +99,9 @@ class JournalFeed:
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
             decoded = entries.decode(entry)
-            if self._known(decoded, seq):
+            if self._is_own(decoded, seq):
                 del pending[seq]
-                self._note(decoded, [])
+                self._on_applied(decoded, [])
                 continue
             try:
                 changed = view.apply_effects(seq, fx.of_entry(decoded))
@@ -110,14 +115,11 @@ class JournalFeed:
             elif entries.marked(decoded) >= 0:
                 view.mark(seq)
             del pending[seq]
-            self._note(decoded, changed)
+            self._on_applied(decoded, changed)
         return None
 
     async def fetch(self, hashes: Sequence[bytes], *, ahead: bool = False) -> None:
-        """Get tree nodes into the cache; concurrent calls for one node share the fetch.
-
-        `ahead`: perhaps nobody will look at them.
-        """
+        """Cache tree nodes, sharing concurrent fetches; `ahead` marks a speculative fetch."""
         if not ahead and len(hashes) > AT_ONCE and self.warmup.follow(hashes[AT_ONCE:]):
             hashes = hashes[:AT_ONCE]
         wanted = [h for h in hashes if h not in self._fetching]

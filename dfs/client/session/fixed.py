@@ -1,4 +1,4 @@
-"""A session at a past state of a volume: nobody changes it, so no home is asked for anything."""
+"""A read-only session on a restore point, which never changes and so needs no leader."""
 
 import errno
 from collections.abc import Callable, Sequence
@@ -16,14 +16,13 @@ from dfs.volume.tree import Missing
 from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
-AHEAD = 1000  # nodes, of 8 KiB
+AHEAD = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
 
 
 class FixedSession(Session):
-    """Reads one tree of a volume, and others of the same volume through the same cache (`look`).
+    """Reads one fixed tree of a volume, and other trees of it through the same cache.
 
-    Its view is always fresh and never moves.  What writes is refused with EROFS.  Whoever keeps the
-    state may give it up meanwhile; what is read after its nodes or chunks were deleted is ESTALE.
+    Writes fail with EROFS. If the restore point expires, reads of deleted data fail with ESTALE.
     """
 
     def __init__(
@@ -37,32 +36,32 @@ class FixedSession(Session):
         time: int = 0,
         deadline: float = DEADLINE,
     ) -> None:
-        """At the tree `root`, which holds the journal up to entry `seq`, of `time` (ns)."""
+        """`root` is the tree that covers the journal up to entry `seq`; `time` is in ns."""
         super().__init__(cluster, volume, mode="ro", deadline=deadline)
         self.time = time
         self._freshness.limit = inf
-        self._standing.begin(0, root, seq, params)
+        self._follower.begin(0, root, seq, params)
         self.locks.keep_local()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """There is nothing to follow."""
+        """Report `started` and return; no background task is needed."""
         self._freshness.confirm(self._clock.monotonic())
         task_status.started()
 
     async def close(self) -> None:
-        """No home knows of it."""
+        """Do nothing, because the leader does not know this session."""
 
     async def refresh(self) -> None:
-        """What is committed now is no matter."""
+        """Do nothing, because later commits do not affect a restore point."""
 
     @property
     def view_is_current(self) -> bool:
-        """Nobody changes what is past."""
+        """Always true."""
         return True
 
     @property
     def lease_remaining(self) -> float:
-        """For ever."""
+        """Unlimited."""
         return inf
 
     async def read(self, op: Callable[[Txn], T]) -> T:
@@ -81,7 +80,7 @@ class FixedSession(Session):
                 await self.fetch(e.hashes)
 
     async def prefetch(self, hashes: Sequence[bytes]) -> None:
-        """Get tree nodes that will be looked at, as many as there is room for, in one request."""
+        """Fetch up to `AHEAD` tree nodes that will be read soon, in one request."""
         wanted = [name for name in dict.fromkeys(hashes) if name and name not in self.nodes]
         if wanted:
             await self.fetch(wanted[:AHEAD])
@@ -106,5 +105,5 @@ class FixedSession(Session):
         return super().unreadable(what, error)
 
     async def transact(self, op: Callable[[Txn], T], **_options: Any) -> NoReturn:
-        """Refused."""
+        """Raise `FsError` EROFS."""
         raise fs_error(errno.EROFS, "a restore point of the volume")

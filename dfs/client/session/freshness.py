@@ -1,98 +1,98 @@
-"""Freshness: how old the newest confirmed answer is, and waiting or asking for a newer one."""
+"""The bound on how stale a session's view may be."""
 
 import trio
 
 from dfs.base.clock import Clock
 from dfs.client.session.waiter import ResultWaiter
 
-FRESH_SECONDS = 1.5  # seconds a confirmed answer keeps a view fresh
+FRESH_SECONDS = 1.5  # for which a confirmed reply keeps the view fresh
 
 
 class Freshness:
-    """A view is fresh while the last confirmed answer was asked for `FRESH_SECONDS` seconds ago or less.
+    """Tracks whether the view is *fresh*, which means that it may answer without a request.
 
-    Counting from the question, not the answer, makes it a promise: nothing older than that is
-    shown, however long the answer took.  For an operation that has to wait, the seconds count back
-    from its start (`covers`): an answer to a question asked after that is new enough for it, even
-    if a busy cluster took longer than `FRESH_SECONDS` to give it.
+    The view is fresh for `limit` seconds after the *sending* of the last request whose reply a
+    majority confirmed, so the bound holds however long the reply took. For an operation that has
+    to wait, the seconds count back from its start (`covers`), so even a slow reply serves it.
     """
 
     __slots__ = (
-        "_clock", "_confirmed", "_looks", "_news", "_over", "_wanted", "limit", "refused",
+        "_clock", "_confirmed", "_ended", "_news", "_refresh_wanted", "_refreshes", "denied",
+        "limit",
     )  # fmt: skip
 
     def __init__(self, clock: Clock) -> None:
-        """Not fresh.  `limit` may be raised for as long as nobody else can change anything."""
+        """The view starts stale. `LeaseHolder` raises `limit` while it holds the write lease."""
         self._clock = clock
         self.limit = FRESH_SECONDS
-        self.refused = ""  # why we may not ask any more, until we may again
+        self.denied = ""  # why access is denied, until the next confirmed reply
         self._confirmed = float("-inf")
-        self._over = False
+        self._ended = False
         self._news = trio.lowlevel.ParkingLot()
-        self._looks: list[ResultWaiter] = []
-        self._wanted = trio.lowlevel.ParkingLot()
+        self._refreshes: list[ResultWaiter] = []
+        self._refresh_wanted = trio.lowlevel.ParkingLot()
 
     @property
-    def now(self) -> bool:
-        """Whether the view may answer."""
+    def is_fresh(self) -> bool:
+        """Whether the view may answer an operation that starts now."""
         return self._clock.monotonic() - self._confirmed <= self.limit
 
     def covers(self, began: float) -> bool:
-        """Whether the view may answer an operation that began at this monotonic time."""
-        return self._confirmed >= began - FRESH_SECONDS or self.now
+        """Whether the view may answer an operation that started at the monotonic time `began`."""
+        return self._confirmed >= began - FRESH_SECONDS or self.is_fresh
 
     @property
     def age(self) -> float:
-        """Seconds since the last confirmed answer was asked for."""
+        """Seconds since the last confirmed request was sent."""
         return self._clock.monotonic() - self._confirmed
 
     def confirm(self, asked_at: float) -> None:
-        """A confirmed answer came to a question asked at `asked_at`."""
+        """Record a confirmed reply to a request that was sent at `asked_at`."""
         self._confirmed = max(self._confirmed, asked_at)
-        self.refused = ""
+        self.denied = ""
         if self._news:
             self._news.unpark_all()
 
-    def lose(self) -> None:
-        """Not fresh until the next answer."""
+    def invalidate(self) -> None:
+        """Make the view stale until the next confirmed reply."""
         self._confirmed = float("-inf")
 
     def end(self) -> None:
-        """Never fresh again: there is nothing to wait for."""
-        self._over = True
+        """End all current and future waits, because the view will never be fresh again."""
+        self._ended = True
         self._news.unpark_all()
 
-    def refuse(self, why: str) -> None:
-        """No answer will come unless somebody lets us in again: nobody waits for that."""
-        self.refused = why
-        self.lose()
+    def deny(self, why: str) -> None:
+        """End all waits until the next confirmed reply, because access is denied."""
+        self.denied = why
+        self.invalidate()
         self._news.unpark_all()
 
     def wake(self) -> None:
-        """The view moved: let those who wait look again."""
+        """Wake all waiting tasks, because the view has advanced."""
         self._news.unpark_all()
 
     async def wait_news(self) -> None:
-        """Until the next `confirm` or `wake`."""
+        """Wait until the view is confirmed or advances, or waiting becomes pointless."""
         await self._news.park()
 
     async def wait(self, give_up: float, began: float) -> bool:
-        """Until the view `covers(began)`, a refusal, or the time `give_up`; whether it does."""
+        """Wait for `covers(began)`, at most until `give_up`; returns whether it holds."""
         with trio.move_on_at(give_up):
-            while not (self.covers(began) or self._over or self.refused):
+            while not (self.covers(began) or self._ended or self.denied):
                 await self._news.park()
         return self.covers(began)
 
-    def look(self) -> ResultWaiter:
-        """Have a home asked, from now on; resolved when the view has what was there by then."""
+    def request_refresh(self) -> ResultWaiter:
+        """Ask the refresh task for a new request; the waiter resolves once its reply is applied."""
         waiter = ResultWaiter()
-        self._looks.append(waiter)
-        self._wanted.unpark_all()
+        self._refreshes.append(waiter)
+        self._refresh_wanted.unpark_all()
         return waiter
 
-    async def wait_looks(self) -> list[ResultWaiter]:
-        """Until somebody looks: all who wait for the next question to the home."""
-        while not self._looks:
-            await self._wanted.park()
-        looks, self._looks = self._looks, []
-        return looks
+    async def take_refresh_requests(self) -> list[ResultWaiter]:
+        """Wait for refresh requests, and return all that the next request will serve."""
+        while not self._refreshes:
+            await self._refresh_wanted.park()
+        refreshes, self._refreshes = self._refreshes, []
+        return refreshes

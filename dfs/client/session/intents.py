@@ -1,9 +1,8 @@
-"""Intents: syncs under the delegation that go straight to a majority of the volume's homes.
+"""The client's side of the intent log, which makes a sync durable in one round trip.
 
-`metadata/intents/README.md` has the rules.  One intent is under way at a time; the next holds all
-that was done meanwhile (group commit).  It goes to as many witnesses as make a majority, the
-quickest ones, and to another for each that fails or is silent.  Nobody is asked twice: where that
-is not enough, the journal is the way, as it is without witnesses.  No task is needed for any of it.
+One intent is in flight at a time, and the next carries all operations made in the meantime. An
+intent goes to the fastest majority of witnesses, and to a spare one for each that fails. It is
+never resent: the journal is the fallback. `metadata/intents/README.md` describes the protocol.
 """
 
 import logging
@@ -24,16 +23,16 @@ from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
 
-MOST = 256 << 10  # bytes of an intent, roughly: a second hop is nothing to what is larger
-PATIENCE = (0.02, 1.0)  # seconds that a witness has: least and most
-SLOWER = 4  # times as long as the last ones took, between these
-PAUSE = (0.05, 5.0)  # seconds before homes that are no witnesses are asked again: first, longest
-YOUNG = 3600 * 10**9  # ns since chunks were put, before the collector's first round
-PROBES = 4  # intents that go to all witnesses, to see who is quick
+MAX_INTENT_BYTES = 256 << 10  # For more, the extra hop through the leader hardly matters.
+MIN_TIMEOUT, MAX_TIMEOUT = 0.02, 1.0  # seconds for a witness to reply
+TIMEOUT_FACTOR = 4  # the timeout as a multiple of the recent latency
+MIN_PAUSE, MAX_PAUSE = 0.05, 5.0  # seconds between attempts to recruit witnesses
+MAX_CHUNK_AGE = 3600 * 10**9  # ns; applies before the volume's first GC cycle
+PROBES = 4  # intents that go to all witnesses, to find the fastest
 
 
-class _Generation:
-    """Those that have a permit of one generation, the quickest first, and where they listen."""
+class _WitnessGroup:
+    """The replicas that accept intents under one generation of permits, fastest first."""
 
     __slots__ = ("addresses", "needed", "number", "probes", "witnesses")
 
@@ -50,180 +49,178 @@ class _Generation:
             self.witnesses.insert(place, witness)
 
 
-class _Flight:
-    """An intent that is under way."""
+class _Intent:
+    """An intent in flight."""
 
-    __slots__ = ("acks", "args", "generation", "hopes", "mark", "sent_at", "spare", "upto")
+    __slots__ = ("acks", "args", "candidates", "group", "last_op", "position", "sent_at", "spare")
 
-    def __init__(
-        self, generation: _Generation, held: WriteLease, effects: bytes, now: float
-    ) -> None:
-        self.generation = generation
-        self.upto, self.mark = held.no, held.unsaved.position()
-        self.args = generation.number, held.durable, held.no, held.journaled, effects
+    def __init__(self, group: _WitnessGroup, lease: WriteLease, effects: bytes, now: float) -> None:
+        self.group = group
+        self.last_op, self.position = lease.last_op, lease.recorder.position()
+        self.args = group.number, lease.last_durable, lease.last_op, lease.last_journaled, effects
         self.sent_at = now
         self.acks = 0
-        self.hopes = len(generation.witnesses)  # those that have not failed
-        self.spare: list[int] = []  # of those, who was not asked
+        self.candidates = len(group.witnesses)  # witnesses that have not failed
+        self.spare: list[int] = []  # witnesses that have not been asked
 
 
 class IntentSender:
-    """The witnesses of a session's delegation, and the intent that is under way."""
+    """Recruits witnesses for the write lease and sends intents, using callbacks and no task."""
 
-    def __init__(self, standing: SessionState, failed: Callable[[], None]) -> None:
-        """`failed`: whoever waits in `WriteLease.syncs` has to wait for the journal."""
-        self.count = 0  # that were durable
-        self._standing = standing
-        self._held = standing.lease
-        self._rpc = standing.cluster.rpc
-        self._now = standing.clock.monotonic
-        self._failed = failed
-        self._patience = PATIENCE[0]
-        self._begin(0)
+    def __init__(self, state: SessionState, fall_back: Callable[[], None]) -> None:
+        """`fall_back` is called when `WriteLease.sync_waiters` must wait for the journal."""
+        self.count = 0  # intents that became durable
+        self._state = state
+        self._lease = state.lease
+        self._rpc = state.cluster.rpc
+        self._now = state.clock.monotonic
+        self._fall_back = fall_back
+        self._timeout = MIN_TIMEOUT
+        self._reset(0)
 
-    def _begin(self, epoch: int) -> None:
-        """A delegation of which no witness knows."""
+    def _reset(self, epoch: int) -> None:
+        """Start without witnesses under a new lease."""
         self._epoch = epoch
-        self._generation = _Generation()
-        self._flight: _Flight | None = None
-        self._asking: set[int] = set()
-        self._ask_at = float("-inf")
-        self._pause = PAUSE[0]
+        self._group = _WitnessGroup()
+        self._in_flight: _Intent | None = None
+        self._recruiting: set[int] = set()
+        self._recruit_at = float("-inf")
+        self._pause = MIN_PAUSE
 
     def send(self, now: float) -> bool:
-        """See to it that witnesses get all that is not durable; False if they cannot."""
-        held = self._held
-        if held.epoch != self._epoch:
-            self._begin(held.epoch)
-        if now >= self._ask_at:
-            self._ask(now)
-        generation = self._generation
-        witnesses, asked = generation.witnesses, generation.needed
-        if len(witnesses) < asked or held.frail_bytes > MOST:
+        """Start making all volatile operations durable; returns False if witnesses cannot."""
+        lease = self._lease
+        if lease.epoch != self._epoch:
+            self._reset(lease.epoch)
+        if now >= self._recruit_at:
+            self._recruit(now)
+        group = self._group
+        witnesses, asked = group.witnesses, group.needed
+        if len(witnesses) < asked or lease.volatile_bytes > MAX_INTENT_BYTES:
             return False
-        if held.frail_oldest and not self._is_young(held.frail_oldest):
+        if lease.volatile_oldest and not self._chunks_are_recent(lease.volatile_oldest):
             return False
-        if self._flight is None:  # else its end sends the rest, if somebody waits for that
-            effects = held.intent()
-            flight = self._flight = _Flight(generation, held, pack(effects), now)
-            if generation.probes:
-                generation.probes, asked = generation.probes - 1, len(witnesses)
-            flight.spare = witnesses[asked:]
+        if self._in_flight is None:  # Otherwise its reply sends the rest if a caller waits.
+            effects = lease.start_intent()
+            intent = self._in_flight = _Intent(group, lease, pack(effects), now)
+            if group.probes:
+                group.probes, asked = group.probes - 1, len(witnesses)
+            intent.spare = witnesses[asked:]
             for witness in witnesses[:asked]:
-                self._send(flight, witness)
-            if not self._is_valid(effects):  # asked only now, while the witnesses write
-                self._flight = None
+                self._send(intent, witness)
+            if not self._is_valid(effects):  # Checked late, to overlap with the disk writes.
+                self._in_flight = None
                 return False
         return True
 
     def _is_valid(self, effects: tuple[Effect, ...]) -> bool:
-        """Whether a home would replay them, and so whatever is synced after them."""
+        """Whether a leader would replay these effects; an invalid intent blocks all later ones."""
         try:
-            validate(effects, system=self._standing.volume == SYSTEM_VOLUME)
+            validate(effects, system=self._state.volume == SYSTEM_VOLUME)
         except InvalidArgument as e:
-            log.debug("volume %s: an intent is not valid: %s", self._standing.volume.hex(), e)
+            log.debug("volume %s: an intent is not valid: %s", self._state.volume.hex(), e)
             return False
         return True
 
-    def _is_young(self, stamp: int) -> bool:
-        """Whether a home would take chunks of that stamp, in the round of the generation."""
-        standing = self._standing
-        if stamp >= CYCLE_BASE or standing.min_gc_epoch:
-            return stamp >= standing.min_gc_epoch
-        return standing.clock.elapsed_ns() - stamp < YOUNG
+    def _chunks_are_recent(self, gc_epoch: int) -> bool:
+        """Whether a leader would accept chunks of this GC epoch when it replays the intent."""
+        state = self._state
+        if gc_epoch >= CYCLE_BASE or state.min_gc_epoch:
+            return gc_epoch >= state.min_gc_epoch
+        return state.clock.elapsed_ns() - gc_epoch < MAX_CHUNK_AGE
 
-    def _send(self, flight: _Flight, witness: int) -> None:
-        generation = flight.generation
+    def _send(self, intent: _Intent, witness: int) -> None:
+        group = intent.group
         self._rpc.request(
-            generation.addresses[witness],
+            group.addresses[witness],
             "intent.log",
-            (self._standing.volume, witness, *flight.args),
-            timeout=self._patience,
-            on_reply=partial(self._answered, flight, witness),
+            (self._state.volume, witness, *intent.args),
+            timeout=self._timeout,
+            on_reply=partial(self._on_reply, intent, witness),
         )
 
-    def _answered(self, flight: _Flight, witness: int, answer: Any) -> None:
-        held, generation = self._held, flight.generation
-        if flight is not self._flight or held.epoch != self._epoch:
+    def _on_reply(self, intent: _Intent, witness: int, reply: Any) -> None:
+        lease, group = self._lease, intent.group
+        if intent is not self._in_flight or lease.epoch != self._epoch:
             return
-        if type(answer) is not tuple:
-            self._missed(flight, witness, answer)
+        if type(reply) is not tuple:
+            self._on_failure(intent, witness, reply)
             return
-        if not flight.spare:  # all were asked
-            generation.move(witness, flight.acks)
-        flight.acks += 1
-        if flight.acks < generation.needed:
+        if not intent.spare:  # All witnesses were asked, so the order of replies ranks them.
+            group.move(witness, intent.acks)
+        intent.acks += 1
+        if intent.acks < group.needed:
             return
-        self._flight = None
-        held.made_durable(flight.upto)
-        held.unsaved.operations_witnessed(flight.mark)
+        self._in_flight = None
+        lease.note_durable(intent.last_op)
+        lease.recorder.operations_witnessed(intent.position)
         self.count += 1
         now = self._now()
-        wanted = max(PATIENCE[0], SLOWER * (now - flight.sent_at), 0.9 * self._patience)
-        self._patience = min(wanted, PATIENCE[1])
-        if held.syncs and not self.send(now):
-            self._failed()
+        wanted = max(MIN_TIMEOUT, TIMEOUT_FACTOR * (now - intent.sent_at), 0.9 * self._timeout)
+        self._timeout = min(wanted, MAX_TIMEOUT)
+        if lease.sync_waiters and not self.send(now):
+            self._fall_back()
 
-    def _missed(self, flight: _Flight, witness: int, error: DfsError) -> None:
-        """A witness has not taken an intent."""
-        log.debug("volume %s: witness %d: %s", self._standing.volume.hex(), witness, error)
-        generation, silent = flight.generation, isinstance(error, DeadlineExceeded)
-        if silent:
-            generation.move(witness, len(generation.witnesses))
-            generation.probes = PROBES
-        elif witness in generation.witnesses:
-            generation.witnesses.remove(witness)
-            self._pause = PAUSE[0]
-            self._ask_at = min(self._ask_at, self._now() + self._pause)
-        flight.hopes -= 1
-        if flight.spare:
-            self._send(flight, flight.spare.pop(0))
-        elif flight.hopes < generation.needed:
-            if silent:  # most of them: their disks may be slow, or far away
-                self._patience = min(2 * self._patience, PATIENCE[1])
-            self._flight = None
-            self._failed()
+    def _on_failure(self, intent: _Intent, witness: int, error: DfsError) -> None:
+        """Demote or drop a witness that did not store the intent, and try a spare one."""
+        log.debug("volume %s: witness %d: %s", self._state.volume.hex(), witness, error)
+        group, timed_out = intent.group, isinstance(error, DeadlineExceeded)
+        if timed_out:
+            group.move(witness, len(group.witnesses))
+            group.probes = PROBES
+        elif witness in group.witnesses:
+            group.witnesses.remove(witness)
+            self._pause = MIN_PAUSE
+            self._recruit_at = min(self._recruit_at, self._now() + self._pause)
+        intent.candidates -= 1
+        if intent.spare:
+            self._send(intent, intent.spare.pop(0))
+        elif intent.candidates < group.needed:
+            if timed_out:  # Most witnesses timed out: they may be slow or far away.
+                self._timeout = min(2 * self._timeout, MAX_TIMEOUT)
+            self._in_flight = None
+            self._fall_back()
 
     # ------------------------------------------------------------------ finding witnesses
 
-    def _ask(self, now: float) -> None:
-        """Ask the homes that are no witnesses to become some."""
-        standing = self._standing
-        self._ask_at, self._pause = now + self._pause, min(2 * self._pause, PAUSE[1])
-        current = standing.cluster.get_map()
-        for home in standing.router.numbers():
-            if home not in self._generation.witnesses and home not in self._asking:
-                self._asking.add(home)
-                address = current.address(METADATA, home)
+    def _recruit(self, now: float) -> None:
+        """Ask the replicas that are not witnesses yet to become witnesses."""
+        state = self._state
+        self._recruit_at, self._pause = now + self._pause, min(2 * self._pause, MAX_PAUSE)
+        current = state.cluster.get_map()
+        for node in state.router.replicas():
+            if node not in self._group.witnesses and node not in self._recruiting:
+                self._recruiting.add(node)
+                address = current.address(METADATA, node)
                 self._rpc.request(
                     address,
                     "intent.open",
-                    (standing.volume, self._epoch),
+                    (state.volume, self._epoch),
                     timeout=ATTEMPT_TIMEOUT,
-                    on_reply=partial(self._opened, self._epoch, home, address),
+                    on_reply=partial(self._on_recruited, self._epoch, node, address),
                 )
 
-    def _opened(self, epoch: int, home: int, address: str, answer: Any) -> None:
+    def _on_recruited(self, epoch: int, node: int, address: str, reply: Any) -> None:
         if epoch != self._epoch:
             return
-        self._asking.discard(home)
-        if isinstance(answer, DfsError):
+        self._recruiting.discard(node)
+        if isinstance(reply, DfsError):
             log.debug(
-                "volume %s: node %d is not a witness: %s", self._standing.volume.hex(), home, answer
+                "volume %s: node %d is not a witness: %s", self._state.volume.hex(), node, reply
             )
             return
-        number, members, collector_round = answer[0]
-        self._standing.note_gc_cycle(collector_round)
-        if number > self._generation.number:  # those of the last one have to be asked again
-            self._generation = _Generation(number, len(members))
-            self._ask_at, self._pause = float("-inf"), PAUSE[0]
-        generation = self._generation
-        if number == generation.number:
-            generation.witnesses.append(home)
-            generation.addresses[home] = address
-            generation.probes = PROBES
+        number, members, gc_cycle = reply[0]
+        self._state.note_gc_cycle(gc_cycle)
+        if number > self._group.number:  # The older witnesses must be recruited again.
+            self._group = _WitnessGroup(number, len(members))
+            self._recruit_at, self._pause = float("-inf"), MIN_PAUSE
+        group = self._group
+        if number == group.number:
+            group.witnesses.append(node)
+            group.addresses[node] = address
+            group.probes = PROBES
 
 
 def majority(members: int) -> int:
-    """How many of them must have an intent."""
+    """The number of witnesses that must store an intent."""
     return members // 2 + 1

@@ -1,9 +1,8 @@
-"""NearHome: the home of a volume comes to where its only writer is.
+"""Moving a volume's leadership close to the lease holder.
 
-Each commit is a round trip to the volume's home and one from there to another node.  A home on the
-writer's machine spares the first, and no other machine's death interrupts the writer.  So who holds
-the delegation asks a home that is nearer than the present one to take over (`vol.lead`); what the
-old one gets meanwhile it forwards.  Without the delegation writers may be anywhere: nobody asks.
+A commit takes one round trip to the leader and one from there to a replica. A leader on the
+client's machine saves the first, and the failure of another machine does not interrupt the client.
+Only a lease holder asks for the move, because without a lease the writers may be anywhere.
 """
 
 import logging
@@ -21,46 +20,44 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-# Seconds after a question before the next one.  Each doubles them, since a home that cannot keep a
-# volume should not interrupt it again and again.
+# Seconds between requests. The pause doubles, so an unstable node causes few leader changes.
 PAUSE, PAUSE_MAX = 10.0, 600.0
 
 
 class LeaderLocality:
-    """Which home of a volume is nearer than the one that has it, and asking for it."""
+    """Asks a replica that is nearer than the leader to take over (`vol.lead`)."""
 
-    def __init__(self, cluster: Cluster, volume: bytes, homes: VolumeRouter) -> None:
-        """Nothing is known yet."""
+    def __init__(self, cluster: Cluster, volume: bytes, router: VolumeRouter) -> None:
         self._cluster = cluster
         self._volume = volume
-        self._homes = homes
-        self._map: ClusterMap | None = None  # `_better` is by it, and for that owner
-        self._owner: int | None = None
-        self._better: int | None = None
-        self._near: Callable[[int], int] = lambda number: 0
+        self._router = router
+        self._map: ClusterMap | None = None  # `_nearer` was computed for this map and `_leader`
+        self._leader: int | None = None
+        self._nearer: int | None = None
+        self._near: Callable[[int], int]  # ranks the nodes of `_map`
         self._ask_at = float("-inf")
         self._pause = PAUSE
 
-    def look(self) -> None:
-        """The volume is ours alone: ask for a nearer home if there is one and it is time to."""
+    def check(self) -> None:
+        """Request a leader change if one is useful and due; called at every lease renewal."""
         current = self._cluster.get_map()
-        if self._homes.leader != self._owner or current is not self._map:
-            self._compare(current, self._homes.leader)
-        if self._better is not None and self._cluster.clock.monotonic() >= self._ask_at:
-            self._ask(current, self._better)
+        if self._router.leader != self._leader or current is not self._map:
+            self._compare(current, self._router.leader)
+        if self._nearer is not None and self._cluster.clock.monotonic() >= self._ask_at:
+            self._ask(current, self._nearer)
 
-    def _compare(self, current: ClusterMap, owner: int | None) -> None:
+    def _compare(self, current: ClusterMap, leader: int | None) -> None:
         if current is not self._map:
             self._near = nearness(current, self._cluster.is_here)
-        self._map, self._owner, self._better = current, owner, None
-        homes = current.volume_replicas(self._volume)
-        if owner in homes:
-            best = max(homes, key=self._near)
-            self._better = best if self._near(best) > self._near(owner) else None
+        self._map, self._leader, self._nearer = current, leader, None
+        replicas = current.volume_replicas(self._volume)
+        if leader in replicas:
+            best = max(replicas, key=self._near)
+            self._nearer = best if self._near(best) > self._near(leader) else None
 
-    def _ask(self, current: ClusterMap, home: int) -> None:
-        cluster, name = self._cluster, current.name_of(home)
-        if unresponsive_nodes_of(cluster.rpc, cluster.clock).avoids(METADATA, home):
+    def _ask(self, current: ClusterMap, node: int) -> None:
+        cluster, name = self._cluster, current.name_of(node)
+        if unresponsive_nodes_of(cluster.rpc, cluster.clock).avoids(METADATA, node):
             return
         now = cluster.clock.monotonic()
         if now >= self._ask_at + PAUSE_MAX:
@@ -68,10 +65,10 @@ class LeaderLocality:
         self._ask_at = now + self._pause
         self._pause = min(2 * self._pause, PAUSE_MAX)
 
-        def answered(answer: tuple[Any, Any] | DfsError) -> None:
-            if isinstance(answer, DfsError):
-                log.debug("volume %s keeps its leader: %s: %s", self._volume.hex(), name, answer)
-                if isinstance(answer, Forbidden | UnknownMethod):  # it is of an older version
+        def on_reply(reply: tuple[Any, Any] | DfsError) -> None:
+            if isinstance(reply, DfsError):
+                log.debug("volume %s keeps its leader: %s: %s", self._volume.hex(), name, reply)
+                if isinstance(reply, Forbidden | UnknownMethod):  # The node is an older version.
                     self._ask_at = cluster.clock.monotonic() + PAUSE_MAX
                 return
             log.info(
@@ -79,16 +76,16 @@ class LeaderLocality:
                 self._volume.hex(),
                 name,
             )
-            self._homes.note_leader(home)
+            self._router.note_leader(node)
 
         try:
             cluster.rpc.request(
-                current.address(METADATA, home),
+                current.address(METADATA, node),
                 "vol.lead",
                 (self._volume,),
                 timeout=ATTEMPT_TIMEOUT,
-                on_reply=answered,
+                on_reply=on_reply,
                 epoch=current.epoch,
             )
         except DfsError as e:
-            answered(e)
+            on_reply(e)

@@ -1,9 +1,7 @@
-"""Holder: asks for the volume's delegation, keeps it while it lasts, and gives it back.
+"""The client's side of the write lease protocol: request, renewal, recall and return.
 
-What is done under the delegation is in `WriteLease`; here is what the homes are asked about it, and
-what they say.  Every confirmed answer tells who has it and whether somebody else wants it, and
-renews the lease of its holder.  The task of `Committer` asks and gives back, between two of its
-requests.
+Every confirmed reply names the lease holder and renews its lease. The commit task requests and
+returns the lease between two commits. `WriteLease` keeps the changes made under it.
 """
 
 import logging
@@ -20,178 +18,167 @@ from dfs.errors import DfsError, Fenced
 
 log = logging.getLogger(__name__)
 
-ASK_AGAIN = 1.0  # seconds after a recall
-ASK_AFTER = 3  # round trips after which the delegation is asked for
+ASK_AGAIN = 1.0  # seconds from returning the lease until it may be requested again
+ASK_AFTER = 3  # round trips after which the lease is requested
 
-NO_LEASE = (0, 0, False)  # holds the delegation: what an answer says that does not tell
+# (epoch, the holder's session ID, wanted). For the holder, `wanted` is a recall. For any other
+# session it means that the leader wants a lock report.
+LeaseStatus = tuple[int, int, bool]
+NO_LEASE = (0, 0, False)
 
 
 class LeaseHolder:
-    """A client that holds its volume's delegation, or would like to.
+    """Acquires, renews and returns the write lease, and keeps the view's freshness up to date."""
 
-    `round_trips` counts the transactions and looks since we asked last that had to wait for the
-    home: the delegation would spare them.  `stray` is the epoch of a delegation that was granted in
-    an answer that never came, 0 if there is none.
-    """
-
-    def __init__(self, standing: SessionState, *, delegate: bool) -> None:
-        """`delegate`: whether to ask for the delegation at all."""
-        self.round_trips = 0
-        self.stray = 0
-        self.work = trio.lowlevel.ParkingLot()  # of the task that commits, asks and gives back
-        self._standing = standing
-        self._delegation = standing.lease
+    def __init__(self, state: SessionState, *, delegate: bool) -> None:
+        """The lease is requested only if `delegate` is true."""
+        self.round_trips = 0  # that the lease would have saved since it was last requested
+        self.unclaimed_epoch = 0  # of a lease whose grant was lost and that must be returned
+        self.commit_wakeup = trio.lowlevel.ParkingLot()  # where the commit task sleeps
+        self._state = state
+        self._lease = state.lease
         self._delegate = delegate
-        self._ask_at = 0.0
-        self._near = LeaderLocality(standing.cluster, standing.volume, standing.router)
-        standing.on_opened.append(self._opened)
+        self._request_at = 0.0
+        self._locality = LeaderLocality(state.cluster, state.volume, state.router)
+        state.hooks.opened.append(self._on_opened)
 
-    def _opened(self) -> None:
-        self.round_trips = self.stray = 0
-        self._ask_at = 0.0
+    def _on_opened(self) -> None:
+        self.round_trips = self.unclaimed_epoch = 0
+        self._request_at = 0.0
 
-    # ------------------------------------------------------------------ confirmed answers
-
-    def heard(self, asked_at: float, owner: int | None, state: tuple[int, int, bool]) -> None:
-        """Note a confirmed answer to a question asked at `asked_at`.
-
-        `state`: the delegation's epoch, the session that has it, and whether another one wants it;
-        if it is not ours, whether the home wants to know our locks.
-        """
-        standing = self._standing
-        standing.router.note_leader(owner)
-        if standing.over:
+    def note_reply(self, asked_at: float, leader: int | None, status: LeaseStatus) -> None:
+        """Process a confirmed reply to a request that was sent at the monotonic time `asked_at`."""
+        state = self._state
+        state.router.note_leader(leader)
+        if not state.active:
             return
-        renewed = self._hear(*state)
-        if not standing.over and (renewed or not self._delegation.held):
-            standing.freshness.confirm(asked_at)
+        renewed = self._note_status(*status)
+        if state.active and (renewed or not self._lease.held):
+            state.freshness.confirm(asked_at)
             if renewed:
-                self._near.look()
+                self._locality.check()
 
-    def _hear(self, epoch: int, holder: int, wanted: bool) -> bool:
-        """Note what an answer says of the delegation; whether it renews our lease."""
-        standing, held = self._standing, self._delegation
-        ours = holder == standing.sid
+    def _note_status(self, epoch: int, holder: int, wanted: bool) -> bool:
+        """Act on a `LeaseStatus`; returns whether it renews this session's lease."""
+        state, lease = self._state, self._lease
+        ours = holder == state.sid
         if wanted and not ours:
-            for asked in standing.on_asked:
-                asked()
-        if not held.held:
-            if ours and wanted and not self.stray:  # the answer that granted it was lost
-                self.stray = epoch
-                self.work.unpark_all()
+            for report_locks in state.hooks.lock_report_wanted:
+                report_locks()
+        if not lease.held:
+            if ours and wanted and not self.unclaimed_epoch:
+                self.unclaimed_epoch = epoch
+                self.commit_wakeup.unpark_all()
             return False
-        if epoch < held.epoch or (held.recalled and not held.batches):
-            return False  # older than the grant; or we have given it back, or are about to
-        if epoch > held.epoch or not ours:
-            standing.lose("its write lease was revoked")
+        if epoch < lease.epoch or (lease.recalled and not lease.batches):
+            return False  # The reply predates the grant, or the lease is being returned.
+        if epoch > lease.epoch or not ours:
+            state.lose("its write lease was revoked")
             return False
-        if wanted and not held.wanted:
-            held.wanted = True
-            recall = partial(self._recall, epoch)
-            if standing.parting is None:
-                recall()
+        if wanted and not lease.wanted:
+            lease.wanted = True
+            if state.hooks.lease_recall is None:
+                self._recall(epoch)
             else:
-                standing.parting(recall)
+                state.hooks.lease_recall(partial(self._recall, epoch))
         return True
 
     def _recall(self, epoch: int) -> None:
-        """Begin nothing new under the delegation of an epoch, and give it back."""
-        if epoch == self._delegation.epoch and self._delegation.recall():
-            log.info("volume %s: the leader recalled the write lease", self._standing.volume.hex())
-            self.work.unpark_all()
+        """Block new operations under this lease, and let the commit task return it."""
+        lease = self._lease
+        if lease.held and epoch == lease.epoch and not lease.recalled:
+            lease.recalled = True
+            log.info("volume %s: the leader recalled the write lease", self._state.volume.hex())
+            self.commit_wakeup.unpark_all()
 
     async def refresh(self) -> None:
-        """Wait until the view holds everything that was committed before this call."""
-        standing = self._standing
-        if self._delegation.sole and standing.freshness.now:
+        """See `Session.refresh`."""
+        freshness = self._state.freshness
+        if self._lease.excludes_others and freshness.is_fresh:
             return
         self.round_trips += 1
-        if self.wants():
-            self.work.unpark_all()
-        await standing.freshness.look().wait()
+        if self.should_request():
+            self.commit_wakeup.unpark_all()
+        await freshness.request_refresh().wait()
 
-    # ------------------------------------------------------------------ asking and giving back
-
-    def wants(self) -> bool:
-        """Whether to ask for the delegation now."""
+    def should_request(self) -> bool:
+        """Whether to request the lease now."""
         return (
             self._delegate
-            and self._standing.mode == "rw"
+            and self._state.mode == "rw"
             and self.round_trips >= ASK_AFTER
-            and self._standing.clock.monotonic() >= self._ask_at
+            and self._state.clock.monotonic() >= self._request_at
         )
 
     async def inherit(self, give_up: float) -> None:
-        """Wait until we know to have the delegation, which is ours; at most until `give_up`."""
-        held, clock = self._delegation, self._standing.clock
-        while not held.held and (left := give_up - clock.monotonic()) > 0:
+        """Wait, at most until `give_up`, for the lease that a predecessor left to this session."""
+        lease, clock = self._lease, self._state.clock
+        while not lease.held and (left := give_up - clock.monotonic()) > 0:
             self.round_trips = ASK_AFTER
-            self.work.unpark_all()
+            self.commit_wakeup.unpark_all()
             with trio.move_on_after(min(left, ASK_AGAIN)):
-                await held.wait_change()
+                await lease.wait_change()
 
-    async def ask(self) -> None:
-        """Ask for it once; it is ours afterwards, or to be asked for again later."""
-        standing = self._standing
+    async def request(self) -> None:
+        """Request the lease once; after a refusal, set the time of the next request."""
+        state = self._state
         self.round_trips = 0
-        generation, asked_at = standing.generation, standing.clock.monotonic()
+        generation, asked_at = state.generation, state.clock.monotonic()
         try:
-            epoch, seq, wait, owner = await standing.router.ask(
-                "vol.delegate", (standing.volume, standing.sid), timeout=ATTEMPT_TIMEOUT
+            epoch, seq, wait, leader = await state.router.ask(
+                "vol.delegate", (state.volume, state.sid), timeout=ATTEMPT_TIMEOUT
             )
-            if generation != standing.generation or standing.over:
+            if not state.is_current(generation):
                 return
             if not epoch:
-                self._ask_at = standing.clock.monotonic() + wait
+                self._request_at = state.clock.monotonic() + wait
                 return
-            while standing.view.seq < seq and generation == standing.generation:
+            while state.view.seq < seq and generation == state.generation:
                 await self.refresh()
         except Fenced as e:
-            standing.lose(str(e), generation)
+            state.lose(str(e), generation)
             return
         except DfsError as e:
-            # Should it have been granted all the same, asking again says so, or the home revokes.
-            log.debug("write lease of volume %s: %s", standing.volume.hex(), e)
-            self._ask_at = standing.clock.monotonic() + ATTEMPT_TIMEOUT
+            # If the leader did grant it, the next request finds that out, or the leader revokes it.
+            log.debug("write lease of volume %s: %s", state.volume.hex(), e)
+            self._request_at = state.clock.monotonic() + ATTEMPT_TIMEOUT
             return
-        if generation == standing.generation and not standing.over:
-            self.stray = 0
-            self._delegation.grant(epoch)
-            self._lease(asked_at, owner)
-            log.info("volume %s: acquired the write lease, epoch %d", standing.volume.hex(), epoch)
+        if state.is_current(generation):
+            self.unclaimed_epoch = 0
+            self._lease.grant(epoch)
+            self._start_timer(asked_at, leader)
+            log.info("volume %s: acquired the write lease, epoch %d", state.volume.hex(), epoch)
 
-    def _lease(self, asked_at: float, owner: int | None) -> None:
-        """The lease begins with the question, as every renewal does."""
-        self._standing.router.note_leader(owner)
-        self._standing.freshness.limit = LEASE_SECONDS
-        self._standing.freshness.confirm(asked_at)
-        self._near.look()
+    def _start_timer(self, asked_at: float, leader: int | None) -> None:
+        """Count the lease from the time of the request, as every renewal does."""
+        self._state.router.note_leader(leader)
+        self._state.freshness.limit = LEASE_SECONDS
+        self._state.freshness.confirm(asked_at)
+        self._locality.check()
 
     async def give_back(self, epoch: int) -> None:
-        """Return the delegation of an epoch; repeated until a home has answered."""
-        standing, generation = self._standing, self._standing.generation
-        self._delegation.returning = self._delegation.held
-        standing.freshness.limit = FRESH_SECONDS
+        """Return the lease of this epoch, retrying until the leader has answered."""
+        state, generation = self._state, self._state.generation
+        self._lease.returning = self._lease.held
+        state.freshness.limit = FRESH_SECONDS
         attempt = 0
-        while generation == standing.generation and not standing.over:
+        while state.is_current(generation):
             try:
-                await standing.router.ask(
-                    "vol.return", (standing.volume, standing.sid, epoch), timeout=ATTEMPT_TIMEOUT
-                )
+                args = (state.volume, state.sid, epoch)
+                await state.router.ask("vol.return", args, timeout=ATTEMPT_TIMEOUT)
             except Fenced as e:
-                standing.lose(str(e), generation)
+                state.lose(str(e), generation)
                 return
             except DfsError as e:
-                log.debug("returning the write lease of volume %s: %s", standing.volume.hex(), e)
+                log.debug("returning the write lease of volume %s: %s", state.volume.hex(), e)
                 attempt += 1
-                await standing.router.back_off(attempt)
+                await state.router.back_off(attempt)
             else:
                 break
-        if generation == standing.generation and not standing.over:
-            # Others may have changed something already.
-            standing.freshness.lose()
-            standing.freshness.look()
-            self._ask_at = standing.clock.monotonic() + ASK_AGAIN
-            self.stray = 0
-            self._delegation.end()
-            log.info("volume %s: returned the write lease", standing.volume.hex())
+        if state.is_current(generation):
+            state.freshness.invalidate()  # Other sessions may already have changed the volume.
+            state.freshness.request_refresh()
+            self._request_at = state.clock.monotonic() + ASK_AGAIN
+            self.unclaimed_epoch = 0
+            self._lease.end()
+            log.info("volume %s: returned the write lease", state.volume.hex())

@@ -1,4 +1,4 @@
-"""Locks among the programs of one client, without a home: answered at once, or when it is time."""
+"""Deciding lock requests among the programs of one session, without the leader."""
 
 import errno
 
@@ -8,69 +8,68 @@ from dfs.volume.locks import LockTable, LockTarget, RangeLock, TooManyLocks
 
 
 class PendingLockRequest(ResultWaiter):
-    """Something asked for, and what came of it."""
+    """A lock request, the task that waits for it, and its result."""
 
-    __slots__ = ("asked", "outcome")
+    __slots__ = ("outcome", "request", "ticket")
 
-    def __init__(self, asked: LockRequestTuple) -> None:
-        """Not answered yet."""
+    def __init__(self, request: LockRequestTuple) -> None:
         super().__init__()
-        self.asked = asked
+        self.request = request
+        self.ticket = request[1]
         self.outcome: LockResult = QUEUED
 
     def decide(self, outcome: LockResult) -> None:
-        """Wake who waits."""
+        """Set the result and wake the waiting task."""
         self.outcome = outcome
         self.resolve(True)
 
 
 class LocalLocks:
-    """A table, and who waits for something in it; its session has the number 0."""
+    """A lock table and the requests that are blocked in it; the session ID in it is always 0."""
 
     def __init__(self) -> None:
-        """Nothing is locked."""
         self.table = LockTable()
-        self._waits: dict[int, PendingLockRequest] = {}
+        self._blocked: dict[int, PendingLockRequest] = {}
 
-    def do(self, wish: PendingLockRequest) -> None:
-        """Answer, or have it wait."""
-        outcome = apply_request(self.table, 0, wish.asked)
+    def submit(self, pending: PendingLockRequest) -> None:
+        """Decide a request, or queue it until the conflicting lock is released."""
+        outcome = apply_request(self.table, 0, pending.request)
         if outcome == QUEUED:
-            self._waits[wish.asked[1]] = wish
+            self._blocked[pending.ticket] = pending
         else:
-            wish.decide(outcome)
+            pending.decide(outcome)
         self._wake()
 
-    def take(self, place: LockTarget, lock: RangeLock) -> bool:
-        """Lock if nothing speaks against it; otherwise `do` has to say what does."""
+    def take(self, target: LockTarget, lock: RangeLock) -> bool:
+        """Take a lock if that is possible at once; otherwise `submit` finds the exact result."""
         try:
-            taken = self.table.take(place, lock) is None
+            taken = self.table.take(target, lock) is None
         except TooManyLocks:
             return False
         self._wake()
         return taken
 
-    def free(self, place: LockTarget, lock: RangeLock) -> None:
-        """Unlock a range."""
-        self.table.free(place, lock)
+    def free(self, target: LockTarget, lock: RangeLock) -> None:
+        """Unlock a range, and grant the requests that it blocked."""
+        self.table.free(target, lock)
         self._wake()
 
     def _wake(self) -> None:
-        """Tell those whose wait the table has ended."""
+        """Complete the blocked requests that the table has decided."""
         if not self.table.decided:
             return
         decided, self.table.decided = self.table.decided, {}
         for (_, ticket), granted in decided.items():
-            self._waits.pop(ticket).decide(DONE if granted else errno.EDEADLK)
+            self._blocked.pop(ticket).decide(DONE if granted else errno.EDEADLK)
 
-    def withdraw(self, wish: PendingLockRequest) -> bool:
-        """Nobody waits for this any more; False if it did not wait here."""
-        ticket = wish.asked[1]
-        return self._waits.pop(ticket, None) is not None and self.table.withdraw((0, ticket))
+    def withdraw(self, pending: PendingLockRequest) -> bool:
+        """Drop a cancelled request; returns False if it was not blocked in this table."""
+        ticket = pending.ticket
+        return self._blocked.pop(ticket, None) is not None and self.table.withdraw((0, ticket))
 
     def drain(self) -> list[PendingLockRequest]:
-        """All that wait, in the order in which they came: somebody else will answer them."""
-        waits, self._waits = self._waits, {}
-        for ticket in waits:
+        """Remove and return all blocked requests in arrival order, to be decided elsewhere."""
+        blocked, self._blocked = self._blocked, {}
+        for ticket in blocked:
             self.table.withdraw((0, ticket))
-        return [*waits.values()]
+        return [*blocked.values()]

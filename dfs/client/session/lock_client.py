@@ -1,31 +1,25 @@
-"""Locks on files, of the programs of one client: asked for at the volume's home, or answered here.
+"""A session's file locks: requested from the leader, or granted locally when that is safe.
 
-The home knows what all sessions have (`dfs.metadata.leader.lock_service`).  This side keeps what its own
-programs were granted, because a home that takes over knows nothing and asks.  Who holds the
-volume's delegation is lent the table when nobody else has a lock: then nothing is sent.  So it is,
-too, where the homes are of a version that knows no locks: those hold on this machine only.
+The leader keeps the locks of all sessions in memory (`dfs.metadata.leader.lock_service`). A new
+leader knows none, so each session keeps its own table and *reports* it in full on demand.
 
-Requests are numbered and one is under way at a time; what is asked for meanwhile goes into the
-next.  An answer is sure to be the last word on what it is about, as `Committer` has it for commits.
-Who waits for his turn is told by a long poll beside them.  What its answers say counts unless all
-our locks were told since it began, or are being told: the home forgets what we do not name.
+One numbered `vol.lock` request is in flight at a time, and it carries all that were queued. Its
+reply is final, as that of a commit is. A second task polls for the grants of blocked requests.
 
-Whoever is told that he has a lock sees all that was committed before.  To unlock waits for nothing:
-what was written under the lock was committed before (`dfs.client.data.filelocks`).
-
-When the session is lost, others may have what was locked.  It is remembered (`lost`) until whoever
-had it unlocks or closes, and his files refuse him until then.
+A grant is returned only when the view contains all earlier commits. An unlock does not wait,
+because `dfs.client.data.filelocks` has already committed the writes made under the lock.
 """
 
 import errno
 import logging
 from collections import deque
 from collections.abc import Iterable, Sequence
-from typing import Any
+from enum import Enum, auto
 
 import trio
 
 from dfs.client.session.feed import Entries
+from dfs.client.session.follower import JournalFollower
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
@@ -46,361 +40,367 @@ from dfs.volume.locks import LockTable, LockTarget, RangeLock
 
 log = logging.getLogger(__name__)
 
-POLL = 0.5  # seconds that the home may hold a question
-APART = 10.0  # seconds after which homes that knew no locks are asked again
+POLL_WAIT = 0.5  # seconds that the leader may hold a poll for grants
+FALLBACK_SECONDS = 10.0  # until a leader without lock support is tried again
+
+
+class LockMode(Enum):
+    """Which side decides lock requests; README.md has the transitions."""
+
+    REMOTE = auto()  # The leader decides.
+    LENT = auto()  # The client decides under its write lease, as no other session has locks.
+    FALLBACK = auto()  # The client decides, because the leader is too old to support locks.
+    LOCAL = auto()  # The client decides, because the session is exclusive or on a restore point.
+
+
+class LockReport(Enum):
+    """Whether the leader knows this session's locks."""
+
+    CURRENT = auto()  # It does.
+    STALE = auto()  # It may not, so a report must be accepted before the next request is sent.
+    DUE = auto()  # It does not, and a report is sent even if there is no request.
 
 
 class LockClient:
-    """See the module's docstring."""
+    """Takes, tests and releases file locks for the programs that use one session.
 
-    def __init__(self, standing: SessionState) -> None:
-        """Nothing is locked."""
+    When the session is lost, other clients may take its locks. They move to the table `lost`, and
+    their files fail with EIO until the owner unlocks or closes them.
+    """
+
+    def __init__(self, state: SessionState, follower: JournalFollower) -> None:
         self.lost = LockTable()
-        self._standing = standing
-        self._clock = standing.clock
-        self._here = LocalLocks()  # its table has what programs were granted, whoever did it
-        self._asks: deque[PendingLockRequest] = deque()  # to be sent
-        self._sent: list[PendingLockRequest] = []
-        self._waits: dict[int, PendingLockRequest] = {}  # queued at the home
-        self._lent = 0  # epoch of the delegation under which the table is ours
-        self._apart = float("-inf")  # until when there is no use in asking the homes
-        self._known = True  # whether the home knows what we have
-        self._wanted = False  # whether it wants to, or has to
-        self._no = self._tickets = 0  # of the last request, and what was asked for last
-        self._told = 0  # how often all was told
-        self._book = 1  # what the home calls the book that it is told for
-        self._work = trio.lowlevel.ParkingLot()
-        self._queued = trio.lowlevel.ParkingLot()
+        self._state = state
+        self._follower = follower
+        self._clock = state.clock
+        self._local = LocalLocks()  # its table holds all granted locks, in every mode
+        self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
+        self._lent_epoch = 0  # in LENT: the epoch of the write lease
+        self._fallback_until = 0.0  # in FALLBACK: a monotonic time
+        self._report = LockReport.CURRENT
+        self._reports_sent = 0
+        self._leader_table_id = 1  # names the leader's table that a report is meant for
+        # A request moves from `_unsent` to `_in_flight` and, if it must wait, to `_blocked`.
+        self._unsent: deque[PendingLockRequest] = deque()
+        self._in_flight: list[PendingLockRequest] = []
+        self._blocked: dict[int, PendingLockRequest] = {}  # by ticket
+        self._last_number = self._last_ticket = 0
+        self._send_wakeup = trio.lowlevel.ParkingLot()
+        self._poll_wakeup = trio.lowlevel.ParkingLot()
         self._poll = trio.CancelScope()
-        standing.on_opened.append(self._opened)
-        standing.on_fenced.append(self._fenced)
-        standing.on_asked.append(self._asked)
+        state.hooks.opened.append(self._on_opened)
+        state.hooks.fenced.append(self._on_fenced)
+        state.hooks.lock_report_wanted.append(self._report_now)
 
-    # ------------------------------------------------------------------ for files
+    async def request(self, what: int, target: LockTarget, lock: RangeLock) -> LockResult:
+        """TAKE, WAIT for or TEST a lock; see `dfs.volume.lock_requests`.
 
-    async def request(self, what: int, place: LockTarget, lock: RangeLock) -> LockResult:
-        """TAKE, WAIT for or TEST a lock; outcomes are those of `dfs.volume.lock_requests`.
-
-        Whoever is cancelled has not got it.  Raises `FsError` EIO without an answer of a majority.
+        A cancelled caller does not get the lock. Raises `FsError` EIO if no majority answers.
         """
-        self._standing.check()
-        if what != TEST and self.answers_locally and self._here.take(place, lock):
-            return DONE
-        wish = self._wish(what, place, lock)
-        self._begin(wish)
+        self._state.check()
+        if what != TEST and self.answers_locally and self._local.take(target, lock):
+            return DONE  # fast path
+        pending = self._start(what, target, lock)
         try:
-            await wish.wait()
+            await pending.wait()
         except trio.Cancelled:
-            self._withdraw(wish)
+            self._withdraw(pending)
             raise
-        return wish.outcome
+        return pending.outcome
 
-    def unlock(self, place: LockTarget, lock: RangeLock) -> None:
-        """Unlock a range; the home hears of it in time."""
+    def unlock(self, target: LockTarget, lock: RangeLock) -> None:
+        """Unlock a range; the leader is notified in the background."""
         if self.lost:
-            self.lost.free(place, lock)
+            self.lost.free(target, lock)
         if self.answers_locally:
-            self._here.free(place, lock)
+            self._local.free(target, lock)
             return
-        self._here.table.drop(place, lock)  # what is told before it is sent must not have it
-        self._begin(self._wish(FREE, place, lock))
+        self._local.table.drop(target, lock)  # A report that is sent first must not include it.
+        self._start(FREE, target, lock)
 
     def keep_local(self) -> None:
-        """No home is ever asked: locks hold among the users of this session."""
-        self._apart = float("inf")
+        """Decide all requests locally, so that locks only apply within this session."""
+        self._mode = LockMode.LOCAL
 
     def __bool__(self) -> bool:
-        """Whether anybody here has a lock or waits for one."""
-        return bool(self._here.table or self._waits or self._asks or self._sent)
+        """Whether any lock is held or requested in this session."""
+        return bool(self._local.table or self._blocked or self._unsent or self._in_flight)
 
-    def holds(self, place: LockTarget, owner: int) -> bool:
-        """Whether an owner has a lock."""
-        return owner in [lock.owner[1] for lock in self._here.table.at(place)]
+    def holds(self, target: LockTarget, owner: int) -> bool:
+        """Whether this owner has a lock on the target."""
+        return owner in [lock.owner[1] for lock in self._local.table.at(target)]
 
     def locks_on(self, ino: int) -> list[tuple[LockTarget, RangeLock]]:
-        """What is locked of a file, by whomever here."""
-        table = self._here.table
-        return [
-            (p, lock)
-            for p in (LockTarget(ino, False), LockTarget(ino, True))
-            for lock in table.at(p)
-        ]
+        """All `fcntl` and `flock` locks of this session on a file."""
+        targets = LockTarget(ino, False), LockTarget(ino, True)
+        return [(target, lock) for target in targets for lock in self._local.table.at(target)]
 
     def adopt(self, held: Sequence[tuple[LockTarget, RangeLock]]) -> None:
-        """The programs of the session before are ours, and this is what they have locked."""
-        for place, lock in held:
-            self._here.table.put(place, lock)
-        if self._apart < float("inf"):  # else no home is ever asked
-            self._known, self._wanted = False, bool(held)
+        """Take over the locks of the predecessor session."""
+        for target, lock in held:
+            self._local.table.put(target, lock)
+        if self._mode is not LockMode.LOCAL:
+            self._report = LockReport.DUE if held else LockReport.STALE
 
     def wake(self) -> None:
-        """The home may hear of us from now on."""
-        self._work.unpark_all()
-
-    # ------------------------------------------------------------------ asking
-
-    def _wish(self, what: int, place: LockTarget, lock: RangeLock) -> PendingLockRequest:
-        self._tickets += 1
-        return PendingLockRequest(make_request(what, self._tickets, place, lock))
-
-    def _begin(self, wish: PendingLockRequest) -> None:
-        if self.answers_locally:
-            self._here.do(wish)
-        else:
-            self._asks.append(wish)
-            self._work.unpark_all()
-
-    def _again(self, wishes: Iterable[PendingLockRequest]) -> None:
-        """Ask for these first, but for those that nobody waits for any more."""
-        left = [w for w in wishes if w.asked[0] == FREE or not w.abandoned]
-        self._asks.extendleft(reversed(left))
+        """Start sending, because session recovery has finished."""
+        self._send_wakeup.unpark_all()
 
     @property
     def answers_locally(self) -> bool:
-        """Whether what is asked now is answered here, at once."""
-        if self._asks or self._wanted:
+        """Whether a new request is decided immediately and without the leader."""
+        if self._unsent or self._report is LockReport.DUE:
             return False
-        return (self._is_lent and self._standing.freshness.now) or self._is_apart
+        return (self._is_lent and self._state.freshness.is_fresh) or self._is_standalone
 
     @property
     def _is_lent(self) -> bool:
-        held = self._standing.lease
-        return self._lent > 0 and held.epoch == self._lent and not held.recalled
+        lease = self._state.lease
+        return (
+            self._mode is LockMode.LENT and lease.epoch == self._lent_epoch and not lease.recalled
+        )
 
     @property
-    def _is_apart(self) -> bool:
-        return self._clock.monotonic() < self._apart
+    def _is_standalone(self) -> bool:
+        if self._mode is LockMode.FALLBACK:
+            return self._clock.monotonic() < self._fallback_until
+        return self._mode is LockMode.LOCAL
 
-    def _withdraw(self, wish: PendingLockRequest) -> None:
-        """Who asked was cancelled."""
-        if self._here.withdraw(wish):
+    # ------------------------------------------------------------------ the queues
+
+    def _start(self, what: int, target: LockTarget, lock: RangeLock) -> PendingLockRequest:
+        self._last_ticket += 1
+        pending = PendingLockRequest(make_request(what, self._last_ticket, target, lock))
+        if self.answers_locally:
+            self._local.submit(pending)
+        else:
+            self._unsent.append(pending)
+            self._send_wakeup.unpark_all()
+        return pending
+
+    def _requeue(self, requests: Iterable[PendingLockRequest]) -> None:
+        """Put requests at the front of the queue, except those whose caller was cancelled."""
+        wanted = [each for each in requests if each.request[0] == FREE or not each.abandoned]
+        self._unsent.extendleft(reversed(wanted))
+
+    def _withdraw(self, pending: PendingLockRequest) -> None:
+        """Drop a cancelled request. If it is in flight, `_on_result` drops it instead."""
+        if self._local.withdraw(pending):
             return
-        if wish in self._asks:
-            self._asks.remove(wish)
-        elif self._waits.pop(wish.asked[1], None) is not None:
-            self._leave(wish)
-        # else it is under way, and its answer finds nobody
+        if pending in self._unsent:
+            self._unsent.remove(pending)
+        elif self._blocked.pop(pending.ticket, None) is not None:
+            self._leave_leader_queue(pending)
 
-    def _leave(self, wish: PendingLockRequest) -> None:
-        """Take a wish out of the home's queue."""
-        self._asks.append(PendingLockRequest((LEAVE, *wish.asked[1:])))
-        self._work.unpark_all()
+    def _leave_leader_queue(self, pending: PendingLockRequest) -> None:
+        self._unsent.append(PendingLockRequest((LEAVE, *pending.request[1:])))
+        self._send_wakeup.unpark_all()
 
-    # ------------------------------------------------------------------ sessions
+    def _fail_requests(self, error: FsError) -> None:
+        for pending in (*self._in_flight, *self._unsent):
+            pending.resolve(error)
+        self._in_flight = []
+        self._unsent.clear()
 
-    def _opened(self) -> None:
-        self._work.unpark_all()
-        self._queued.unpark_all()
+    def _report_now(self) -> None:
+        self._report = LockReport.DUE
+        self._send_wakeup.unpark_all()
 
-    def _asked(self) -> None:
-        """The home wants to know what we have."""
-        self._known, self._wanted = False, True
-        self._work.unpark_all()
+    def _on_opened(self) -> None:
+        self._send_wakeup.unpark_all()
+        self._poll_wakeup.unpark_all()
 
-    def _fenced(self, _held: bool, _inos: set[int]) -> None:
-        """What we had is gone; who waits without having lost anything goes on waiting."""
-        for place, lock in [*self._here.table.held()]:
-            self.lost.put(place, lock)
-        waiting = [*self._here.drain(), *self._sent, *self._waits.values(), *self._asks]
-        waiting.sort(key=lambda wish: wish.asked[1])
-        self._here = LocalLocks()
-        self._asks.clear()
-        self._sent, self._waits = [], {}
-        self._lent, self._known, self._wanted = 0, True, False
+    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
+        """Mark all locks as lost. Requests of owners that lost nothing go to the next session."""
+        for target, lock in [*self._local.table.held()]:
+            self.lost.put(target, lock)
+        waiting = [*self._local.drain(), *self._in_flight, *self._blocked.values(), *self._unsent]
+        waiting.sort(key=lambda pending: pending.ticket)
+        self._local = LocalLocks()
+        self._unsent.clear()
+        self._in_flight, self._blocked = [], {}
+        if self._mode is LockMode.LENT:
+            self._mode = LockMode.REMOTE
+        self._report = LockReport.CURRENT
         self._poll.cancel()
-        ended = self._standing.ended
-        for wish in waiting:
-            place, lock = parts(0, wish.asked)
-            if ended or any(other.owner == lock.owner for other in self.lost.at(place)):
-                wish.resolve(
-                    FsError(ended or "the session was lost, and its locks were released", errno.EIO)
-                )
-            elif not wish.abandoned:
-                self._asks.append(wish)
+        ended = self._state.end_reason
+        for pending in waiting:
+            target, lock = parts(0, pending.request)
+            if ended or any(other.owner == lock.owner for other in self.lost.at(target)):
+                why = ended or "the session was lost, and its locks were released"
+                pending.resolve(FsError(why, errno.EIO))
+            elif not pending.abandoned:
+                self._unsent.append(pending)
 
-    # ------------------------------------------------------------------ the requests
+    # ------------------------------------------------------------------ the request task
 
-    async def run(self) -> None:
-        """Send what is asked for; until cancelled."""
-        standing = self._standing
+    async def send_requests(self) -> None:
+        """Work off the unsent requests and the due reports, until cancelled."""
+        state = self._state
         while True:
-            idle = not (self._asks or self._wanted)
-            if standing.over or idle or not standing.recovery.recovered:
-                await self._work.park()
-            elif self._is_lent or (self._is_apart and not self._wanted):
+            due = self._report is LockReport.DUE
+            if not (state.active and state.recovery.recovered and (self._unsent or due)):
+                await self._send_wakeup.park()
+            elif self._is_lent or (self._is_standalone and not due):
                 try:
-                    if self._is_lent and not standing.freshness.now:
-                        await standing.wait_fresh(self._clock.monotonic() + standing.deadline)
+                    if self._is_lent and not state.freshness.is_fresh:
+                        await state.wait_fresh(self._clock.monotonic() + state.deadline)
                         continue
                 except FsError as e:
-                    self._refuse(e)
-                self._wanted = False
-                while self._asks:
-                    self._here.do(self._asks.popleft())
+                    self._fail_requests(e)
+                if self._report is LockReport.DUE:  # The report waits for the end of the loan.
+                    self._report = LockReport.STALE
+                while self._unsent:
+                    self._local.submit(self._unsent.popleft())
             else:
                 await self._send()
 
     async def _send(self) -> None:
-        """One request, until it is answered."""
-        standing = self._standing
-        if self._lent or self._apart > float("-inf"):  # others may have locks from now on
-            self._lent, self._apart, self._known = 0, float("-inf"), False
-            self._again(self._here.drain())
-        whole = not self._known
-        if whole:
-            self._told += 1
-            self._wanted = False
-            asks = tuple(make_request(HAVE, 0, *held) for held in self._here.table.held())
+        """Send a report if one is needed, or else unsent requests, and retry until the reply."""
+        state = self._state
+        if self._mode is not LockMode.REMOTE:  # Other sessions may have locks from now on.
+            self._mode, self._report = LockMode.REMOTE, LockReport.STALE
+            self._requeue(self._local.drain())
+        is_report = self._report is not LockReport.CURRENT
+        if is_report:
+            self._report = LockReport.STALE
+            self._reports_sent += 1
+            items = tuple(make_request(HAVE, 0, *held) for held in self._local.table.held())
         else:
-            self._wanted = False
-            self._sent = [self._asks.popleft() for _ in range(min(MAX_REQUESTS, len(self._asks)))]
-            asks = tuple(wish.asked for wish in self._sent)
-            if not asks:
-                return
-        self._no += 1
-        book = self._book if whole else 0
-        generation, give_up, attempt = standing.generation, self._clock.monotonic(), 0
-        give_up += standing.deadline
-        while generation == standing.generation and not standing.over:
-            request = (standing.volume, standing.sid, self._no, standing.view.seq, book, asks)
+            count = min(MAX_REQUESTS, len(self._unsent))
+            self._in_flight = [self._unsent.popleft() for _ in range(count)]
+            items = tuple(pending.request for pending in self._in_flight)
+        self._last_number += 1
+        table_id = self._leader_table_id if is_report else 0
+        generation, give_up, attempt = state.generation, self._clock.monotonic() + state.deadline, 0
+        while state.is_current(generation):
+            args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
             try:
-                outcomes, epoch, seq, news, owner = await standing.router.ask(
-                    "vol.lock", request, timeout=ATTEMPT_TIMEOUT
+                results, epoch, seq, received, leader = await state.router.ask(
+                    "vol.lock", args, timeout=ATTEMPT_TIMEOUT
                 )
-                standing.router.note_leader(owner)
-                if not await self._see(seq, news, generation):
+                state.router.note_leader(leader)
+                if not await self._catch_up(seq, received, generation):
                     return
             except Fenced as e:
-                standing.lose(str(e), generation)
+                state.lose(str(e), generation)
             except UnknownMethod:
-                self._go_apart()
+                self._fall_back_to_local()
                 return
             except DfsError as e:
-                log.debug("locks of volume %s: %s", standing.volume.hex(), e)
+                log.debug("locks of volume %s: %s", state.volume.hex(), e)
                 if self._clock.monotonic() > give_up:
-                    self._known, self._wanted = False, True  # who knows what became of it
-                    self._refuse(standing.router.no_quorum(standing.deadline, e))
+                    self._report = LockReport.DUE  # The outcome of the request is unknown.
+                    self._fail_requests(state.router.no_quorum(state.deadline, e))
                     return
                 attempt += 1
-                await standing.router.back_off(attempt)
+                await state.router.back_off(attempt)
             else:
-                self._landed(outcomes, epoch, whole=whole)
+                self._on_reply(results, epoch, is_report)
                 return
 
-    async def _see(self, seq: int, news: Entries, generation: int) -> bool:
-        """Until the view has what was committed by then; whether the session is still that one."""
-        standing = self._standing
-        if generation == standing.generation and not standing.over:
-            await standing.absorb(news)
-        while generation == standing.generation and not standing.over:
-            if standing.view.seq >= seq:
+    async def _catch_up(self, seq: int, received: Entries, generation: int) -> bool:
+        """Advance the view to entry `seq`; returns False if the session has ended."""
+        state = self._state
+        if state.is_current(generation):
+            await self._follower.absorb(received)
+        while state.is_current(generation):
+            if state.view.seq >= seq:
                 return True
-            await standing.freshness.look().wait()
+            await state.freshness.request_refresh().wait()
         return False
 
-    def _landed(self, outcomes: tuple[LockResult, ...] | None, epoch: int, *, whole: bool) -> None:
-        sent, self._sent = self._sent, []
-        if outcomes is None:
-            self._known, self._wanted, self._book = False, True, epoch
-            self._again(sent)
+    def _on_reply(self, results: Sequence[LockResult] | None, epoch: int, is_report: bool) -> None:
+        sent, self._in_flight = self._in_flight, []
+        if results is None:  # The leader needs a report first, and `epoch` is the ID of its table.
+            self._report, self._leader_table_id = LockReport.DUE, epoch
+            self._requeue(sent)
             return
-        if whole:  # it knows nobody who waits
-            self._known = True
-            waits, self._waits = self._waits, {}
-            self._again(waits.values())
+        if is_report:  # The leader has dropped this session's blocked requests.
+            self._report = LockReport.CURRENT
+            blocked, self._blocked = self._blocked, {}
+            self._requeue(blocked.values())
             return
-        for wish, outcome in zip(sent, outcomes, strict=True):
-            self._answered(wish, outcome)
-        if epoch and self._waits:  # one of them has his turn, and was not told: so ask again
-            self._asked()
-        else:
-            self._lent = epoch
+        for pending, result in zip(sent, results, strict=True):
+            self._on_result(pending, result)
+        if epoch and self._blocked:  # A grant has not arrived yet, so the local table is wrong.
+            self._report_now()
+        elif epoch:
+            self._mode, self._lent_epoch = LockMode.LENT, epoch
 
-    def _answered(self, wish: PendingLockRequest, outcome: LockResult) -> None:
-        what, ticket = wish.asked[:2]
-        place, lock = parts(0, wish.asked)
-        table = self._here.table
+    def _on_result(self, pending: PendingLockRequest, result: LockResult) -> None:
+        what, table = pending.request[0], self._local.table
+        target, lock = parts(0, pending.request)
         if what == FREE:
-            table.drop(place, lock)
+            table.drop(target, lock)
         elif what == LEAVE:
-            if outcome != DONE:  # it was granted meanwhile
-                self._asked()
-        elif what == TEST or outcome not in (DONE, QUEUED):
-            if place.flock and what != TEST:
-                table.drop(place, lock)
-            wish.decide(outcome)
-        elif outcome == QUEUED:
-            if place.flock:
-                table.drop(place, lock)
-            if wish.abandoned:
-                self._leave(wish)
-                return
-            self._waits[ticket] = wish
-            self._poll.cancel()
-            self._queued.unpark_all()
-        elif wish.abandoned:
-            self._asked()
+            if result != DONE:  # The lock was granted first. A report without it releases it.
+                self._report_now()
+        elif what == TEST:
+            pending.decide(result)
+        elif result == DONE and pending.abandoned:
+            self._report_now()
+        elif result == DONE:
+            table.put(target, lock)
+            pending.decide(DONE)
         else:
-            table.put(place, lock)
-            wish.decide(DONE)
+            if target.flock:  # Converting an `flock` lock releases the old one first.
+                table.drop(target, lock)
+            if result != QUEUED:
+                pending.decide(result)
+            elif pending.abandoned:
+                self._leave_leader_queue(pending)
+            else:
+                self._blocked[pending.ticket] = pending
+                self._poll.cancel()  # The next poll includes this ticket.
+                self._poll_wakeup.unpark_all()
 
-    def _go_apart(self) -> None:
-        """The homes know no locks: they hold on this machine, as they did before."""
-        self._apart = self._clock.monotonic() + APART
-        self._known, self._wanted = False, False
-        waits, self._waits = self._waits, {}
-        sent, self._sent = self._sent, []
-        self._again([*waits.values(), *sent])
+    def _fall_back_to_local(self) -> None:
+        self._mode, self._report = LockMode.FALLBACK, LockReport.STALE
+        self._fallback_until = self._clock.monotonic() + FALLBACK_SECONDS
+        self._requeue([*self._blocked.values(), *self._in_flight])
+        self._in_flight, self._blocked = [], {}
 
-    def _refuse(self, error: FsError) -> None:
-        """Nobody can tell: whoever asked is told so."""
-        for wish in (*self._sent, *self._asks):
-            wish.resolve(error)
-        self._sent = []
-        self._asks.clear()
+    # ------------------------------------------------------------------ the grant task
 
-    # ------------------------------------------------------------------ turns
-
-    async def follow(self) -> None:
-        """Ask whose turn it is, as long as somebody waits; until cancelled."""
-        standing = self._standing
+    async def poll_grants(self) -> None:
+        """Poll the leader while requests are blocked, until cancelled."""
+        state = self._state
         attempt = 0
         while True:
-            if standing.over or not self._waits or not self._known:
-                await self._queued.park()
+            if not (state.active and self._blocked and self._report is LockReport.CURRENT):
+                await self._poll_wakeup.park()
                 continue
-            generation = standing.generation
-            with trio.CancelScope() as self._poll:  # until somebody else waits, too
+            generation = state.generation
+            with trio.CancelScope() as self._poll:
                 try:
-                    await self._take_turns()
+                    await self._poll_once()
                     attempt = 0
                 except Fenced as e:
-                    standing.lose(str(e), generation)
+                    state.lose(str(e), generation)
                 except DfsError as e:
-                    log.debug("locks of volume %s: %s", standing.volume.hex(), e)
+                    log.debug("locks of volume %s: %s", state.volume.hex(), e)
                     if isinstance(e, UnknownMethod):
-                        self._asked()
+                        self._report_now()
                     attempt += 1
-                    await standing.router.back_off(attempt)
+                    await state.router.back_off(attempt)
 
-    async def _take_turns(self) -> None:
-        standing, generation, told = self._standing, self._standing.generation, self._told
-        question: tuple[Any, ...] = (standing.volume, standing.sid, standing.view.seq)
-        question += (tuple(self._waits), POLL)
-        found, seq, news, owner = await standing.router.ask(
-            "vol.granted", question, timeout=POLL + ATTEMPT_TIMEOUT
+    async def _poll_once(self) -> None:
+        state, generation, reports = self._state, self._state.generation, self._reports_sent
+        args = (state.volume, state.sid, state.view.seq, tuple(self._blocked), POLL_WAIT)
+        decided, seq, received, leader = await state.router.ask(
+            "vol.granted", args, timeout=POLL_WAIT + ATTEMPT_TIMEOUT
         )
-        standing.router.note_leader(owner)
-        if found is None and told == self._told:
-            self._asked()
-            await standing.router.back_off(8)
-        if not found or not await self._see(seq, news, generation):
+        state.router.note_leader(leader)
+        if decided is None and reports == self._reports_sent:  # The leader needs a report.
+            self._report_now()
+            await state.router.back_off(8)
+        if not decided or not await self._catch_up(seq, received, generation):
             return
-        if told != self._told or not self._known:
-            return  # what we tell, or have told since, has it no more
-        for ticket, granted in found:
-            wish = self._waits.pop(ticket, None)
-            if wish is not None and granted:
-                self._here.table.put(*parts(0, wish.asked))
-            if wish is not None:
-                wish.decide(DONE if granted else errno.EDEADLK)
+        if reports != self._reports_sent or self._report is not LockReport.CURRENT:
+            return  # A report omits these grants, and the leader releases what a report omits.
+        for ticket, granted in decided:
+            if (pending := self._blocked.pop(ticket, None)) is not None:
+                if granted:
+                    self._local.table.put(*parts(0, pending.request))
+                pending.decide(DONE if granted else errno.EDEADLK)

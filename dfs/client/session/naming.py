@@ -1,4 +1,4 @@
-"""Who uses a volume, as its sessions tell: refusals and `dfs volume delete` name them by it."""
+"""Session names, which identify a volume's users in errors and in `dfs volume delete`."""
 
 import os
 import re
@@ -9,33 +9,30 @@ from dfs.client.locality import machine_name
 
 _SINCE = "%Y-%m-%d %H:%M:%S UTC"
 _PROCESS = re.compile(r" \(process \d+, since ([^)]*)\)$")
-LISTED = 3  # of many sessions
-MOST = 120  # characters of what it is; a session's name has at most 256 in all
+LISTED = 3  # sessions named in a summary
+MAX_DESCRIPTION = 120  # characters; a whole session name has at most 256
 
 
 def make_session_name(what: str, now: int) -> str:
-    """A session's name: what has the volume open, where, as which process and since when.
-
-    `what`: a command, or a mount and its place; `now`: wall clock, ns.
-    """
-    if len(what) > MOST:
-        what = f"{what[: MOST // 2]}...{what[-MOST // 2 :]}"
+    """Name a session after a command or mount, its host, its process and the time `now` (ns)."""
+    if len(what) > MAX_DESCRIPTION:
+        what = f"{what[: MAX_DESCRIPTION // 2]}...{what[-MAX_DESCRIPTION // 2 :]}"
     since = datetime.fromtimestamp(now / 1e9, UTC).strftime(_SINCE)
     return f"{what} on {machine_name()[:64]} (process {os.getpid()}, since {since})"
 
 
 def session_start_time(name: str) -> int:
-    """When a session was opened, in ns, as its name tells to the second; 0 if it does not."""
+    """The start time in a session's name, in ns and accurate to a second; 0 if it has none."""
     match = _PROCESS.search(name)
     try:
         since = datetime.strptime(match[1] if match else "", _SINCE).replace(tzinfo=UTC)
-    except ValueError:  # programs call themselves as they like
+    except ValueError:  # A program may choose any name.
         return 0
     return int(since.timestamp()) * 10**9
 
 
 def summarize_sessions(names: Sequence[str]) -> str:
-    """Sessions in a line for people, the last first: `dfs put on a, mount /m on b and 2 more`."""
+    """Summarize names in one line, last first: `dfs put on a, mount /m on b and 2 more`."""
     kinds = list(dict.fromkeys(_PROCESS.sub("", name) for name in reversed(names)))
     more = len(kinds) - LISTED
     return ", ".join(kinds[:LISTED]) + (f" and {more} more" if more > 0 else "")

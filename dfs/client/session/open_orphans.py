@@ -1,4 +1,4 @@
-"""What other sessions have open of files without a name, asked of the volume's home."""
+"""Asking the leader which orphans (files without a name) other sessions still have open."""
 
 from typing import NamedTuple
 
@@ -8,32 +8,34 @@ from dfs.errors import DfsError, UnknownMethod
 
 
 class OpenOrphans(NamedTuple):
-    """An answer of `vol.held`."""
+    """The reply to `vol.held`."""
 
-    caught_up: bool  # whether all have read as far as was asked; else the rest says nothing
-    all_writers_report: bool  # whether everybody who writes tells what he has open
-    inos: frozenset[int]  # files that somebody has open; 0 for any
+    caught_up: bool  # All sessions have read the given entry. If not, the rest is meaningless.
+    all_writers_report: bool  # Every writing session reports its open orphans.
+    inos: frozenset[int]  # the open orphans; 0 means that any may be open
 
     def allows_deleting(self, ino: int) -> bool:
-        """Whether nobody has a file open that is without a name since before the question."""
+        """Whether a file that was already an orphan before the request is closed everywhere."""
         return self.caught_up and ino not in self.inos and 0 not in self.inos
 
 
-async def query_open_orphans(standing: SessionState, seq: int) -> OpenOrphans | None:
+async def query_open_orphans(state: SessionState, seq: int) -> OpenOrphans | None:
     """See `Session.query_open_orphans`."""
-    homes, give_up = standing.router, standing.clock.monotonic() + standing.deadline
+    router, give_up = state.router, state.clock.monotonic() + state.deadline
     attempt = 0
     while True:
         try:
-            request = (standing.volume, standing.sid, seq)
-            read, told, inos, _ = await homes.ask("vol.held", request, timeout=ATTEMPT_TIMEOUT)
+            request = (state.volume, state.sid, seq)
+            caught_up, all_report, inos, _ = await router.ask(
+                "vol.held", request, timeout=ATTEMPT_TIMEOUT
+            )
         except UnknownMethod:
             return None
         except DfsError as e:
-            standing.check()
-            if standing.clock.monotonic() > give_up:
-                raise homes.no_quorum(standing.deadline, e) from e
+            state.check()
+            if state.clock.monotonic() > give_up:
+                raise router.no_quorum(state.deadline, e) from e
             attempt += 1
-            await homes.back_off(attempt)
+            await router.back_off(attempt)
         else:
-            return OpenOrphans(read, told, frozenset(inos))
+            return OpenOrphans(caught_up, all_report, frozenset(inos))

@@ -1,4 +1,4 @@
-"""Who else is there: the sessions that the journal shows open."""
+"""The sessions that are open on a volume, according to its journal."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,38 +8,36 @@ from dfs.volume import entries
 
 
 class OpenSessions:
-    """Sessions open for writing and for reading, followed through control entries.
+    """Tracks the open sessions through the journal's control entries.
 
-    Known only once the journal was seen from a place where one can tell: its beginning, or a
-    checkpoint entry, which repeats the home's control state.
+    The set is known only after the genesis entry or a checkpoint entry, which lists all sessions.
     """
 
-    __slots__ = ("_holders", "_known", "_sids")
+    __slots__ = ("_known", "_reporters", "_writers")
 
     def __init__(self) -> None:
-        """Nothing is known."""
-        self._sids: set[SessionId] = set()  # that write
-        self._holders: set[SessionId] = set()  # that tell which files without a name they have open
+        self._writers: set[SessionId] = set()
+        self._reporters: set[SessionId] = set()  # sessions that report their open orphans
         self._known = False
 
     def forget(self) -> None:
-        """The journal was skipped: nothing is known any more."""
-        self._sids.clear()
-        self._holders.clear()
+        """Make the set unknown, because entries were skipped."""
+        self._writers.clear()
+        self._reporters.clear()
         self._known = False
 
     def note(self, entry: entries.JournalEntry) -> None:
-        """Follow one entry."""
+        """Process the next journal entry."""
         kind, _, body = entry
         if kind == entries.SESSION:
             self._add(body)
         elif ended := entries.closed(entry):
-            self._sids.difference_update(ended)
-            self._holders.difference_update(ended)
+            self._writers.difference_update(ended)
+            self._reporters.difference_update(ended)
         elif kind == entries.GENESIS:
             self._known = True
         elif kind == entries.CHECKPOINT and not self._known:
-            # Control state of the home: (version, params, ((sid, mode, nonce, ...), ...), ...)
+            # The leader's control state: (version, params, ((sid, mode, nonce, ...), ...), ...)
             for session in body[2][2]:
                 self._add(session)
             self._known = True
@@ -47,17 +45,14 @@ class OpenSessions:
     def _add(self, session: Sequence[Any]) -> None:
         sid, mode, nonce, *_ = session
         if mode != "ro":
-            self._sids.add(sid)
+            self._writers.add(sid)
         if nonce.startswith(entries.REPORTS_ORPHANS):
-            self._holders.add(sid)
+            self._reporters.add(sid)
 
-    def only(self, sid: SessionId) -> bool:
-        """Whether this is known to be the only one that writes."""
-        return self._known and self._sids == {sid}
+    def is_only_writer(self, sid: SessionId) -> bool:
+        """Whether `sid` is known to be the only session open for writing."""
+        return self._known and self._writers == {sid}
 
-    def company(self, sid: SessionId) -> bool:
-        """Whether another one may have files open, and go on when they lose their names.
-
-        Those of older programs cannot.
-        """
-        return not self._known or not self._holders <= {sid}
+    def has_peers(self, sid: SessionId) -> bool:
+        """Whether another session may keep unlinked files open, which older clients cannot."""
+        return not self._known or not self._reporters <= {sid}

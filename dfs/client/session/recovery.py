@@ -1,32 +1,26 @@
-"""Succession: whose place a client takes, and how whoever takes its own finds it.
+"""Session recovery: a restarted client takes over from the sessions of its dead predecessor.
 
-Whoever starts something again after a crash would be kept waiting by what is left of it at the
-volume's home, for 15 s.  If he knows that the process is dead, he names its sessions by their
-nonces, and they end at once (`metadata/leader/README.md`).
+Those sessions would block it for 15 s. A client that knows the old process is dead names them by
+their nonces, and the leader ends them at once (`metadata/leader/README.md`).
 """
 
 from collections.abc import Sequence
 from typing import Any
 
-LastCommit = tuple[
-    Any, ...
-]  # of the last commit in the journal: (no, seq, verdicts); (): not known
+# A session's last commit in the journal: (request number, seq, results), or () if it is unknown.
+LastCommit = tuple[Any, ...]
 
 
 class SessionRecovery:
-    """Takes the place of nobody, and leaves no trace; see `dfs.fuse.session_files` for one that does.
+    """The default has no predecessors and records nothing; see `dfs.fuse.session_files`."""
 
-    `before` are the nonces of sessions that are over once the next one is opened, `last_commits` what
-    is known then of each of them.
-    """
-
-    predecessors: tuple[bytes, ...] = ()
-    last_commits: Sequence[LastCommit] = ()
-    recovered = True  # False while this client may have open whatever those had, and cannot tell
+    predecessors: tuple[bytes, ...] = ()  # nonces of the sessions that the next open ends
+    last_commits: Sequence[LastCommit] = ()  # of those sessions, known after the open
+    recovered = True  # False until this client knows its predecessors' open files and locks
 
     def before_open(self, nonce: bytes) -> None:
-        """A session is about to be opened under this nonce."""
+        """Called before an open request with this nonce is sent."""
 
     def after_open(self, outcomes: Sequence[LastCommit]) -> None:
-        """It is open."""
+        """Called when the session is open, with the last commits of the predecessors."""
         self.predecessors, self.last_commits = (), outcomes

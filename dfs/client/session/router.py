@@ -1,4 +1,4 @@
-"""Asking the homes of a volume: the owner first, another one when that fails."""
+"""Routing a client's requests to the leader of a volume, with failover to the other replicas."""
 
 import errno
 from collections.abc import Callable
@@ -28,103 +28,103 @@ from dfs.rpc.hedging import HEAD_START
 from dfs.rpc.latency import MARGIN, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 
-ATTEMPT_TIMEOUT = 3.0  # seconds one home is given to answer, unless it has been slow lately
+ATTEMPT_TIMEOUT = 3.0  # seconds for one replica to reply, unless it was recently slow
 # The leader answers these as soon as it can, apart from `waits`, so they show how busy it is.
 MEASURED = frozenset(("vol.commit", "vol.watch", "vol.follow"))
 PROBED = MEASURED | {"vol.open", "vol.succeed"}  # a timeout of these is followed by a ping
-PROBE = 5.0  # seconds between pings to a home that lets requests time out
-BUSY = 0.75  # seconds of latency; the estimate of a home that hangs is below that at the timeout
-ALIVE_MARGIN = 1.0  # seconds after we asked: a session heard of later than that has not just died
+PING_INTERVAL = 5.0  # seconds between pings to a replica whose requests time out
+BUSY = 0.75  # seconds of latency; the estimate for a hung node is still lower at the timeout
+ALIVE_MARGIN = 1.0  # seconds; see `blocker_is_alive`
 
 
 def blocker_is_alive(e: InUse, began: float, now: float) -> bool:
-    """Whether the session that is in the way was heard of since we `began` to ask.
+    """Whether the session that `e` names has contacted the leader since the time `began`.
 
-    Otherwise it may be dead: the home closes it for us when it was silent for longer than any
-    delegation lasts.
+    If not, its client may be dead, and the leader closes the session once any lease has expired.
     """
     silence = e.details[1] if len(e.details) > 1 else None
     return silence is not None and now - silence > began + ALIVE_MARGIN
 
 
 class VolumeRouter:
-    """Where a session's next request goes.
+    """Chooses the node for each request about one volume, and sends the request.
 
-    Any home answers for its volume, by forwarding if need be; asking the owner saves that hop.
-    Timeouts are those of a cluster that is not busy; they grow as `dfs.rpc.latency` describes.
+    Every replica forwards requests to the leader; asking the leader directly saves that hop. The
+    timeouts that callers pass suit an idle cluster, and grow as `dfs.rpc.latency` describes.
     """
 
     def __init__(self, cluster: Cluster, volume: bytes) -> None:
-        """Know no owner yet."""
         self._cluster = cluster
         self._volume = volume
-        self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
+        self._unresponsive = unresponsive_nodes_of(cluster.rpc, cluster.clock)
         self._latencies = latencies_of(cluster.rpc, cluster.clock)
         self._now = cluster.clock.monotonic
         self.leader: int | None = None
-        self._timed_out: int | None = None  # the last owner, if all it did wrong was to be late
+        self._timed_out: int | None = None  # the last leader, if it only failed by timing out
         self._rotation = 0
-        self._map: ClusterMap | None = None  # which `_numbers` are of
-        self._numbers: tuple[int, ...] = ()
-        self._refused: set[int] = set()  # homes that have nothing to do with us
-        self._told: int | None = None  # whom a node that is no home named instead
+        self._map: ClusterMap | None = None  # the map from which `_replicas` was computed
+        self._replicas: tuple[int, ...] = ()
+        self._denied_by: set[int] = set()  # replicas that answered `Forbidden`
+        self._redirect: int | None = None  # the node that a `NotHome` error named
 
-    def numbers(self) -> tuple[int, ...]:
-        """Numbers of the homes, by the newest map; while they move the new ones, then the old."""
+    def replicas(self) -> tuple[int, ...]:
+        """The node numbers of the volume's replicas; during a move, the old ones come last."""
         current = self._cluster.get_map()
         if current is not self._map:
             old = current.old_replicas(METADATA, partition_of(digest(self._volume)))
-            self._numbers = tuple(dict.fromkeys((*current.volume_replicas(self._volume), *old)))
+            self._replicas = tuple(dict.fromkeys((*current.volume_replicas(self._volume), *old)))
             self._map = current
-        return self._numbers
+        return self._replicas
+
+    numbers = replicas  # COMPAT(0.1)
 
     @property
     def latency(self) -> float:
-        """Seconds that slow answers took lately: the owner's, or any home's if none is known."""
-        current, homes = self._cluster.get_map(), self.numbers()
-        if self.leader in homes:
-            homes = (self.leader,)
-        return max(self._latencies.of(current.address(METADATA, home)).seconds for home in homes)
+        """The leader's recent latency in seconds, or the slowest replica's if none is known."""
+        current, replicas = self._cluster.get_map(), self.replicas()
+        if self.leader in replicas:
+            replicas = (self.leader,)
+        return max(self._latencies.of(current.address(METADATA, node)).seconds for node in replicas)
 
     def stretch(self, seconds: float) -> float:
-        """A pause or a timeout of so many seconds, lengthened while the volume's homes are slow."""
+        """Lengthen a pause or a timeout while the leader is slow."""
         return max(seconds, MARGIN * self.latency)
 
     def _choose(self) -> tuple[int, str, int]:
-        """Whom to ask now: number and address of a node, and the epoch of the map that has them."""
-        current, home = self._cluster.get_map(), self.leader
-        if self._told is not None:
-            home, self._told = self._told, None
-        elif home is None or home not in self.numbers():
-            home = self._busy_owner()
-            home = self._in_turn() if home is None else home
-        return home, current.address(METADATA, home), current.epoch
+        """The number and address of the node to ask next, and the epoch of the map used."""
+        current, node = self._cluster.get_map(), self.leader
+        if self._redirect is not None:
+            node, self._redirect = self._redirect, None
+        elif node is None or node not in self.replicas():
+            node = self._busy_leader()
+            node = self._next_replica() if node is None else node
+        return node, current.address(METADATA, node), current.epoch
 
-    def _busy_owner(self) -> int | None:
-        """The owner whose answer timed out, if it has since proved to be alive and very busy.
+    def _busy_leader(self) -> int | None:
+        """The leader that timed out, if it has since proved to be alive and very busy.
 
-        Another home would only forward the request to it, which takes even longer.
+        Another replica would only forward the request to that leader, which takes even longer.
         """
-        home = self._timed_out
-        if home is None or home not in self.numbers():
+        node = self._timed_out
+        if node is None or node not in self.replicas():
             return None
-        address = self._cluster.get_map().address(METADATA, home)
-        return home if self._latencies.of(address).seconds > BUSY else None
+        address = self._cluster.get_map().address(METADATA, node)
+        return node if self._latencies.of(address).seconds > BUSY else None
 
-    def _in_turn(self) -> int:
-        """A home while the owner is not known: each in its turn, who was silent lately last."""
-        homes = self.numbers()
-        at = self._rotation % len(homes)
-        homes = (*homes[at:], *homes[:at])
-        if not self._silence:
-            return homes[0]
-        avoids = self._silence.avoids
-        return next((home for home in homes if not avoids(METADATA, home)), homes[0])
+    def _next_replica(self) -> int:
+        """The next replica in rotation, preferring those that were not recently unresponsive."""
+        replicas = self.replicas()
+        at = self._rotation % len(replicas)
+        replicas = (*replicas[at:], *replicas[:at])
+        if not self._unresponsive:
+            return replicas[0]
+        avoids = self._unresponsive.avoids
+        return next((node for node in replicas if not avoids(METADATA, node)), replicas[0])
 
-    def note_leader(self, owner: int | None) -> None:
-        """An answer named the owner (None or negative: it does not know)."""
-        if owner is not None and owner >= 0:
-            self.leader, self._timed_out = owner, None
+    def note_leader(self, leader: int | None) -> None:
+        """Record the leader that a reply named; None or a negative number means unknown."""
+        if leader is not None and leader >= 0:
+            self.leader, self._timed_out = leader, None
 
     async def ask(
         self,
@@ -135,167 +135,160 @@ class VolumeRouter:
         waits: float = 0.0,
         priority: int = Priority.NORMAL,
     ) -> Any:
-        """One attempt at one home; a failure makes the next attempt go to another one.
+        """Make one attempt at one node; after a failure, the next attempt goes to another.
 
-        `waits`: the seconds of `timeout` that the home may take on purpose.
+        `waits` is the part of `timeout` for which the leader may hold the request on purpose.
         """
-        home, address, epoch = self._choose()
+        node, address, epoch = self._choose()
         timeout = waits + self._latencies.of(address).stretch(timeout - waits)
-        due = self._due(method, home) + waits
+        start = self._latency_start(method, node) + waits
         try:
-            # `call`, not a wait for `launch`: it takes its request back when the task is cancelled.
+            # Unlike a wait for a callback, `call` withdraws the request on cancellation.
             result, _ = await self._cluster.rpc.call(
                 address, method, args, timeout=timeout, priority=priority, epoch=epoch
             )
         except DfsError as e:
-            self._measure(method, address, due, e)
-            self._failed(home, e)
-            await self._learn(home, e)
+            self._measure(method, address, start, e)
+            self._note_failure(node, e)
+            await self._learn(node, e)
             raise
-        self._measure(method, address, due, result)
-        self._silence.answered(METADATA, home)
-        self._refused.clear()
+        self._measure(method, address, start, result)
+        self._unresponsive.answered(METADATA, node)
+        self._denied_by.clear()
         return result
 
-    def _due(self, method: str, home: int) -> float:
-        """The time from which the latency of a request counts; infinity if it is not measured.
+    def _latency_start(self, method: str, node: int) -> float:
+        """The time from which a request's latency counts; infinity if it is not measured.
 
-        A request that another home forwards may wait for a failover, which is no sign of load.
+        A forwarded request may wait for a failover, which is no sign of load.
         """
-        return self._now() if home == self.leader and method in MEASURED else inf
+        return self._now() if node == self.leader and method in MEASURED else inf
 
-    def _measure(self, method: str, address: str, due: float, answer: object) -> None:
-        """Learn a home's latency from its answer, or from a ping if the request has timed out."""
-        if isinstance(answer, DeadlineExceeded) and method in PROBED:
-            self._latencies.probe(self._cluster.rpc, address, every=PROBE)
-        elif not isinstance(answer, DfsError):
-            self._latencies.of(address).note(self._now() - due)
+    def _measure(self, method: str, address: str, start: float, reply: object) -> None:
+        """Update a node's latency from its reply, or with a ping if the request timed out."""
+        if isinstance(reply, DeadlineExceeded) and method in PROBED:
+            self._latencies.probe(self._cluster.rpc, address, every=PING_INTERVAL)
+        elif not isinstance(reply, DfsError):
+            self._latencies.of(address).note(self._now() - start)
 
     async def ask_any(
         self, method: str, args: tuple[Any, ...], *, timeout: float, waits: float = 0.0
     ) -> Any:
-        """`ask`, and the next home as well whenever one was silent for `HEAD_START`.
+        """A hedged `ask` for idempotent requests: also ask the next replica after `HEAD_START`.
 
-        For what may be done twice.  The first answer counts, and of failures the last home's.
-        `waits`: seconds that a home takes on purpose.
+        The first reply counts. A timeout or connection error counts only from the last node asked.
         """
-        answers: list[tuple[int, Any]] = []
-        news = trio.lowlevel.ParkingLot()
+        replies: list[tuple[int, Any]] = []
+        arrived = trio.lowlevel.ParkingLot()
         last = -1
 
-        def answered(home: int, at: str, due: float, answer: tuple[Any, Any] | DfsError) -> None:
-            self._measure(method, at, due, answer)
-            if home == last or not isinstance(answer, Unreachable | DeadlineExceeded):
-                answers.append((home, answer))
-                news.unpark_all()
+        def answered(node: int, at: str, start: float, reply: tuple[Any, Any] | DfsError) -> None:
+            self._measure(method, at, start, reply)
+            if node == last or not isinstance(reply, Unreachable | DeadlineExceeded):
+                replies.append((node, reply))
+                arrived.unpark_all()
 
-        for _ in self.numbers():
+        for _ in self.replicas():
             if last >= 0:
-                self._failed(last, DeadlineExceeded("silent"))
-                if self._busy_owner() == last:
+                self._note_failure(last, DeadlineExceeded("silent"))
+                if self._busy_leader() == last:
                     break
             last, address, epoch = self._choose()
             latency = self._latencies.of(address)
-            on_reply = partial(answered, last, address, self._due(method, last) + waits)
-            patience = waits + latency.stretch(timeout - waits)
+            on_reply = partial(answered, last, address, self._latency_start(method, last) + waits)
+            limit = waits + latency.stretch(timeout - waits)
             self._cluster.rpc.request(
-                address, method, args, timeout=patience, on_reply=on_reply, epoch=epoch
+                address, method, args, timeout=limit, on_reply=on_reply, epoch=epoch
             )
             with trio.move_on_after(waits + latency.stretch(HEAD_START)):
-                while not answers:
-                    await news.park()
-            if answers:
+                while not replies:
+                    await arrived.park()
+            if replies:
                 break
-        while not answers:
-            await news.park()
-        home, answer = answers[0]
-        if isinstance(answer, DfsError):
-            self._failed(home, answer)
-            await self._learn(home, answer)
-            raise answer
-        self._silence.answered(METADATA, home)
-        self._refused.clear()
-        return answer[0]
+        while not replies:
+            await arrived.park()
+        node, reply = replies[0]
+        if isinstance(reply, DfsError):
+            self._note_failure(node, reply)
+            await self._learn(node, reply)
+            raise reply
+        self._unresponsive.answered(METADATA, node)
+        self._denied_by.clear()
+        return reply[0]
 
     @property
     def access_denied(self) -> bool:
-        """Whether too many homes refuse us for the others to be of use."""
-        homes = self.numbers()
-        return 2 * len(self._refused.intersection(homes)) >= len(homes)
+        """Whether so many replicas deny access that the others are not a majority."""
+        replicas = self.replicas()
+        return 2 * len(self._denied_by.intersection(replicas)) >= len(replicas)
 
     def ask_with_callback(
-        self,
-        method: str,
-        args: tuple[Any, ...],
-        *,
-        timeout: float,
-        then: Callable[[Any], None],
+        self, method: str, args: tuple[Any, ...], *, timeout: float, then: Callable[[Any], None]
     ) -> None:
-        """`ask` without a task that waits: calls `then` from the loop with the result or the error.
+        """`ask` without a task: the event loop later calls `then` with the result or error.
 
-        `then` is called once, never from inside; what a failure says about the map is left to the
-        next `ask`.  May raise `ConfigError` or `Unreachable` instead.
+        A failure does not update the map. The call may raise `ConfigError` or `Unreachable`.
         """
-        home, address, epoch = self._choose()
-        latency, due = self._latencies.of(address), self._due(method, home)
+        node, address, epoch = self._choose()
+        latency, start = self._latencies.of(address), self._latency_start(method, node)
 
-        def answered(answer: tuple[Any, Any] | DfsError) -> None:
-            self._measure(method, address, due, answer)
-            if not isinstance(answer, DfsError):
-                then(answer[0])
-                return
-            self._failed(home, answer)
-            then(answer)
+        def answered(reply: tuple[Any, Any] | DfsError) -> None:
+            self._measure(method, address, start, reply)
+            if isinstance(reply, DfsError):
+                self._note_failure(node, reply)
+                then(reply)
+            else:
+                then(reply[0])
 
         self._cluster.rpc.request(
             address, method, args, timeout=latency.stretch(timeout), on_reply=answered, epoch=epoch
         )
 
-    def _failed(self, home: int, error: DfsError) -> None:
-        """An attempt at `home` came to nothing, unless that is its answer: ask another one next.
+    def _note_failure(self, node: int, error: DfsError) -> None:
+        """Move on to another node, unless the error is the leader's answer.
 
-        What did not answer at all is asked last for a while, by everybody in the process.
+        For a while, all routers of the process ask an unresponsive node last.
         """
         if isinstance(error, Fenced | InUse | InvalidArgument):
             return
         if isinstance(error, Forbidden):
-            self._refused.add(home)
+            self._denied_by.add(node)
         if isinstance(error, Unreachable | DeadlineExceeded):
-            self._silence.failed(METADATA, home)
-        if home in (self.leader, self._timed_out):
-            self._timed_out = home if isinstance(error, DeadlineExceeded) else None
-        if self.leader == home:
-            homes = self.numbers()
+            self._unresponsive.failed(METADATA, node)
+        if node in (self.leader, self._timed_out):
+            self._timed_out = node if isinstance(error, DeadlineExceeded) else None
+        if self.leader == node:
+            replicas = self.replicas()
             self.leader = None
-            self._rotation = homes.index(home) + 1 if home in homes else 0
+            self._rotation = replicas.index(node) + 1 if node in replicas else 0
         elif self.leader is None:
             self._rotation += 1
 
-    async def _learn(self, home: int, error: DfsError) -> None:
-        """Take from a failure what it says about the map, and about who is the owner."""
+    async def _learn(self, node: int, error: DfsError) -> None:
+        """Update the cluster map and the next node to ask from an error."""
         if isinstance(error, StaleEpoch) and not self._cluster.learn(error):
             await self._cluster.refresh_map()
         elif isinstance(error, NotHome):
-            told = error.details[0] if error.details else None
-            if not isinstance(told, int) or told == home:
+            redirect = error.details[0] if error.details else None
+            if not isinstance(redirect, int) or redirect == node:
                 return
-            members = {node.number for node in self._cluster.get_map().nodes}
-            if told in members:
-                self._told = told
-            if told not in self.numbers():
+            members = {member.number for member in self._cluster.get_map().nodes}
+            if redirect in members:
+                self._redirect = redirect
+            if redirect not in self.replicas():
                 await self._cluster.refresh_map()
 
     async def back_off(self, attempt: int) -> None:
-        """Wait before another attempt: exponential, with jitter, half a second at most."""
+        """Sleep before a retry: exponential with jitter, and at most half a second."""
         await trio.sleep(
             self._cluster.random.uniform(0.5, 1.0) * min(0.5, 0.01 * 2 ** min(attempt, 8))
         )
 
     def no_quorum(self, deadline: float, last: DfsError | None = None) -> VolumeSilent:
-        """What to tell when nobody gave a confirmed answer for `deadline` seconds."""
-        homes = ", ".join(map(self._cluster.get_map().name_of, self.numbers()))
+        """The error to raise after `deadline` seconds without a confirmed reply."""
+        replicas = ", ".join(map(self._cluster.get_map().name_of, self.replicas()))
         error = VolumeSilent(
-            f"no quorum for volume {self._volume.hex()}: none of its replicas ({homes}) gave a"
+            f"no quorum for volume {self._volume.hex()}: none of its replicas ({replicas}) gave a"
             f" confirmed answer for {deadline:g} s; `dfs cluster status` shows which are up"
             + (f"; last: {last}" if last else ""),
             errno.EIO,

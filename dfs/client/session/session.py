@@ -1,22 +1,7 @@
-"""A session: what a client reads and changes a volume by.
+"""`Session`: the interface through which the rest of the client reads and changes a volume.
 
-Concurrency contract.  Everything runs on one trio loop, so code between two awaits is atomic.  Six
-tasks serve a session: *commit* (`Committer`: the only one that changes the volume, one request in
-flight), *watch* (`Watcher`: long poll; also the session's beat, and the only one that opens and
-reopens), *sync* (`Watcher`: confirmed reads on demand), *stall* (`StallMonitor`: why commits wait,
-when they do), *flush* (`FlushResponder`: commits what is held back when all sessions are asked to)
-and *lock* (`LockClient`, which has another one for who waits his turn).  All but *stall* and
-*flush* hand journal entries to the `JournalFeed`, which applies them in order.  An operation is a
-pure function on a `Txn` of the view and may be run any number of times.
-
-The view is *fresh* while the last confirmed answer was asked for less than 1.5 s ago, or 12 s while
-the session holds the volume's delegation (`dfs.client.session.write_lease`): then nobody else can
-change it, and operations are committed here first.  A view that is not fresh answers nothing:
-operations wait for an answer that is new enough for them (`Freshness.covers`) until the deadline,
-then EIO.
-
-The module is longer than most because it is all that the rest of the client sees of a session; what
-its tasks do is in modules of their own.
+Everything runs on one trio loop, so the code between two awaits is atomic. README.md in this
+package lists the background tasks and what each may write, and describes the route of `fsync`.
 """
 
 import contextlib
@@ -32,16 +17,18 @@ from dfs.client.connect import Cluster
 from dfs.client.session import closing
 from dfs.client.session.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit_trace import CommitTrace
-from dfs.client.session.committer import BeforeCommit, Committer
+from dfs.client.session.committer import Committer
 from dfs.client.session.flushing import FlushResponder
+from dfs.client.session.follower import JournalFollower
+from dfs.client.session.hooks import BeforeCommit, OnChange, OnClosed, OnFenced, OnRecall, Renew
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
 from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
-from dfs.client.session.stall import STALLED, no_space_error
-from dfs.client.session.state import OnChange, OnClosed, OnFenced, Renew, SessionState
+from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
+from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError, Outdated
@@ -51,23 +38,21 @@ from dfs.volume.validation import sets_limits
 from dfs.volume.view import NodeCache, Txn, View
 
 T = TypeVar("T")
-Change = tuple[bytes, bytes | None]  # an item and its new value, None if it is removed
-INHERIT = 5.0  # seconds to hear that we have the delegation
-FASTER = 3  # conflicts after which a transaction wants its turn
-DEADLINE = 30.0  # seconds until an operation gives up with EIO
+Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
+INHERIT = 5.0  # seconds that `redo` waits for the predecessor's write lease
+FASTER = 3  # conflicts after which `transact` awaits `turn`
+DEADLINE = 30.0  # seconds until an operation fails with EIO
 
 
 class Session(OldSessionNames):
-    """One client's session at one volume.
+    """One client's session on one volume: runs transactions, and is the facade of this package.
 
-    `view` is the volume as this session knows it, `params` the volume's genesis parameters, `sid`
-    the session's id (it changes when the session is replaced after a loss).  `mode` is "rw" or
-    "ro".  All that changes is in its `SessionState`, which the tasks share.
+    An operation is a pure function of a `Txn` and may be run any number of times.
 
-    An *exclusive* session is the only one that writes, so whoever uses it may keep what it writes
-    for longer than the session knows of.  Hence it is not replaced when it is lost: what is written
-    later could undo what others did in between.  Every operation fails from then on, as it does in
-    any session once its volume was deleted.
+    A lost session is replaced automatically, unless it is *exclusive*. An exclusive session is the
+    only writer, so its user may buffer writes without the session's knowledge. Committing them in
+    a new session could undo the changes of other clients. All operations therefore fail after the
+    loss, as they do in any session after the volume was deleted.
     """
 
     def __init__(
@@ -83,42 +68,39 @@ class Session(OldSessionNames):
         nodes: NodeCache | None = None,
         succession: SessionRecovery | None = None,
     ) -> None:
-        """Prepare; `run` opens it.  `delegate`: ask for the volume's delegation when it is busy.
+        """Prepare a session, which `run` opens.
 
-        `mode`: "rw", "ro", or "rwx" for an exclusive session that reads and writes; with `force`
-        the sessions end that keep it out.  `nodes`: see there.  `succession`: whose place it takes.
+        `mode` is "rw", "ro" or "rwx" (exclusive); `force` closes the sessions that block "rwx".
+        `delegate` lets a busy session request the write lease. `nodes` caches tree nodes.
+        `succession` names the sessions of a dead process that this one replaces.
         """
-        self._standing = standing = SessionState(cluster, volume, mode=mode, deadline=deadline)
-        standing.recovery = succession or standing.recovery
-        self.locks = LockClient(standing)
-        if standing.exclusive:
-            self.locks.keep_local()
-        self._holder = LeaseHolder(standing, delegate=delegate)
-        self._committer = Committer(standing, self._holder)
-        self._watcher = Watcher(standing, self._holder, name, force=force)
-        self._flusher = FlushResponder(standing, self._committer.commit_pending)
+        state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery())
+        self._state = state
+        self._follower = JournalFollower(state, NodeCache() if nodes is None else nodes)
+        self.locks = LockClient(state, self._follower)
+        self._holder = LeaseHolder(state, delegate=delegate)
+        self._committer = Committer(state, self._follower, self._holder)
+        self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
+        self._flush_responder = FlushResponder(state, self._committer)
         self.cluster = cluster
         self.volume = volume
         self.name = name
-        self.homes = standing.router  # COMPAT(0.1)
-        self.mode = standing.mode
-        self.exclusive = standing.exclusive
+        self.homes = state.router  # COMPAT(0.1)
+        self.mode = state.mode  # "rw" or "ro"
+        self.exclusive = state.exclusive
         self.deadline = deadline
         self._clock = cluster.clock
-        self._feed = standing.feed
-        if nodes is not None:
-            self._feed.nodes = nodes
-        self._freshness = standing.freshness
-        self._delegation = standing.lease
+        self._feed = self._follower.feed
+        self._freshness = state.freshness
+        self._lease = state.lease
 
-    # ------------------------------------------------------------------ life
+    # ------------------------------------------------------------------ life cycle
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Open, report started, then serve until cancelled.
+        """Open the session, report `started`, and run the background tasks until cancelled.
 
-        Raises what the first open raises: `VolumeNotFound`/`NotFound`, `InUse` when a session that
-        lives keeps this one out, or `FsError`: EIO when no home answers within the deadline, ENOSPC
-        when the homes' disks are full.
+        The first open may raise `NotFound`, `InUse` if a live session blocks this one, or
+        `FsError`: EIO if no replica answers within the deadline, ENOSPC if their disks are full.
         """
         await self._watcher.open()
         task_status.started()
@@ -126,132 +108,94 @@ class Session(OldSessionNames):
             nursery.start_soon(self._watcher.watch)
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self._committer.stall.run)
-            nursery.start_soon(self._watcher.sync)
-            nursery.start_soon(self._flusher.run)
-            nursery.start_soon(self.locks.run)
-            nursery.start_soon(self.locks.follow)
+            nursery.start_soon(self._watcher.serve_refreshes)
+            nursery.start_soon(self._flush_responder.run)
+            nursery.start_soon(self.locks.send_requests)
+            nursery.start_soon(self.locks.poll_grants)
 
     async def close(self) -> None:
-        """Tell the home that the session ends; best effort, the home also notices silence.
+        """Ask the leader to end the session. If that fails, the session expires later.
 
-        Call it also when `run` failed or was cancelled: the home may have opened the session.
+        Call this even if `run` failed or was cancelled: the leader may have opened the session.
         """
-        standing = self._standing
-        standing.closing = True
-        if standing.over:
-            await self._watcher.withdraw()
+        self._state.start_closing()
+        if self._state.active:
+            await closing.close(self._state.router, self.volume, self.sid)
         else:
-            await closing.close(standing.router, self.volume, self.sid)
+            await self._watcher.withdraw()
+
+    def check(self) -> None:
+        """Raise `FsError` EIO if the session has ended for good; a `VolumeDeleted` is its cause."""
+        self._state.check()
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """COMPAT(0.1): give the session up; see `SessionState.lose`."""
-        self._standing.lose(why, generation)
-
-    async def wait_news(self) -> None:
-        """COMPAT(0.1): wait until the view has changed or was confirmed."""
-        await self._freshness.wait_news()
-
-    def on_change(self, fn: OnChange) -> None:
-        """Call `fn(keys)` after others' effects were applied; None = anything may differ."""
-        self._standing.on_change.append(fn)
-
-    def on_fenced(self, fn: OnFenced) -> None:
-        """Call `fn(held, inos)` when the session was lost; a new one is opened by itself.
-
-        `held`: it had the delegation, or no other one will be opened: nothing of before may be
-        committed any more.  `inos`: inodes with acknowledged changes that are lost, because they
-        were not committed.
-        """
-        self._standing.on_fenced.append(fn)
-
-    def on_closed(self, fn: OnClosed) -> None:
-        """Call `fn(sids)` when the journal says that sessions ended."""
-        self._standing.on_closed.append(fn)
-
-    def on_lease_recall(self, fn: Callable[[Callable[[], None]], None] | None) -> None:
-        """Call `fn(part)` when others want the volume that is delegated to us; None: nobody.
-
-        They can change nothing before `part()` is called, which must be soon.
-        """
-        self._standing.parting = fn
-
-    def on_flush(self, fn: Callable[[], Awaitable[None]], *, first: bool = False) -> None:
-        """Await `fn()` when all sessions of the volume are asked to commit what programs wrote.
-
-        `first`: before the others.  What it raises is logged, and the session counts as silent.
-        """
-        steps = self._flusher.steps
-        steps.insert(0 if first else len(steps), fn)
-
-    def set_chunk_renewer(self, fn: Renew) -> None:
-        """Call `fn({chunk id: length})` to renew chunks, and get their stamp.
-
-        Operations done here name them, and have waited long for their commit.
-        """
-        self._standing.renew = fn
-
-    def before_commit(self, fn: BeforeCommit) -> None:
-        """Await `fn(keys)` for a moment before items that witnesses hold go to the journal."""
-        self._committer.before_commit = fn
-
-    def set_change_recorder(self, unsaved: ChangeRecorder) -> None:
-        """Tell what is done here and not committed yet."""
-        self._delegation.unsaved = unsaved
-
-    async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
-        """Do again what another process did under the delegation that is ours now, and commit it.
-
-        `done`: for each operation the lowest stamp of its chunks, ranges and items, in order.
-        Raises `FsError`, and `Outdated` if a chunk may be gone.
-        """
-
-        def again(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
-            for start, end in ranges:
-                txn.delete_range(start, end)
-            for key, value in changes:
-                if value is None:
-                    txn.delete(key)
-                else:
-                    txn.put(key, value)
-
-        if done:
-            await self._holder.inherit(self._clock.monotonic() + INHERIT)
-        for oldest, ranges, changes in done:
-            await self.transact(partial(again, ranges, changes), oldest=oldest)
-        await self.commit_pending()
-
-    def report_inherited_loss(self, inos: set[int], *, dirty: bool) -> None:
-        """The session that this one succeeds was lost before: all hear of it, as of any.
-
-        `inos`: inodes with acknowledged changes that are lost; `dirty`: and so is all that waits.
-        """
-        for fn in self._standing.on_fenced:
-            fn(dirty, inos)
-
-    @property
-    def min_gc_epoch(self) -> int:
-        """The oldest stamp of chunks that a commit may name, as far as is known here; 0: any."""
-        return self._standing.min_gc_epoch
+        """COMPAT(0.1): see `SessionState.lose`."""
+        self._state.lose(why, generation)
 
     @property
     def sid(self) -> ids.SessionId:
-        """The session's id."""
-        return self._standing.sid
+        """The session's ID, which changes when a lost session is replaced."""
+        return self._state.sid
 
     @property
     def generation(self) -> int:
-        """How many sessions there were, with this one."""
-        return self._standing.generation
+        """The number of sessions opened so far, including the current one."""
+        return self._state.generation
 
     @property
     def over(self) -> bool:
-        """Whether there is no session, until the next one is opened."""
-        return self._standing.over
+        """Whether no session exists at the leader: before the first open, or after a loss."""
+        return not self._state.active
+
+    # ------------------------------------------------------------------ callbacks
+
+    def on_change(self, fn: OnChange) -> None:
+        """Call `fn(keys)` after changes of other sessions were applied; None means any key."""
+        self._state.hooks.changed.append(fn)
+
+    def on_fenced(self, fn: OnFenced) -> None:
+        """Call `fn(discard, inos)` when the session is lost.
+
+        `discard` means that no buffered data may be committed, because the session held the write
+        lease or will not be replaced. `inos` are the inodes whose acknowledged changes are lost.
+        """
+        self._state.hooks.fenced.append(fn)
+
+    def on_closed(self, fn: OnClosed) -> None:
+        """Call `fn(sids)` when the journal records the end of sessions."""
+        self._state.hooks.closed.append(fn)
+
+    def on_lease_recall(self, fn: OnRecall | None) -> None:
+        """Call `fn(release)` on a recall; other sessions wait until `release()` is called."""
+        self._state.hooks.lease_recall = fn
+
+    def on_flush(self, fn: Callable[[], Awaitable[None]], *, first: bool = False) -> None:
+        """Await `fn()` on `flush_sessions`; an error is logged, and the flush is not confirmed."""
+        steps = self._state.hooks.flush_steps
+        steps.insert(0 if first else len(steps), fn)
+
+    def before_commit(self, fn: BeforeCommit) -> None:
+        """Await `fn(keys)` briefly before keys that witnesses hold are sent to the journal."""
+        self._state.hooks.before_commit = fn
+
+    def set_chunk_renewer(self, fn: Renew) -> None:
+        """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""
+        self._state.hooks.renew_chunks = fn
+
+    def set_open_orphans_source(self, fn: Callable[[], tuple[int, ...]]) -> None:
+        """Call `fn()` for the inodes of the view's orphans that are open here; 0 means any."""
+        self._state.hooks.open_orphans = fn
+
+    def set_change_recorder(self, unsaved: ChangeRecorder) -> None:
+        """Report all acknowledged but uncommitted operations to this recorder."""
+        self._lease.recorder = unsaved
+
+    # ------------------------------------------------------------------ the view
 
     @property
     def params(self) -> dict[str, Any]:
         """The volume's genesis parameters."""
-        return self._standing.params
+        return self._state.params
 
     @property
     def view(self) -> View:
@@ -260,7 +204,7 @@ class Session(OldSessionNames):
 
     @property
     def nodes(self) -> NodeCache:
-        """The cache of the view's tree nodes; may be replaced by one of another size."""
+        """The cache of the view's tree nodes; it may be replaced by one of another size."""
         return self._feed.nodes
 
     @nodes.setter
@@ -268,141 +212,102 @@ class Session(OldSessionNames):
         self._feed.nodes = self._feed.view.nodes = nodes
 
     async def fetch(self, hashes: Sequence[bytes]) -> None:
-        """Get tree nodes into the cache; raises `FsError` EIO when one cannot be had.
-
-        If the view's tree is gone it has moved to a newer one instead.
-        """
-        await self._standing.fetch(hashes)
+        """Cache tree nodes, or move to a newer tree if they were deleted; raises `FsError` EIO."""
+        await self._follower.fetch(hashes)
 
     def unreadable(self, what: str, error: DfsError) -> FsError:
-        """What to raise when a part of the volume cannot be had."""
+        """The error to raise when a part of the volume cannot be read."""
         return FsError(f"{what}: {error}", errno.EIO)
 
     async def keep_warm(self) -> None:
-        """Fetch tree nodes before anybody asks for them, until cancelled; see `warmup`."""
+        """Prefetch tree nodes until cancelled; see `Warmup`."""
         await self._feed.warmup.run()
 
     async def wait_warm(self) -> None:
-        """Until `keep_warm` has fetched what it wants of a volume that was just opened."""
+        """Wait until `keep_warm` has finished its first pass."""
         await self._feed.warmup.wait_warm()
+
+    async def refresh(self) -> None:
+        """Wait until the view contains everything that was committed before this call."""
+        await self._holder.refresh()
+
+    async def wait_news(self) -> None:
+        """COMPAT(0.1): wait until the view has changed or was confirmed."""
+        await self._freshness.wait_news()
 
     @property
     def fresh(self) -> bool:
-        """Whether the view may answer right now."""
-        return self._freshness.now
+        """Whether the view may answer reads without a request; see `Freshness`."""
+        return self._freshness.is_fresh
 
     @property
     def in_touch(self) -> bool:
-        """Whether the homes answer: the view is fresh, or they are slow and answered lately."""
-        return self._freshness.now or (
-            self._watcher.seldom and self._freshness.age <= LEASE_SECONDS
-        )
+        """Whether the leader responds: the view is fresh, or a slow leader answered recently."""
+        freshness = self._freshness
+        return freshness.is_fresh or (self._watcher.sparse and freshness.age <= LEASE_SECONDS)
 
-    @property
-    def view_is_current(self) -> bool:
-        """Whether no other session can have committed anything that the view lacks.
-
-        That takes a lease: the delegation, or an exclusive session.  Being the `last` writer is not
-        enough, because another one may have come since the view was confirmed.
-        """
-        held = self._delegation
-        leased = held.sole if held.held else self.exclusive
-        return leased and self._freshness.now
-
-    @property
-    def lease_remaining(self) -> float:
-        """Seconds for which nobody else changes the volume, even if this process is stopped.
-
-        Less if others want it: see `on_parting`.
-        """
-        standing, held = self._standing, self._delegation
-        if standing.over or not (self.exclusive or (held.sole and not held.wanted)):
-            return 0.0
-        return LEASE_SECONDS - self._freshness.age
-
-    @property
-    def is_only_writer(self) -> bool:
-        """Whether no other session is open for writing in the view, not even a silent one."""
-        standing = self._standing
-        return not standing.over and standing.writers.only(standing.sid)
-
-    @property
-    def has_peers(self) -> bool:
-        """Whether another session is open, for reading perhaps, that may have files open."""
-        return self._standing.writers.company(self._standing.sid)
-
-    def set_open_orphans_source(self, fn: Callable[[], tuple[int, ...]]) -> None:
-        """Have `fn()` say which files without a name are open here: inodes, 0 for any.
-
-        It has to know of all that the view knows of.
-        """
-        self._standing.holding = fn
-
-    async def query_open_orphans(self, seq: int) -> OpenOrphans | None:
-        """What others have open of files that lost their names up to entry `seq`.
-
-        None if nobody can tell: the volume's home is of an older version.  Raises `FsError` EIO.
-        """
-        return await query_open_orphans(self._standing, seq)
+    # ------------------------------------------------------------------ other sessions
 
     @property
     def commits_locally(self) -> bool:
-        """Whether operations are committed here now, and sent later."""
-        held = self._delegation
-        return held.epoch > 0 and not held.recalled and self._freshness.now
+        """Whether the write lease is valid and not recalled, so `transact` needs no request."""
+        lease = self._lease
+        return lease.epoch > 0 and not lease.recalled and self._freshness.is_fresh
 
     @property
-    def disk_full_reason(self) -> str:
-        """Why nothing can be committed: too few homes have room on their disks; "" if they do."""
-        return self._committer.stall.full
+    def view_is_current(self) -> bool:
+        """Whether the write lease or exclusive mode guarantees that the view lacks no commit.
 
-    def mint_ino(self) -> ids.Ino:
-        """A fresh inode number; never used before and never again."""
-        standing = self._standing
-        if standing.minted >= (1 << ids.COUNTER_BITS) - 1:
-            if self.exclusive:
-                raise FsError(
-                    "all inode numbers of the session are used: mount again", errno.ENOSPC
-                )
-            standing.lose("the session has used up its inode numbers")  # the next one has new ones
-        standing.minted += 1
-        ino = ids.first_ino(standing.sid) + standing.minted
-        self._delegation.unsaved.inode_allocated(ino)
-        return ino
+        `is_only_writer` is weaker: another writer may have come since the view was confirmed.
+        """
+        lease = self._lease
+        protected = lease.excludes_others if lease.held else self.exclusive
+        return protected and self._freshness.is_fresh
 
-    def statistics(self) -> dict[str, Any]:
-        """Counters and the present state, for people."""
-        return {
-            **self._committer.counts,
-            "batches": self._delegation.saved,
-            "intents": self._committer.intents.count,
-            "opens": self.generation,
-            "delegation": self._delegation.epoch,
-            "pending": self._delegation.pending,
-            "fetched": self._feed.fetched,
-            "warmed": self._feed.warmup.fetched,
-            "sid": self.sid,
-            "seq": self.view.seq,
-            "owner": self._standing.router.leader,
-            "age": round(self._freshness.age, 3),
-        }
+    @property
+    def lease_remaining(self) -> float:
+        """Seconds for which no other session changes the volume, even if this process stops.
 
-    # ------------------------------------------------------------------ operations
+        A recall can shorten the time; see `on_lease_recall`.
+        """
+        lease = self._lease
+        protected = self.exclusive or (lease.excludes_others and not lease.wanted)
+        return LEASE_SECONDS - self._freshness.age if protected and self._state.active else 0.0
+
+    @property
+    def is_only_writer(self) -> bool:
+        """Whether the view shows no other session open for writing, responsive or not."""
+        state = self._state
+        return state.active and state.open_sessions.is_only_writer(state.sid)
+
+    @property
+    def has_peers(self) -> bool:
+        """Whether another session, which may be read-only, could have files open."""
+        return self._state.open_sessions.has_peers(self._state.sid)
+
+    async def query_open_orphans(self, seq: int) -> OpenOrphans | None:
+        """Ask which files that became orphans up to entry `seq` are open in other sessions.
+
+        Returns None if the leader is too old to know. Raises `FsError` EIO.
+        """
+        return await query_open_orphans(self._state, seq)
+
+    # ------------------------------------------------------------------ transactions
 
     async def read(self, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation on a view that lacks at most the 1.5 s before the call.
 
-        Does not yield to other tasks when the view is fresh and all tree nodes are cached.
+        The call does not yield if the view is fresh and all tree nodes are cached.
         """
         began = 0.0
         while True:
-            if not self._freshness.now:
+            if not self._freshness.is_fresh:
                 began = began or self._clock.monotonic()
-                await self._standing.wait_fresh(began + self.deadline, began)
+                await self._state.wait_fresh(began + self.deadline, began)
             try:
                 return op(LocalTxn(self._feed.view))
             except Missing as e:
-                await self._standing.fetch(e.hashes)
+                await self._follower.fetch(e.hashes)
 
     async def transact(
         self,
@@ -413,60 +318,59 @@ class Session(OldSessionNames):
         sent: CommitTrace | None = None,
         turn: Callable[[], Awaitable[None]] | None = None,
     ) -> T:
-        """Run a mutating operation and commit it; returns once a majority holds it.
+        """Run an operation and commit its changes; returns when a majority has stored them.
 
-        While the session holds the delegation it returns at once, without yielding unless tree
-        nodes are missing or too much is pending; `sync` then waits for the majority.
+        `op` runs again after a conflict. A `DfsError` from `op` is raised only after the leader has
+        validated its reads. Under the write lease the call only applies the changes to the view,
+        and yields only if tree nodes are missing or too much is pending; `sync` makes them durable.
 
-        `op` is pure and is run again after a conflict.  A `DfsError` that it raises is only raised
-        here once the home has confirmed that what the operation read is still so.  Raises `FsError`
-        EIO when no quorum answered until the deadline, ENOSPC when the homes' disks are full; and
-        `Outdated` if the collector may have taken the chunks that the effects rely on: put them
-        again.  `oldest`: the lowest stamp of those, as `ChunkStore.put_prepared` has it, 0 if there
-        are none.  `kept`: the caller keeps what it commits, and commits it again after an error; so
-        it may be told ENOSPC before it is known whether it was committed.  `sent`: tells afterwards
-        what became of it, see `outcome`.  `turn`: to be awaited once when others are always faster.
-        An operation that does not fit into one commit raises `TooLarge` and has no effect.
+        - `oldest`: the lowest GC epoch of the chunks that the changes reference, or 0.
+        - `kept`: the caller retries after an error, so ENOSPC may be raised with the outcome open.
+        - `sent`: records the request, for `outcome`.
+        - `turn`: awaited once after repeated conflicts, for example to take a lock.
+
+        Raises `FsError` (EIO at the deadline, ENOSPC if the metadata disks are full), `TooLarge` if
+        the changes exceed one commit, and `Outdated` if the chunks must be stored again.
         """
-        held = self._delegation
+        lease = self._lease
         give_up = 0.0
         conflicts = 0
         while True:
-            if not self._freshness.now:
+            if not self._freshness.is_fresh:
                 give_up = give_up or self._clock.monotonic() + self.deadline
-                # The home judges what was read, but what is committed here needs a running lease.
-                await self._standing.wait_fresh(
-                    give_up, None if held.held else give_up - self.deadline
-                )
-                if held.held and not self._freshness.now:
+                # The leader validates reads of an older view, but a lease must be valid right now.
+                began = None if lease.held else give_up - self.deadline
+                await self._state.wait_fresh(give_up, began)
+                if lease.held and not self._freshness.is_fresh:
                     continue
-            if 0 < oldest < self._standing.min_gc_epoch:
+            if 0 < oldest < self._state.min_gc_epoch:
                 raise Outdated("a GC cycle has started since the chunks were stored")
-            if held.held:
-                if held.recalled or held.crowded:
+            if lease.held:
+                if lease.recalled or lease.backlogged:
                     give_up = give_up or self._clock.monotonic() + self.deadline
-                    await self._wait_turn(give_up)
+                    await self._committer.wait_unblocked(give_up)
                     continue
                 try:
-                    return self._run_here(op, oldest)
+                    return self._apply_locally(op, oldest)
                 except Missing as e:
-                    await self._standing.fetch(e.hashes)
+                    await self._follower.fetch(e.hashes)
                     continue
+            # Without the lease, the leader validates the transaction.
             give_up = give_up or self._clock.monotonic() + self.deadline
             txn = self.view.begin()
             error: DfsError | None = None
             try:
                 result = op(txn)
             except Missing as e:
-                await self._standing.fetch(e.hashes)
+                await self._follower.fetch(e.hashes)
                 continue
             except DfsError as e:
                 error = e
                 txn.effects.clear()
             if txn.effects and self.mode != "rw" and not sets_limits(txn.effects):
                 raise FsError("volume is mounted read-only", errno.EROFS)
-            traced = sent or (held.unsaved.trace_next_commit() if txn.effects else None)
-            submission: Submission = Submission(txn, oldest, kept=kept, sent=traced)
+            trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
+            submission = Submission(txn, oldest, kept=kept, trace=trace)
             self._committer.submit(submission)
             if await submission.wait():
                 if error is not None:
@@ -478,100 +382,136 @@ class Session(OldSessionNames):
                 raise FsError(f"{conflicts} conflicts on volume {self.volume.hex()}", errno.EIO)
             if turn is not None and conflicts == FASTER:
                 await turn()
-            elif conflicts > 4:  # others are faster than our round trip: spread out
+            elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
                 await trio.sleep(self.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
 
     def transact_nowait(
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
     ) -> tuple[T] | None:
-        """`transact` without a wait, for who holds the delegation; None where that cannot be.
+        """Fast path of `transact` under the write lease: `(result,)`, or None if it would block.
 
-        Raises what `op` raises.  `settling`: the caller waits for it (`sync`) in the same step.
+        `settling` promises that the caller starts a sync before it yields, which sends the changes.
         """
-        if not self.commits_locally or self._delegation.crowded:
+        if not self.commits_locally or self._lease.backlogged:
             return None
         try:
-            return (self._run_here(op, oldest, wake=not settling),)
+            return (self._apply_locally(op, oldest, wake=not settling),)
         except Missing:
-            return None  # whoever may wait will fetch it
+            return None
 
-    def _run_here(self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True) -> T:
-        """Run an operation and commit it under the delegation; raises `Missing`."""
+    def _apply_locally(self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True) -> T:
+        """Run an operation under the write lease and apply it to the view; raises `Missing`."""
         txn = LocalTxn(self._feed.view)
         result = op(txn)
         if txn.changes or txn.ranges:
-            self._delegation.commit(self._feed.view, txn, oldest, self._clock.monotonic())
+            self._lease.apply(self._feed.view, txn, oldest, self._clock.monotonic())
             if wake:
                 self._committer.wake()
         return result
 
     async def outcome(self, sent: CommitTrace) -> bool | None:
-        """Whether a transaction took effect whose answer never came; None if nobody knows.
+        """Whether a transaction took effect whose reply was lost; None if that cannot be known.
 
-        Raises `FsError` while that may still change: EIO, or ENOSPC when the homes' disks are full.
+        Raises `FsError` EIO or ENOSPC while the transaction may still take effect.
         """
-        standing, give_up = self._standing, self._clock.monotonic() + self.deadline
-        while sent.in_doubt:
-            standing.check()
-            if sent.nonce != standing.nonce and not standing.over:
-                return sent.result_from(standing.fates.get(sent.nonce, ()))
-            if self._clock.monotonic() >= give_up:
-                raise standing.router.no_quorum(self.deadline)
-            if self.disk_full_reason:
-                raise no_space_error(self.disk_full_reason)
-            with trio.move_on_after(STALLED):
-                await self._freshness.wait_news()
-        return sent.committed
+        return await self._committer.outcome(sent, self.deadline)
 
-    async def commit_pending(self) -> None:
-        """Wait until the journal holds all that was committed here.
+    def mint_ino(self) -> ids.Ino:
+        """Allocate an inode number that is never used again."""
+        state = self._state
+        if state.inodes_allocated >= (1 << ids.COUNTER_BITS) - 1:
+            if self.exclusive:
+                raise FsError(
+                    "all inode numbers of the session are used: mount again", errno.ENOSPC
+                )
+            state.lose("the session has used up its inode numbers")  # The next one has new ones.
+        state.inodes_allocated += 1
+        ino = ids.first_ino(state.sid) + state.inodes_allocated
+        self._lease.recorder.inode_allocated(ino)
+        return ino
 
-        Raises `FsError` EIO, or ENOSPC when the homes' disks are full: it is kept then, and
-        committed once there is room.
-        """
-        self._standing.check()
-        await self._committer.commit_pending()
+    @property
+    def min_gc_epoch(self) -> int:
+        """The lowest GC epoch of chunks that a commit may reference, as far as known; 0 for any."""
+        return self._state.min_gc_epoch
+
+    # ------------------------------------------------------------------ durability
 
     async def sync(self) -> None:
-        """Wait until a majority holds it, in the journal or as intents; raises as `settle`."""
-        self._standing.check()
+        """Wait until all local changes are durable, in the intent log or in the journal.
+
+        Raises `FsError` EIO, or ENOSPC; after ENOSPC the changes are committed when space is free.
+        """
+        self._state.check()
         await self._committer.sync()
 
-    def sync_with_callback(self, then: Callable[[bool | DfsError], None]) -> bool:
-        """The non-blocking twin of `sync`; see `Committer.sync_with_callback`."""
-        self._standing.check()
+    def sync_with_callback(self, then: SyncCallback) -> bool:
+        """Fast path of `sync` that needs no task; see `Committer.sync_with_callback`."""
+        self._state.check()
         return self._committer.sync_with_callback(then)
 
     def start_sync(self) -> None:
-        """Somebody is about to `sync`: send what was done here, if nothing is on its way."""
+        """Fast path: start making local changes durable, because a `sync` is expected."""
         self._committer.start_sync()
+
+    async def commit_pending(self) -> None:
+        """Wait until all local changes are in the journal; raises the errors of `sync`."""
+        self._state.check()
+        await self._committer.commit_pending()
 
     @property
     def seconds_since_sync(self) -> float:
-        """Seconds since somebody last waited for stable storage."""
-        return self._clock.monotonic() - self._committer.settled_at
+        """Seconds since a caller last had to wait for durability."""
+        return self._clock.monotonic() - self._committer.synced_at
 
-    async def refresh(self) -> None:
-        """Wait until the view holds everything that was committed before this call."""
-        await self._holder.refresh()
+    @property
+    def disk_full_reason(self) -> str:
+        """Why commits are stalled by full metadata disks; "" if they are not."""
+        return self._committer.stall.disk_full_reason
 
-    async def _wait_turn(self, give_up: float) -> None:
-        """Wait until the delegation is given back, or less is pending."""
-        held = self._delegation
-        with trio.move_on_at(give_up):
-            while held.recalled or held.crowded:
-                if self.disk_full_reason:
-                    raise no_space_error(self.disk_full_reason)
-                await held.wait_change()
-            return
-        raise self._standing.router.no_quorum(self.deadline)
+    # ------------------------------------------------------------------ session recovery
 
-    def check(self) -> None:
-        """Raise `FsError` EIO if nothing can be committed any more, ever.
+    async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
+        """Replay and commit the operations that a dead predecessor made under the write lease.
 
-        Its cause is a `VolumeDeleted` if the volume is gone.
+        Each is `(oldest, deleted ranges, changes)`. Raises the errors of `transact`.
         """
-        self._standing.check()
+
+        def replay(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
+            for start, end in ranges:
+                txn.delete_range(start, end)
+            for key, value in changes:
+                if value is None:
+                    txn.delete(key)
+                else:
+                    txn.put(key, value)
+
+        if done:
+            await self._holder.inherit(self._clock.monotonic() + INHERIT)
+        for oldest, ranges, changes in done:
+            await self.transact(partial(replay, ranges, changes), oldest=oldest)
+        await self.commit_pending()
+
+    def report_inherited_loss(self, inos: set[int], *, dirty: bool) -> None:
+        """Call the `on_fenced` callbacks with `(dirty, inos)` for a predecessor that was lost."""
+        self._state.hooks.notify_fenced(dirty, inos)
+
+    def statistics(self) -> dict[str, Any]:
+        """Counters and the current state, for diagnostics."""
+        return {
+            **self._committer.counts,
+            "batches": self._lease.committed_batches,
+            "intents": self._committer.intents.count,
+            "opens": self.generation,
+            "delegation": self._lease.epoch,
+            "pending": self._lease.pending_bytes,
+            "fetched": self._feed.fetched,
+            "warmed": self._feed.warmup.fetched,
+            "sid": self.sid,
+            "seq": self.view.seq,
+            "owner": self._state.router.leader,
+            "age": round(self._freshness.age, 3),
+        }
 
 
 @contextlib.asynccontextmanager
@@ -585,10 +525,7 @@ async def open_session(
     force: bool = False,
     nodes: NodeCache | None = None,
 ) -> AsyncIterator[Session]:
-    """A session for the length of the block, see `Session`; closed at its end.
-
-    Errors of the open and of the block are raised as they are, not wrapped in a group.
-    """
+    """Run a `Session` for the length of the block; errors are not wrapped in a group."""
     session = Session(
         cluster, volume, mode=mode, name=name, deadline=deadline, force=force, nodes=nodes
     )

@@ -1,9 +1,7 @@
-"""Stalls: why a request has no verdict, when that is because the homes' disks are full.
+"""Detecting that commits are stalled because the disks of the volume's replicas are full.
 
-Then there is no verdict before there is room, and no session could be opened in place of this
-one.  So when a request has waited for `STALLED`, the homes are asked whether that is why, and who
-need not wait for the verdict is told ENOSPC.  Sending goes on.  While the homes are merely slow,
-they are asked less often: the questions would add to their load.
+No commit completes until space is free, and no new session could be opened either. The client
+therefore keeps resending, and reports ENOSPC to the callers that can do without a commit result.
 """
 
 import errno
@@ -13,88 +11,82 @@ from collections.abc import Callable
 import trio
 
 from dfs.client.capacity import stalled_by_disks
-from dfs.client.connect import Cluster
-from dfs.client.session.router import VolumeRouter
+from dfs.client.session.state import SessionState
 from dfs.errors import FsError
 
 log = logging.getLogger(__name__)
 
-STALLED = 0.5  # seconds without a verdict after which, and between which, the reason is looked for
-SELDOM = 5.0  # seconds between looks that have long found nothing
+STALLED = 0.5  # seconds without a commit result before the disks are checked, and between checks
+MAX_CHECK_INTERVAL = 5.0  # seconds; checks become rarer because they add load to a slow cluster
 
 
 class StallMonitor:
-    """Looks why the request in flight has no verdict yet; `full` says it, as far as it is known."""
+    """Checks the replicas' disks while a commit request has no result."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        volume: bytes,
-        homes: VolumeRouter,
-        refuse: Callable[[FsError], None],
-    ) -> None:
-        """`refuse` is called with an ENOSPC, again and again while no home can accept anything."""
-        self.full = ""
-        self._cluster = cluster
-        self._volume = volume
-        self._homes = homes
-        self._refuse = refuse
-        self._since: float | None = None  # when the request was made that has no verdict
-        self._calm = False  # `run` waits for a request
-        self._requested = trio.lowlevel.ParkingLot()
+    def __init__(self, state: SessionState, on_full: Callable[[FsError], None]) -> None:
+        """`on_full` is called with an ENOSPC error after every check that finds the disks full."""
+        self.disk_full_reason = ""
+        self._state = state
+        self._on_full = on_full
+        self._since: float | None = None  # when the request without a result was made
+        self._idle = False  # `run` waits for a request
+        self._wakeup = trio.lowlevel.ParkingLot()
 
-    def requested(self, now: float) -> None:
-        """A request was made at the monotonic time `now`."""
+    def note_request(self, now: float) -> None:
+        """Record that a commit request was made at the monotonic time `now`."""
         self._since = now
-        if self._calm:
-            self._requested.unpark_all()
+        if self._idle:
+            self._wakeup.unpark_all()
 
-    def decided(self) -> None:
-        """There is no request without a verdict now."""
-        self._since, self.full = None, ""
+    def note_result(self) -> None:
+        """Record that no request is waiting for a result."""
+        self._since, self.disk_full_reason = None, ""
+
+    def check(self) -> None:
+        """Raise `FsError` ENOSPC if the disks are known to be full."""
+        if self.disk_full_reason:
+            raise no_space_error(self.disk_full_reason)
 
     async def run(self) -> None:
-        """Until cancelled.
-
-        It costs two passes a second while requests are made, and nothing while none is.
-        """
+        """Run until cancelled; the task wakes twice a second during commits, and else never."""
+        state = self._state
         while True:
             since = self._since
             if since is None:
-                self._calm = True
-                await self._requested.park()
-                self._calm = False
+                self._idle = True
+                await self._wakeup.park()
+                self._idle = False
                 continue
-            await _pause(self._homes, 0.0 if self.full else self._cluster.clock.monotonic() - since)
+            await _pause(state, 0.0 if self.disk_full_reason else state.clock.monotonic() - since)
             if since == self._since:
-                full = await stalled_by_disks(self._cluster, self._volume)
+                reason = await stalled_by_disks(state.cluster, state.volume)
                 if since == self._since:
-                    self._note(full)
+                    self._note_check(reason)
 
-    def _note(self, full: str) -> None:
-        if full and not self.full:
-            log.warning("volume %s: commits are waiting: %s", self._volume.hex(), full)
-        self.full = full
-        if full:
-            self._refuse(no_space_error(full))
-
-
-async def wait_until_disks_full(cluster: Cluster, volume: bytes, homes: VolumeRouter) -> FsError:
-    """Wait until no home can accept anything; the error that says so."""
-    full, began = "", cluster.clock.monotonic()
-    while not full:
-        await _pause(homes, cluster.clock.monotonic() - began)
-        full = await stalled_by_disks(cluster, volume)
-    return no_space_error(full)
+    def _note_check(self, reason: str) -> None:
+        if reason and not self.disk_full_reason:
+            log.warning("volume %s: commits are waiting: %s", self._state.volume.hex(), reason)
+        self.disk_full_reason = reason
+        if reason:
+            self._on_full(no_space_error(reason))
 
 
-async def _pause(homes: VolumeRouter, waited: float) -> None:
-    """Wait for `STALLED`; longer if the homes are slow, or were asked in vain for `waited` s."""
+async def wait_until_disks_full(state: SessionState) -> FsError:
+    """Wait until full disks stall the volume, and return the error that says so."""
+    reason, began = "", state.clock.monotonic()
+    while not reason:
+        await _pause(state, state.clock.monotonic() - began)
+        reason = await stalled_by_disks(state.cluster, state.volume)
+    return no_space_error(reason)
+
+
+async def _pause(state: SessionState, waited: float) -> None:
+    """Sleep until the next check, for longer if the leader is slow or `waited` is long."""
     await trio.sleep(STALLED)
-    if (more := homes.stretch(min(waited / 2, SELDOM)) - STALLED) > 0:
+    if (more := state.router.stretch(min(waited / 2, MAX_CHECK_INTERVAL)) - STALLED) > 0:
         await trio.sleep(more)
 
 
-def no_space_error(full: str) -> FsError:
-    """The error of who needs room on the homes' disks; `full`: what `stalled_by_disks` says."""
-    return FsError(f"no space left: {full}", errno.ENOSPC)
+def no_space_error(reason: str) -> FsError:
+    """The ENOSPC error for a reason that `stalled_by_disks` returned."""
+    return FsError(f"no space left: {reason}", errno.ENOSPC)

@@ -1,26 +1,20 @@
-"""Standing: which session a client has at its volume now, and what it knows of the volume by it.
-
-The parts of a `Session` share this state: who follows the volume (`Watcher`), who holds its
-delegation (`LeaseHolder`) and who commits (`Committer`).  It calls none of them; whoever must know
-when a session begins or is lost, or what others changed, adds a function to one of the `on_*`
-lists.
-"""
+"""The state that the tasks of a `Session` share, and the session's life cycle."""
 
 import errno
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
-from dfs.base import ids
 from dfs.base.gc_epochs import gc_epoch_of
+from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
-from dfs.client.session.feed import Entries, Gone, JournalFeed
 from dfs.client.session.freshness import FRESH_SECONDS, Freshness
+from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.recovery import LastCommit, SessionRecovery
-from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
+from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease
-from dfs.errors import FsError, UnknownMethod, VolumeDeleted
+from dfs.errors import FsError, VolumeDeleted
 from dfs.volume import entries
 
 if TYPE_CHECKING:
@@ -28,235 +22,159 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-OnChange = Callable[[Sequence[bytes] | None], None]
-OnFenced = Callable[[bool, set[int]], None]
-OnClosed = Callable[[Sequence[int]], None]
-Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]  # chunks and their lengths -> their stamp
+
+class SessionPhase(Enum):
+    """The life cycle of a `Session`. Only the methods of `SessionState` in this table change it.
+
+    | from    | method           | to                                                      |
+    |---------|------------------|---------------------------------------------------------|
+    | OPENING | `begin`          | OPEN                                                    |
+    | OPENING | `start_closing`  | CLOSED                                                  |
+    | OPEN    | `lose`           | OPENING, or ENDED if the session is exclusive           |
+    | OPEN    | `start_closing`  | CLOSING                                                 |
+    | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
+    | any     | `volume_deleted` | ENDED                                                   |
+    """
+
+    OPENING = auto()  # There is no session at the leader, and the `Watcher` is opening one.
+    OPEN = auto()
+    CLOSING = auto()  # As OPEN, but the end of the session is expected and is not a loss.
+    CLOSED = auto()  # There is no session at the leader, and none is wanted.
+    ENDED = auto()  # No session can be opened again; `end_reason` says why.
 
 
 class SessionState:
-    """One client's standing at one volume, through all the sessions that it has there.
+    """What a client knows about its session on one volume, across losses and reopens.
 
-    `sid` is the present session, and `generation` counts them: what an answer says of a session is
-    no news when the next one is open already.  While it is `over` there is none.
+    `generation` counts the sessions opened so far. Code that awaits a reply notes the generation
+    first, and ignores the reply if that session has ended in the meantime (`is_current`).
     """
 
-    def __init__(self, cluster: Cluster, volume: bytes, *, mode: str, deadline: float) -> None:
-        """No session yet; `mode` and `deadline` as of `Session`."""
+    def __init__(
+        self, cluster: Cluster, volume: bytes, mode: str, deadline: float, recovery: SessionRecovery
+    ) -> None:
+        # Never reassigned.
         self.cluster = cluster
         self.clock = cluster.clock
         self.volume = volume
         self.exclusive = mode == "rwx"
         self.mode = "rw" if self.exclusive else mode
         self.deadline = deadline
-        self.params: dict[str, Any] = {}
-        self.sid: ids.SessionId = 0
-        self.minted = 0  # inode numbers that the present session has given out
-        self.generation = 0
-        self.over = True
-        self.closing = False
-        self.renew: Renew | None = None
-        self.recovery = SessionRecovery()
-        self.nonce = b""  # of the present session
-        self.doubtful = b""  # of the last one that sent what must not be repeated blindly
-        self.fates: dict[bytes, LastCommit] = {}  # of last requests, by the session's nonce
-        self._round = 0  # of the collector, by the newest MARK seen here
-        self.ended = ""  # why no other session takes the place of this one, if none does
-        self._deleted: VolumeDeleted | None = None  # if that is why
+        self.recovery = recovery
         self.router = VolumeRouter(cluster, volume)
         self.freshness = Freshness(cluster.clock)
         self.lease = WriteLease()
-        self.writers = OpenSessions()
-        self.feed = JournalFeed(cluster.blobs, volume, self._known, self._note, deadline)
-        self.view: View  # since the first open
-        self.holding: Callable[[], tuple[int, ...]] = tuple  # see `Session.set_open_orphans_source`
-        self.parting: Callable[[Callable[[], None]], None] | None = (
-            None  # see `Session.on_lease_recall`
-        )
-        self.on_opened: list[Callable[[], None]] = []
-        self.on_change: list[OnChange] = []
-        self.on_fenced: list[OnFenced] = []
-        self.on_closed: list[OnClosed] = []
-        self.on_asked: list[Callable[[], None]] = []  # the home wants to know our locks
-        self.on_flush: list[Callable[[int], None]] = []  # with the number of the entry that asks
+        self.open_sessions = OpenSessions()
+        self.hooks = SessionHooks()
+        # Written by the methods of this class, which any task may call.
+        self._enter(SessionPhase.OPENING)
+        self.end_reason = ""
+        self._deletion: VolumeDeleted | None = None
+        self._gc_cycle = 0  # the newest one known to have begun in the volume
+        # Written when the `Watcher` opens a session.
+        self.generation = 0
+        self.sid: SessionId = 0
+        self.params: dict[str, Any] = {}
+        self.view: View  # one object for all generations; `JournalFollower` advances it
+        self.nonce = b""  # identifies the open request, and so the session
+        self.last_commits: dict[bytes, LastCommit] = {}  # of ended sessions, by nonce
+        # Reset when a session opens. `Session.mint_ino` writes the first, `Committer` the second.
+        self.inodes_allocated = 0
+        self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
 
-    @property
-    def company(self) -> bool:
-        """See `Session.has_peers`."""
-        return self.writers.company(self.sid)
+    def _enter(self, phase: SessionPhase) -> None:
+        self.phase = phase
+        # Whether a session exists at the leader. It is an attribute because every commit reads it.
+        self.active = phase in (SessionPhase.OPEN, SessionPhase.CLOSING)
 
-    # ------------------------------------------------------------------ sessions
+    def is_current(self, generation: int) -> bool:
+        """Whether the session of this generation is still active."""
+        return generation == self.generation and self.active
 
-    def begin(self, sid: ids.SessionId, root: bytes, seq: int, params: dict[str, Any]) -> None:
-        """A session was opened; its view begins at the checkpoint `root`, which covers `seq`."""
+    def begin(self, sid: SessionId, params: dict[str, Any], view: "View") -> None:
+        """Record that the leader has opened a session."""
         rolled_back = self.generation > 0 and _timeline(params) != _timeline(self.params)
-        self.params = params
+        self.params, self.view = params, view
         self.note_gc_cycle(params.get("round", 0))
-        self.writers.forget()
-        self.feed.start(root, seq, params["salt"])
-        self.view = self.feed.view
+        self.open_sessions.forget()
         self.generation += 1
-        self.sid, self.minted = sid, 0
-        self.over = False
+        self.sid, self.inodes_allocated = sid, 0
+        closed = self.phase is SessionPhase.CLOSED
+        self._enter(SessionPhase.CLOSING if closed else SessionPhase.OPEN)
         if rolled_back:
             log.warning(
                 "volume %s was rolled back: uncommitted changes are discarded", self.volume.hex()
             )
-            for fn in self.on_fenced:
-                fn(True, set())
+            self.hooks.notify_fenced(True, set())
 
-    def note_gc_cycle(self, number: int) -> None:
-        """A round of the collector has begun in the volume."""
-        self._round = max(self._round, number)
-
-    @property
-    def min_gc_epoch(self) -> int:
-        """See `Session.min_gc_epoch`."""
-        return gc_epoch_of(self._round - 1) if self._round > 1 else 0
+    def start_closing(self) -> None:
+        """Record that the application is closing the session."""
+        if self.phase is not SessionPhase.ENDED:
+            self._enter(SessionPhase.CLOSING if self.active else SessionPhase.CLOSED)
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """The session is over; the next one will be opened, unless it was exclusive.
+        """Record that the session is lost, together with the changes that were not durable.
 
-        `generation`: what the session was when the question was asked whose answer says so; that
-        answer is no news when the next one is open already.
+        The call has no effect if `generation` is given and names an earlier session.
         """
-        if self.over or self.closing or generation not in (0, self.generation):
+        if self.phase is not SessionPhase.OPEN or generation not in (0, self.generation):
             return
         log.warning("session %x on volume %s has ended: %s", self.sid, self.volume.hex(), why)
-        self.over = True
-        self.freshness.lose()
+        self._enter(SessionPhase.OPENING)
+        self.freshness.invalidate()
         if self.exclusive:
             self._end("the exclusive session has ended: mount again")
         self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
-        held = self.lease.held
+        discard = self.lease.held or self.exclusive
         error = FsError(
             "the session was lost, together with changes that were not yet on stable storage",
             errno.EIO,
         )
-        lost = self.lease.lose(error)
-        for fn in self.on_fenced:
-            fn(held or bool(self.ended), lost)
+        self.hooks.notify_fenced(discard, self.lease.lose(error))
 
-    def deleted(self, e: VolumeDeleted) -> None:
-        """The volume is gone, and with it what still waits to be committed."""
-        log.warning("%s: all further reads and writes fail", e)
-        self._deleted = e
-        self._end(str(e))
-        for fn in self.on_fenced:
-            fn(True, set())
+    def volume_deleted(self, error: VolumeDeleted) -> None:
+        """Record that the volume was deleted; all uncommitted changes are discarded."""
+        log.warning("%s: all further reads and writes fail", error)
+        self._deletion = error
+        self._end(str(error))
+        self.hooks.notify_fenced(True, set())
 
     def _end(self, why: str) -> None:
-        """No other session will be opened: whoever waits for one is told why."""
-        self.ended = why
+        self._enter(SessionPhase.ENDED)
+        self.end_reason = why
         self.freshness.end()
 
     def check(self) -> None:
-        """Raise `FsError` EIO if no session will be opened any more; see `Session.check`."""
-        if self.ended:
-            raise FsError(self.ended, errno.EIO) from self._deleted
+        """Raise `FsError` EIO in the phase ENDED."""
+        if self.end_reason:
+            raise FsError(self.end_reason, errno.EIO) from self._deletion
+
+    def note_gc_cycle(self, number: int) -> None:
+        """Record that this GC cycle has begun in the volume."""
+        self._gc_cycle = max(self._gc_cycle, number)
+
+    @property
+    def min_gc_epoch(self) -> int:
+        """See `Session.min_gc_epoch`."""
+        return gc_epoch_of(self._gc_cycle - 1) if self._gc_cycle > 1 else 0
 
     async def wait_fresh(self, give_up: float, began: float | None = None) -> None:
-        """Until the view may answer an operation that `began` at a monotonic time, or begins now.
+        """Wait until the view may answer an operation that started at `began` (default: now).
 
-        Raises `FsError`: EIO at the monotonic time `give_up`, EACCES if the homes refuse us.
+        Raises `FsError`: EIO at the monotonic time `give_up`, EACCES if access is denied.
         """
+        freshness = self.freshness
         began = self.clock.monotonic() if began is None else began
-        if not (self.over or self.freshness.refused or self.freshness.covers(began)):
-            self.freshness.look()  # the watch under way may be older, and may wait for seconds
-        if not await self.freshness.wait(give_up, began):
+        if self.active and not (freshness.denied or freshness.covers(began)):
+            freshness.request_refresh()  # The long poll in flight may be too old, or take seconds.
+        if not await freshness.wait(give_up, began):
             self.check()
-            if self.freshness.refused:
-                raise FsError(self.freshness.refused, errno.EACCES)
+            if freshness.denied:
+                raise FsError(freshness.denied, errno.EACCES)
             raise self.router.no_quorum(self.deadline)
-
-    # ------------------------------------------------------------------ entries
-
-    async def absorb(self, received: Entries) -> None:
-        """Apply entries that came from a home."""
-        while True:
-            root = self.view.root
-            try:
-                moved = await self.feed.absorb(received)
-            except Gone as e:
-                await self._leave(root, e)
-                received = ()
-            else:
-                break
-        if moved:
-            self.freshness.wake()
-
-    async def fetch(self, hashes: Sequence[bytes]) -> None:
-        """Get tree nodes into the cache, or move the view to a tree that is there.
-
-        Whoever slept for some rounds of the collector has an old one.  Raises `FsError` EIO.
-        """
-        root = self.view.root
-        try:
-            await self.feed.fetch(hashes)
-        except Gone as e:
-            await self._leave(root, e)
-
-    async def _leave(self, root: bytes, error: Gone) -> None:
-        """Go on from the newest tree; raises `error` if there is no newer one than `root`."""
-        if self.view.root != root or self.over:
-            return  # somebody else has been here, or the next session will begin with the newest
-        try:
-            _, _, covered, newest, *_ = await self.router.ask_any(
-                "vol.mark", (self.volume, entries.SAME), timeout=ATTEMPT_TIMEOUT
-            )
-        except UnknownMethod:  # homes of that version delete nothing
-            raise error from None
-        view = self.view
-        if covered <= view.root_seq:
-            if view.root == root:
-                raise error
-        elif covered > view.seq:
-            self.jump(newest, covered)
-        else:
-            view.rebase(newest, covered)
-
-    def jump(self, root: bytes, seq: int) -> None:
-        """The home has forgotten the entries up to `seq`: go on from the checkpoint `root`."""
-        self.feed.reset(root, seq)
-        self.writers.forget()
-        for fn in self.on_change:
-            fn(None)
-
-    def _known(self, entry: entries.JournalEntry, seq: int) -> bool:
-        """Whether the view's next entry holds what was done here; then the view has it."""
-        held = self.lease
-        if entry.kind != entries.DATA or not held.batches:
-            return False
-        sid, no, *_ = entry.body[0][0]
-        if sid != self.sid or not held.journaled < no <= held.no:
-            self.lose("another client changed the volume while this session held the write lease")
-            return False
-        held.confirm(self.view, no, seq)
-        return True
-
-    def _note(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
-        if entries.rolls_back(entry, self.view.seq):
-            for fn in self.on_change:
-                fn(None)
-        if entry.kind == entries.DATA:
-            if changed and any(part[0] != self.sid for part in entry.body[0]):
-                for fn in self.on_change:
-                    fn(changed)
-            return
-        if entries.flushes(entry) and self.mode == "rw":
-            for asked in self.on_flush:
-                asked(self.view.seq)
-        self.writers.note(entry)
-        self.note_gc_cycle(entries.marked(entry))
-        ended = entries.closed(entry)
-        if self.sid in ended:
-            self.lose("the volume's leader closed it")
-        if ended:
-            for told in self.on_closed:
-                told(ended)
 
 
 def _timeline(params: dict[str, Any]) -> int:
-    """Which timeline a volume is on: another one if it was rolled back."""
+    """The volume's timeline, which changes with every rollback."""
     return int(params.get(entries.TIMELINE, 0))

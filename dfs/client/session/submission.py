@@ -1,4 +1,4 @@
-"""Transactions on their way to the home, and which of them may share a request."""
+"""Transactions that wait for validation by the leader, and their grouping into requests."""
 
 from collections import deque
 from collections.abc import Iterable
@@ -9,27 +9,23 @@ from dfs.volume import commitsize
 from dfs.volume import effects as fx
 from dfs.volume.view import Txn, View
 
-MAX_BATCH = 256  # transactions a request
-MAX_BATCH_BYTES = 1 << 20  # effects and reads a request, roughly
-PER_READ = 20  # bytes of a key that was read, roughly
+MAX_BATCH = 256  # transactions per request
+MAX_BATCH_BYTES = 1 << 20  # estimated bytes of effects and reads per request
+PER_READ = 20  # estimated bytes per key read
 
 
 class Submission(ResultWaiter):
-    """A transaction that waits for its verdict: True = committed, False = conflict."""
+    """A transaction that waits for its result: True if committed, False after a conflict."""
 
-    __slots__ = ("groups", "kept", "keys", "oldest", "sent", "size", "txn")
+    __slots__ = ("groups", "kept", "keys", "oldest", "size", "trace", "txn")
 
     def __init__(
-        self, txn: Txn, oldest: int, *, kept: bool = False, sent: CommitTrace | None = None
+        self, txn: Txn, oldest: int, *, kept: bool = False, trace: CommitTrace | None = None
     ) -> None:
-        """`oldest`: as of `Session.transact`.
-
-        `kept`: what it commits is kept until that succeeds, and committed again if need be.
-        `sent`: is told how it goes to the home.  Raises `TooLarge` if no commit can hold it.
-        """
+        """See `Session.transact` for the arguments. Raises `TooLarge` if no commit can hold it."""
         super().__init__()
         self.kept = kept
-        self.sent = sent
+        self.trace = trace
         self.txn = txn
         self.oldest = oldest
         self.keys, self.groups = fx.writes(txn.effects)
@@ -40,14 +36,14 @@ class Submission(ResultWaiter):
 def select_for_request(
     queue: Iterable[Submission], view: View
 ) -> tuple[list[Submission], deque[Submission], list[Submission]]:
-    """(what goes into one request, what stays queued, what lost to an entry the view knows).
+    """Split the queue into (the next request, still queued, already known to conflict).
 
-    A transaction that reads or writes what an earlier one of the batch writes stays behind: its
-    turn comes with the earlier one's entry in the view, where it will be found to conflict.
+    A transaction stays queued if it touches what an earlier one in the request writes. It is
+    checked again when the view contains the earlier one's entry.
     """
-    batch: list[Submission] = []
-    left: deque[Submission] = deque()
-    lost: list[Submission] = []
+    group: list[Submission] = []
+    deferred: deque[Submission] = deque()
+    conflicting: list[Submission] = []
     keys: set[bytes] = set()
     groups: set[bytes] = set()
     size = 0
@@ -56,18 +52,18 @@ def select_for_request(
         if s.abandoned:
             continue
         if view.changed_since(txn.base, txn.keys, txn.groups):
-            lost.append(s)
+            conflicting.append(s)
         elif (
-            len(batch) >= MAX_BATCH
-            or (batch and size + s.size > MAX_BATCH_BYTES)
+            len(group) >= MAX_BATCH
+            or (group and size + s.size > MAX_BATCH_BYTES)
             or not keys.isdisjoint(txn.keys)
             or not groups.isdisjoint(txn.groups)
             or not keys.isdisjoint(s.keys)
         ):
-            left.append(s)
+            deferred.append(s)
         else:
             keys.update(s.keys)
             groups.update(s.groups)
             size += s.size
-            batch.append(s)
-    return batch, left, lost
+            group.append(s)
+    return group, deferred, conflicting

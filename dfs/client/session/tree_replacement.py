@@ -1,4 +1,4 @@
-"""Having a volume hold another tree, as a rollback does."""
+"""Replacing the whole tree of a volume, as a rollback does."""
 
 import logging
 
@@ -9,29 +9,29 @@ from dfs.errors import DfsError, Fenced, InUse, InvalidArgument, VolumeDeleted
 log = logging.getLogger(__name__)
 
 
-async def replace_tree(alone: Session, root: bytes, *, force: bool = False) -> None:
-    """Have the volume of an exclusive session hold what the tree `root` holds.
+async def replace_tree(session: Session, root: bytes, *, force: bool = False) -> None:
+    """Make `root` the tree of an exclusive session's volume; the system volume must list it.
 
-    The system volume must list that tree.  `InUse` means that nothing was changed, since others
-    have the volume open, which `force` ends; other errors leave that open.
+    `InUse` means that nothing changed because other sessions are open; `force` ends them instead.
+    After any other error the outcome is unknown.
     """
-    homes, clock = VolumeRouter(alone.cluster, alone.volume), alone.cluster.clock
+    router, clock = VolumeRouter(session.cluster, session.volume), session.cluster.clock
     began, attempt = clock.monotonic(), 0
     while True:
         try:
-            request = (alone.volume, alone.sid, root, force)
-            await homes.ask("vol.rollback", request, timeout=2 * ATTEMPT_TIMEOUT)
+            request = (session.volume, session.sid, root, force)
+            await router.ask("vol.rollback", request, timeout=2 * ATTEMPT_TIMEOUT)
         except (Fenced, InvalidArgument, VolumeDeleted):
             raise
         except DfsError as e:
             now = clock.monotonic()
-            late = now > began + alone.deadline
+            late = now > began + session.deadline
             if isinstance(e, InUse) and (late or blocker_is_alive(e, began, now)):
                 raise
             if late:
-                raise homes.no_quorum(alone.deadline, e) from e
-            log.debug("rollback of volume %s: %s", alone.volume.hex(), e)
+                raise router.no_quorum(session.deadline, e) from e
+            log.debug("rollback of volume %s: %s", session.volume.hex(), e)
             attempt += 1
-            await homes.back_off(attempt)
+            await router.back_off(attempt)
         else:
             return

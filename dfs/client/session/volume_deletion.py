@@ -1,4 +1,4 @@
-"""Ending a volume at its homes: they refuse while it is used, and tell whoever comes later."""
+"""Recording in a volume's journal that the volume is deleted, so that it cannot be opened again."""
 
 import logging
 
@@ -9,29 +9,28 @@ from dfs.errors import DfsError, InUse, InvalidArgument, UnknownMethod, VolumeNo
 
 log = logging.getLogger(__name__)
 
-DEAD = 20.0  # seconds after which a home has closed the sessions of clients that died
+SESSION_EXPIRY = 20.0  # seconds after which the leader has closed the sessions of dead clients
 
 
 async def mark_volume_deleted(
     cluster: Cluster, volume: bytes, *, by: str, force: bool, deadline: float
 ) -> None:
-    """Return when nobody has the volume open, nor will ever have.
+    """Return when the volume has no session and can never have one again.
 
-    Raises `InUse` when a session lives that has it open; `force` ends those.  Sessions that come
-    and go, and those of clients that died, are waited for: it is asked again until one was heard of
-    since.  Raises `FsError` EIO when no majority of the homes answered until `deadline` seconds are
-    over; with `force` that is only logged, since such a volume can be deleted in no other way.
+    Raises `InUse` if a session proves to be alive, unless `force` ends it. Short-lived sessions and
+    those of dead clients are waited for. Raises `FsError` EIO without a majority at the deadline;
+    with `force` that is only logged, because such a volume could not be deleted otherwise.
     """
-    homes, clock = VolumeRouter(cluster, volume), cluster.clock
+    router, clock = VolumeRouter(cluster, volume), cluster.clock
     began, attempt = clock.monotonic(), 0
-    seen: dict[int, float] = {}  # sessions in the way, when each was named first
+    seen: dict[int, float] = {}  # when each blocking session was first reported
     while True:
         try:
-            await homes.ask_any("vol.delete", (volume, force, by), timeout=2 * ATTEMPT_TIMEOUT)
+            await router.ask_any("vol.delete", (volume, force, by), timeout=2 * ATTEMPT_TIMEOUT)
         except VolumeNotFound:
-            return  # its creation did not come to a journal
+            return  # Its creation stopped before it had a journal.
         except UnknownMethod:
-            await _end_as_before(cluster, volume, by, force, deadline)
+            await _check_no_writers(cluster, volume, by, force, deadline)
             return
         except InvalidArgument:
             raise
@@ -40,26 +39,26 @@ async def mark_volume_deleted(
             late = now > began + deadline
             if isinstance(e, InUse):
                 first = seen.setdefault(e.details[0] if e.details else 0, now)
-                if now > began + max(deadline, DEAD) or blocker_is_alive(e, first, now):
+                if now > began + max(deadline, SESSION_EXPIRY) or blocker_is_alive(e, first, now):
                     raise
             elif late and force:
                 log.warning(
                     "%s; clients that have the volume open were not notified",
-                    homes.no_quorum(deadline),
+                    router.no_quorum(deadline),
                 )
                 return
             elif late:
-                raise homes.no_quorum(deadline, e) from e
+                raise router.no_quorum(deadline, e) from e
             attempt += 1
-            await homes.back_off(attempt)
+            await router.back_off(attempt)
         else:
             return
 
 
-async def _end_as_before(
+async def _check_no_writers(
     cluster: Cluster, volume: bytes, by: str, force: bool, deadline: float
 ) -> None:
-    """At a home of an older version, which knows of the end of no volume, but of its writers."""
+    """The fallback for a leader without `vol.delete`: raise `InUse` if a session is writing."""
     if not force:
         async with open_session(cluster, volume, mode="rwx", name=by, deadline=deadline):
             pass

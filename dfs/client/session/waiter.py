@@ -1,4 +1,4 @@
-"""How one answer that other code will give is waited for: by a task, or by a function."""
+"""Two ways to receive a single result: in a waiting task, or through a callback."""
 
 from collections.abc import Callable
 from typing import Any
@@ -7,20 +7,21 @@ import trio
 
 from dfs.errors import DfsError
 
+SyncCallback = Callable[[bool | DfsError], None]  # see `Committer.sync_with_callback`
+
 
 class ResultWaiter:
-    """Somebody who waits for one answer; cheaper than an event, for exactly one task."""
+    """A future for exactly one waiting task; cheaper than a `trio.Event`."""
 
     __slots__ = ("_done", "_task", "_value")
 
     def __init__(self) -> None:
-        """Nobody waits yet."""
         self._task: trio.lowlevel.Task | None = None
         self._done = False
         self._value: bool | DfsError = False
 
     def resolve(self, value: bool | DfsError) -> None:
-        """Wake who waits with a value, or an error to raise."""
+        """Set the result or the error, and wake the task."""
         self._value = value
         self._done = True
         task, self._task = self._task, None
@@ -28,7 +29,7 @@ class ResultWaiter:
             trio.lowlevel.reschedule(task)
 
     async def wait(self) -> bool:
-        """The value; raises the error."""
+        """Return the result, or raise the error."""
         if not self._done:
             self._task = trio.lowlevel.current_task()
 
@@ -43,15 +44,15 @@ class ResultWaiter:
 
     @property
     def abandoned(self) -> bool:
-        """Whether nobody waits any more: the operation was cancelled."""
+        """Whether no task is waiting, as after a cancellation."""
         return self._task is None
 
 
 class ResultCallback:
-    """A function that is called with the answer, in the very step in which it is given."""
+    """Takes the place of a `ResultWaiter`, and calls a function directly with the result."""
 
     __slots__ = ("resolve",)
 
-    def __init__(self, then: Callable[[bool | DfsError], None]) -> None:
-        """`then`: called once; it must not raise."""
+    def __init__(self, then: SyncCallback) -> None:
+        """`then` is called once and must not raise."""
         self.resolve = then

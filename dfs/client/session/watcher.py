@@ -1,12 +1,10 @@
-"""Watcher: opens a client's sessions at a volume, and follows the volume through them.
+"""Opening and reopening sessions, and receiving the journal entries of other clients.
 
-A *watch* is a long poll: it brings the entries of others, and is the session's beat.  A *look* is
-a watch that does not wait, for who must know what is so now.  Both are answered with a confirmation
-by a majority, so both keep the view fresh.
+A *watch* is a long poll for entries, and also the session's heartbeat. A *refresh* is a watch that
+returns at once. A majority confirms each reply, so both keep the view fresh.
 
-When the leader is slow, watches cannot keep the view fresh anyway, and those of idle sessions take
-the CPU time that working ones need.  The session then sends fewer and longer watches, and an
-operation that finds the view too old asks for a look.
+Watches cannot keep the view fresh when the leader is slow, and those of idle sessions would take
+its CPU time from busy ones. A session then sends fewer and longer watches and refreshes on demand.
 """
 
 import logging
@@ -16,10 +14,11 @@ import trio
 
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
+from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
-from dfs.client.session.state import SessionState
+from dfs.client.session.state import SessionPhase, SessionState
 from dfs.errors import (
     DeadlineExceeded,
     DfsError,
@@ -37,269 +36,277 @@ from dfs.volume import entries
 
 log = logging.getLogger(__name__)
 
-WATCH_WAIT = 0.5  # seconds the home may hold a watch
-LONG_WAIT = (
-    3.0  # seconds the home may hold a watch while it is slow; two of them fit well into a lease
-)
-VERY_SLOW = 1.0  # seconds of latency from which there are pauses between watches without news
-FRAME = 0.02  # seconds between watches while there is news
-REFUSED = 3.0  # seconds until who was refused asks again
-PLAIN = 10.0  # seconds for which a home that knows no `vol.follow` is not asked so again
-QUIET = 0.05  # seconds between watches that bring nothing new
+WATCH_WAIT = 0.5  # seconds that the leader may hold a watch
+LONG_WAIT = 3.0  # the same for a slow leader; two of these fit well into a lease
+VERY_SLOW = 1.0  # seconds of latency above which even watches without entries are spaced out
+FRAME = 0.02  # seconds between watches that bring new entries
+DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
+NO_FOLLOW_SECONDS = 10.0  # seconds until a leader without `vol.follow` is tried again
+QUIET = 0.05  # seconds between watches whose entries the view already had
 
 
 class Watcher:
-    """The tasks that keep a standing up; nobody else opens a session."""
+    """Runs the watch task and the refresh task. No other code opens a session."""
 
     def __init__(
-        self, standing: SessionState, holder: LeaseHolder, name: str, *, force: bool = False
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        holder: LeaseHolder,
+        name: str,
+        *,
+        force: bool,
     ) -> None:
-        """`name`: who uses the volume, as the homes tell others.  `force`: as of `Session`."""
-        self.seldom = False  # whether the watches are too far apart to keep the view fresh
+        """`name` identifies the client to other users of the volume; see `Session` for `force`."""
+        self.sparse = False  # whether the watches are too far apart to keep the view fresh
         self._force = force
-        self._standing = standing
+        self._state = state
+        self._follower = follower
         self._holder = holder
         self._name = name
-        self._mode = "rwx" if standing.exclusive else standing.mode
-        self._clock = standing.clock
-        self._nonce = b""  # of an open that was sent, as long as its outcome is not known
-        self._plain_until = float("-inf")  # a home does not know `vol.follow`: ask as before
+        self._mode = "rwx" if state.exclusive else state.mode
+        self._clock = state.clock
+        self._nonce = b""  # of an open request whose outcome is still unknown
+        self._no_follow_until = float("-inf")
 
     # ------------------------------------------------------------------ opening
 
     async def open(self) -> None:
-        """Open a session, or raise why it cannot be: that is known soon if disks are full."""
-        standing = self._standing
-        give_up = self._clock.monotonic() + standing.deadline
-        answer: tuple[float, Any] | DfsError
+        """Open a session. Full disks are reported early instead of at the deadline."""
+        state = self._state
+        give_up = self._clock.monotonic() + state.deadline
+        reply: tuple[float, Any] | DfsError
 
         async def ask(scope: trio.CancelScope) -> None:
-            nonlocal answer
+            nonlocal reply
             try:
-                answer = await self._ask_open(give_up)
+                reply = await self._ask_open(give_up)
             except DfsError as e:
-                answer = e
+                reply = e
             scope.cancel()
 
-        async def look(scope: trio.CancelScope) -> None:
-            nonlocal answer
-            answer = await wait_until_disks_full(standing.cluster, standing.volume, standing.router)
+        async def detect_full_disks(scope: trio.CancelScope) -> None:
+            nonlocal reply
+            reply = await wait_until_disks_full(state)
             scope.cancel()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, nursery.cancel_scope)
-            nursery.start_soon(look, nursery.cancel_scope)
-        if isinstance(answer, NotFound | InUse | InvalidArgument | Forbidden | Fenced):
-            self._nonce = b""  # refused
-        if isinstance(answer, DfsError):
-            raise answer
-        asked_at, (sid, seq, base, root, tail, owner, params, *outcomes) = answer
-        standing.fates.update(zip(standing.recovery.predecessors, *outcomes or [()], strict=False))
-        standing.nonce, standing.doubtful, self._nonce = self._nonce, b"", b""
-        standing.recovery.after_open(*outcomes or [()])
-        standing.begin(sid, root, base, dict(params))
-        # Before anything is waited for: the session is open, even if its tree cannot be read yet.
-        for opened in standing.on_opened:
+            nursery.start_soon(detect_full_disks, nursery.cancel_scope)
+        if isinstance(reply, NotFound | InUse | InvalidArgument | Forbidden | Fenced):
+            self._nonce = b""  # The request was refused, so it opened no session.
+        if isinstance(reply, DfsError):
+            raise reply
+        asked_at, (sid, seq, base, root, tail, leader, params, *extra) = reply
+        commits = extra[0] if extra else ()  # Only `vol.succeed` returns them.
+        state.last_commits.update(zip(state.recovery.predecessors, commits, strict=False))
+        state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
+        state.recovery.after_open(commits)
+        self._follower.begin(sid, root, base, dict(params))
+        # Notify before the next await: the session is open even if its tree is unreadable.
+        for opened in state.hooks.opened:
             opened()
-        if standing.generation > 1:
-            for changed in standing.on_change:
-                changed(None)
-        await standing.absorb(tail)
-        if standing.view.seq >= seq:
-            self._holder.heard(asked_at, owner, NO_LEASE)
-        else:  # a long tail comes in parts: `watch` fetches the rest, then we are up to date
-            standing.router.note_leader(owner)
+        if state.generation > 1:
+            state.hooks.notify_changed(None)
+        await self._follower.absorb(tail)
+        if state.view.seq >= seq:
+            self._holder.note_reply(asked_at, leader, NO_LEASE)
+        else:  # A long tail arrives in parts, and `watch` fetches the rest.
+            state.router.note_leader(leader)
 
     async def withdraw(self) -> None:
-        """End the session that an open without an answer may have made.
+        """End the session that an unanswered open request may have created.
 
-        Not if it succeeds a dead process: then it may hold what the next successor has to know.
+        The successor of a dead process is left open: the next successor needs its record.
         """
-        standing = self._standing
-        if self._nonce and (standing.generation or not standing.recovery.predecessors):
-            await closing.withdraw(standing.router, standing.volume, self._mode, self._nonce)
+        state = self._state
+        if self._nonce and (state.generation or not state.recovery.predecessors):
+            await closing.withdraw(state.router, state.volume, self._mode, self._nonce)
 
     async def _ask_open(self, give_up: float) -> tuple[float, Any]:
-        """(when the question was asked that was answered, the answer)."""
-        standing, homes = self._standing, self._standing.router
-        if not self._nonce:  # else the last open may have made a session: this one will find it
+        """Retry the open request; returns the send time of the answered attempt, and the reply."""
+        state, router = self._state, self._state.router
+        if not self._nonce:  # Otherwise reuse it, to find a session that the last request opened.
             prefix = entries.REPORTS_LOCKS
-            self._nonce = prefix + standing.cluster.random.randbytes(16 - len(prefix))
-            standing.recovery.before_open(self._nonce)
+            self._nonce = prefix + state.cluster.random.randbytes(16 - len(prefix))
+            state.recovery.before_open(self._nonce)
         nonce, mode = self._nonce, self._mode
-        if standing.doubtful and standing.over and not standing.recovery.predecessors:
-            # What became of its last request is known as long as it is open.
-            standing.recovery.predecessors = (standing.doubtful,)
+        if state.traced_nonce and not state.active and not state.recovery.predecessors:
+            # Succeeding the lost session is the way to learn the result of its last commit.
+            state.recovery.predecessors = (state.traced_nonce,)
         args: tuple[Any, ...]
-        method, args = "vol.open", (standing.volume, mode, nonce, self._name)
+        method, args = "vol.open", (state.volume, mode, nonce, self._name)
         if self._force:
-            method, args = "vol.take", (standing.volume, nonce, self._name)
-        elif before := standing.recovery.predecessors:
-            method, args = "vol.succeed", (*args, before)
+            method, args = "vol.take", (state.volume, nonce, self._name)
+        elif predecessors := state.recovery.predecessors:
+            method, args = "vol.succeed", (*args, predecessors)
         attempt, began = 0, self._clock.monotonic()
         while True:
             asked_at = self._clock.monotonic()
             try:
-                return asked_at, await homes.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
+                return asked_at, await router.ask_any(method, args, timeout=2 * ATTEMPT_TIMEOUT)
             except (NotFound, InvalidArgument, Fenced):
                 raise
             except DfsError as e:
                 if isinstance(e, UnknownMethod) and method == "vol.succeed":
-                    method, args = "vol.open", args[:-1]  # which waits until the dead were silent
+                    method, args = "vol.open", args[:-1]  # It waits for the predecessors to expire.
                     continue
                 if self._force and isinstance(e, UnknownMethod):
                     raise
-                if isinstance(e, Forbidden) and homes.access_denied:
+                if isinstance(e, Forbidden) and router.access_denied:
                     raise
-                late = self._clock.monotonic() > give_up
-                if isinstance(e, InUse) and (
-                    late or blocker_is_alive(e, began, self._clock.monotonic())
-                ):
+                now = self._clock.monotonic()
+                late = now > give_up
+                if isinstance(e, InUse) and (late or blocker_is_alive(e, began, now)):
                     raise
                 if late:
-                    raise homes.no_quorum(standing.deadline, e) from e
+                    raise router.no_quorum(state.deadline, e) from e
                 attempt += 1
-                await homes.back_off(attempt)
+                await router.back_off(attempt)
 
     # ------------------------------------------------------------------ following
 
     async def watch(self) -> None:
-        """Follow the volume, and open the next session when one is over; until cancelled."""
-        standing = self._standing
+        """Follow the journal, and replace the session when it is lost, until cancelled."""
+        state = self._state
         attempt, timed_out = 0, False
         while True:
-            if standing.over:
-                if standing.ended or standing.closing:
+            if not state.active:
+                if state.phase is not SessionPhase.OPENING:
                     await trio.sleep_forever()
                 try:
                     await self.open()
                 except VolumeDeleted as e:
-                    standing.deleted(e)
+                    state.volume_deleted(e)
                 except DfsError as e:
-                    volume = standing.volume.hex()
+                    volume = state.volume.hex()
                     log.warning("volume %s cannot be opened again: %s", volume, e)
-                    await trio.sleep(REFUSED if self._refused(e) else 1)
+                    await trio.sleep(DENIED_PAUSE if self._note_denial(e) else 1)
                 continue
-            generation = standing.generation
+            generation = state.generation
             try:
                 await self._watch_once(long=timed_out and attempt > 1)
                 attempt = 0
             except Fenced as e:
-                standing.lose(str(e), generation)
+                state.lose(str(e), generation)
             except DfsError as e:
-                log.debug("watch of volume %s: %s", standing.volume.hex(), e)
+                log.debug("watch of volume %s: %s", state.volume.hex(), e)
                 attempt, timed_out = attempt + 1, isinstance(e, DeadlineExceeded)
-                if self._refused(e):
-                    await trio.sleep(REFUSED)
-                await standing.router.back_off(attempt)
-                if standing.router.latency > SLOW:
-                    await self._stand_back()
+                if self._note_denial(e):
+                    await trio.sleep(DENIED_PAUSE)
+                await state.router.back_off(attempt)
+                if state.router.latency > SLOW:
+                    await self._yield_to_others()
 
     async def _watch_once(self, *, long: bool) -> None:
-        """One watch, and the pause after it; `long` also if the home is not known to be slow."""
-        standing = self._standing
-        latency = standing.router.latency
-        self.seldom = latency > SLOW / 2  # it takes two short watches to be fresh again
+        """Send one watch and pause; `long` forces a long watch even if the leader seems fast."""
+        state = self._state
+        latency = state.router.latency
+        self.sparse = latency > SLOW / 2  # Staying fresh takes two short watches.
         if long or latency > SLOW:
-            answer = await self._ask(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
+            reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
         else:
-            answer = await self._ask(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
-        if answer is None:
+            reply = await self._poll(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)
+        if reply is None:
             return
-        # The holder of the delegation keeps watching: it has a lease to renew and recalls to hear.
-        spare = not standing.lease.held and standing.view.seq >= answer.seq
-        if spare and latency > (SLOW if answer.received else VERY_SLOW):
-            await self._stand_back()
-        elif answer.received:
-            # Frames of news rather than one answer an entry; and our own commits bring
-            # all news with their answers, no need to be told twice.
-            await trio.sleep(QUIET if answer.known >= answer.seq else FRAME)
+        # A lease holder keeps watching, because it must renew the lease and hear recalls.
+        idle = not state.lease.held and state.view.seq >= reply.seq
+        if idle and latency > (SLOW if reply.received else VERY_SLOW):
+            await self._yield_to_others()
+        elif reply.received:
+            # Let entries accumulate, for longer if commit replies had already brought them all.
+            await trio.sleep(QUIET if reply.known >= reply.seq else FRAME)
 
-    async def _stand_back(self) -> None:
-        """Leave a slow home to the requests that programs wait for: 5 s at most.
+    async def _yield_to_others(self) -> None:
+        """Pause for at most 5 s to relieve a slow leader, which expires a session after 15 s."""
+        state = self._state
+        await trio.sleep(state.cluster.random.uniform(1, 2) * state.router.latency)
 
-        The home takes a session for dead after 15 s of silence.
-        """
-        standing = self._standing
-        await trio.sleep(standing.cluster.random.uniform(1, 2) * standing.router.latency)
+    def _note_denial(self, error: DfsError) -> bool:
+        """Return whether access to the volume is denied, and if so fail the waiting callers."""
+        denied = isinstance(error, Forbidden) and self._state.router.access_denied
+        if denied:
+            self._state.freshness.deny(str(error))
+        return denied
 
-    def _refused(self, error: DfsError) -> bool:
-        """Whether we may not use the volume any more; then whoever waits for news is told."""
-        refused = isinstance(error, Forbidden) and self._standing.router.access_denied
-        if refused:
-            self._standing.freshness.refuse(str(error))
-        return refused
-
-    async def sync(self) -> None:
-        """Look at the volume for all who want that (`Freshness.look`); until cancelled."""
-        standing = self._standing
+    async def serve_refreshes(self) -> None:
+        """Serve the callers of `Freshness.request_refresh`, until cancelled."""
+        state = self._state
         while True:
-            # Whoever arrives after the request has left needs the next one.
-            waiting = await standing.freshness.wait_looks()
-            error = await self._sync(self._clock.monotonic() + standing.deadline)
+            # A caller that arrives after the request was sent needs the next request.
+            waiting = await state.freshness.take_refresh_requests()
+            error = await self._refresh(self._clock.monotonic() + state.deadline)
             for waiter in waiting:
                 waiter.resolve(error or True)
 
-    async def _sync(self, give_up: float) -> FsError | None:
-        """Until the view has all that there is now; or why it cannot."""
-        standing = self._standing
+    async def _refresh(self, give_up: float) -> FsError | None:
+        """Bring the view up to date; returns the error if that fails."""
+        state = self._state
         attempt = 0
         while True:
             try:
-                if standing.over or standing.freshness.refused:
-                    await standing.wait_fresh(give_up)
-                generation = standing.generation
-                answer = await self._ask(0.0, timeout=ATTEMPT_TIMEOUT)
-                if answer is not None and standing.view.seq >= answer.seq:
+                if not state.active or state.freshness.denied:
+                    await state.wait_fresh(give_up)
+                generation = state.generation
+                reply = await self._poll(0.0, timeout=ATTEMPT_TIMEOUT)
+                if reply is not None and state.view.seq >= reply.seq:
                     return None
             except FsError as e:
                 return e
             except DfsError as e:
-                log.debug("sync of volume %s: %s", standing.volume.hex(), e)
-                if self._refused(e):
+                log.debug("sync of volume %s: %s", state.volume.hex(), e)
+                if self._note_denial(e):
                     continue
                 if self._clock.monotonic() > give_up:
-                    return standing.router.no_quorum(standing.deadline, e)
+                    return state.router.no_quorum(state.deadline, e)
                 if isinstance(e, Fenced):
-                    standing.lose(str(e), generation)
+                    state.lose(str(e), generation)
                 attempt += 1
-                await standing.router.back_off(attempt)
+                await state.router.back_off(attempt)
 
-    async def _ask(self, wait: float, *, timeout: float) -> "_Answer | None":
-        """Send a watch and take what it brings; None if it was to a session that is over by now."""
-        standing = self._standing
-        generation, asked_at = standing.generation, self._clock.monotonic()
-        seq, received, reset, owner, state = await self._follow(wait, timeout)
-        if generation != standing.generation or standing.over:
+    async def _poll(self, wait: float, *, timeout: float) -> "_WatchReply | None":
+        """Send a watch and apply its reply; returns None if the session has ended meanwhile."""
+        state = self._state
+        generation, asked_at = state.generation, self._clock.monotonic()
+        seq, received, reset, leader, lease_status = await self._send_watch(wait, timeout)
+        if not state.is_current(generation):
             return None
-        known = standing.view.seq
+        known = state.view.seq
         if reset is not None and reset[0] > known:
-            standing.jump(reset[1], reset[0])
-        await standing.absorb(received)
-        if standing.view.seq >= seq:
-            self._holder.heard(asked_at, owner, state)
-        return _Answer(seq, known, received)
+            self._follower.jump(reset[1], reset[0])
+        await self._follower.absorb(received)
+        if state.view.seq >= seq:
+            self._holder.note_reply(asked_at, leader, lease_status)
+        return _WatchReply(seq, known, received)
 
-    async def _follow(self, wait: float, timeout: float) -> Any:
-        """Ask for news; where others have files open, tell what we hold of those without a name.
+    async def _send_watch(self, wait: float, timeout: float) -> Any:
+        """Request new entries, and report the open orphans if the session has peers.
 
-        What is held is told together with how far we have read, so there is no await in between.
+        The orphans must match the `seq` in the request, so there is no await between the two.
         """
-        standing, homes = self._standing, self._standing.router
-        ask = homes.ask if wait else homes.ask_any  # somebody waits for a look
-        if standing.company and self._clock.monotonic() >= self._plain_until:
-            held = standing.holding() if standing.recovery.recovered else (0,)  # any
-            told = (standing.volume, standing.sid, standing.view.seq, wait, held)
+        state, router = self._state, self._state.router
+        ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
+        if (
+            state.open_sessions.has_peers(state.sid)
+            and self._clock.monotonic() >= self._no_follow_until
+        ):
+            args = (state.volume, state.sid, state.view.seq, wait, self._open_orphans())
             try:
-                return await ask("vol.follow", told, timeout=timeout, waits=wait)
+                return await ask("vol.follow", args, timeout=timeout, waits=wait)
             except UnknownMethod:
-                self._plain_until = self._clock.monotonic() + PLAIN
-        request = (standing.volume, standing.sid, standing.view.seq, wait)
+                self._no_follow_until = self._clock.monotonic() + NO_FOLLOW_SECONDS
+        request = (state.volume, state.sid, state.view.seq, wait)
         return await ask("vol.watch", request, timeout=timeout, waits=wait)
 
+    def _open_orphans(self) -> tuple[int, ...]:
+        if not self._state.recovery.recovered:
+            return (0,)  # Any file may be open.
+        source = self._state.hooks.open_orphans
+        return () if source is None else source()
 
-class _Answer(NamedTuple):
-    """What a watch brought: `seq` is the volume's newest entry, `known` was the view's before."""
+
+class _WatchReply(NamedTuple):
+    """`seq` is the volume's newest entry, and `known` was the view's before the reply."""
 
     seq: int
     known: int

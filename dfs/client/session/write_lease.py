@@ -1,28 +1,20 @@
-"""A volume's delegation as its holder has it: what was done here and is in no entry yet.
+"""The write lease as its holder sees it, and the changes that are not yet in the journal.
 
-The only live session of a volume may hold its delegation.  Then an operation is a function on the
-session's own view and nothing else: it is applied here, acknowledged, and sent later, in order and
-many at a time (write-back of at most `LINGER` seconds unless the home is slow).  Nobody else's
-commit comes in between, because the home lets nobody else do or see anything before the holder
-has given the delegation back, or was silent for longer than its lease.
+The only active session of a volume may hold the lease. It then applies each operation to its own
+view, acknowledges it, and commits it later. The leader blocks all other sessions in the meantime.
 
-The lease: the holder serves for `LEASE_SECONDS` seconds from when it *sent* its last confirmed request that
-named it as the holder.  The home waits longer than that, on its own clock, before it revokes.  A
-holder that was stopped, or cut off, finds its lease over and asks; if it was fenced meanwhile, what
-it had not sent is lost, as a suffix of what it did.
+The lease lasts `LEASE_SECONDS` from the *sending* of the last confirmed request that named this
+session as the holder. The leader waits longer, by its own clock, before it revokes the lease. A
+holder that was suspended or partitioned therefore finds its lease expired and asks the leader. If
+the session was fenced, it loses a suffix of its operations.
 
-Changes are kept in *batches* of final values.  A batch is closed when it is sent or has grown
-large, always between two operations: whatever of them is in the journal is a prefix.  Every batch
-fits into one commit (`dfs.volume.commitsize`): `WriteLease.commit` refuses an operation that does
-not fit by itself, and begins a new batch for a large one.
-
-Operations are numbered, and a batch's request bears the number of its last.  Who syncs waits until
-they are *durable*: in the journal, or with a majority of witnesses (`dfs.client.session.intents`).
-A home that replays those writes entries in this session's name, which may end within a batch.
-A batch of which witnesses have something lingers longer, as long as they get the rest in time.
+Operations are numbered and collected in *batches*. A batch ends between two operations, so the
+journal always holds a prefix of them. An operation is *volatile* until the journal or a majority of
+witnesses has it. A leader that replays intents writes entries that may end within a batch.
 """
 
 from collections import deque
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -37,67 +29,67 @@ from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from dfs.client.session.waiter import ResultCallback, ResultWaiter, SyncCallback
 
-    from dfs.client.session.waiter import ResultCallback, ResultWaiter
-
-LEASE_SECONDS = 12.0  # seconds; the home revokes after 15
-LINGER = 0.05  # seconds that a batch waits for company when nobody waits for it
-BATCH_BYTES = 512 << 10  # of values, beyond which a batch is closed
-# Of a batch of which witnesses have something: seconds, and bytes or items after which it is sent.
-# It is closed at half as many bytes again, which leaves room for what comes while it is spilled.
-WITNESSED, RIPE_BYTES, RIPE_ITEMS = 0.5, 2 << 20, 512
-MOST_ITEMS = MAX_EFFECTS // 8  # or at so many items: one operation may add thousands
-MAX_PENDING = 8 << 20  # bytes in batches beyond which operations wait
-# Bytes of an operation from which it is measured exactly, and from which it begins a new batch.
+LEASE_SECONDS = 12.0  # The leader revokes the lease after 15 s.
+LINGER = 0.05  # seconds that an operation stays volatile if no caller waits for it
+BATCH_BYTES = 512 << 10  # size at which a batch is closed
+# A batch that witnesses hold may wait and grow for longer. It is sent at these limits, and closed
+# at 1.5 times the bytes, which leaves room for operations that arrive during `before_commit`.
+WITNESSED_LINGER, READY_BYTES, READY_ITEMS = 0.5, 2 << 20, 512
+MAX_ITEMS = MAX_EFFECTS // 8  # also closes it; one more operation may add thousands of items
+MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
+# Every batch must fit into one commit. These are the sizes from which an operation is measured
+# exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
-PER_ITEM = 48  # bytes of a range, or of an item beyond its value, roughly
+PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 
-def inodes_of(keys: "Iterable[bytes]") -> set[int]:
-    """Inodes that differ by changes of these items; extents alone hold the same bytes as before."""
+def inodes_of(keys: Iterable[bytes]) -> set[int]:
+    """The inodes that these keys change. A change of extents alone leaves the content the same."""
     return {int.from_bytes(key[:8], "big") for key in keys if key[8] != EXTENT}
 
 
 class LeaseBatch:
-    """Operations that go into one entry: the final values of what they change."""
+    """Consecutive operations that go into one journal entry, as the final values of their keys."""
 
     __slots__ = (
-        "effects", "keys", "last", "number", "oldest", "ranges", "request", "ripe", "since",
+        "effects", "keys", "last_op", "number", "oldest", "ranges", "ready", "request", "since",
         "size", "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float) -> None:
-        """An empty one, begun at the monotonic time `since`."""
+        """Start an empty batch at the monotonic time `since`."""
         self.number = number
-        self.last = 0  # number of its last operation
+        self.last_op = 0  # also the number of its commit request
         self.since = since
         self.keys: dict[bytes, object] = {}
-        self.ranges: list[tuple[bytes, bytes]] = []
-        self.effects: tuple[Effect, ...] = ()  # once it is closed
+        self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
+        self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
-        self.witnessed = self.ripe = False
-        self.oldest = 0  # the lowest stamp of the chunks that it relies on, 0 if there are none
-        self.waiters: list[ResultWaiter | ResultCallback] = []
-        self.request: tuple[Any, ...]  # `vol.commit` that carries it, once it was sent
+        self.witnessed = False  # some of its operations were sent in an intent
+        self.ready = False  # it is large enough to be sent without further delay
+        self.oldest = 0  # the lowest GC epoch of the chunks that it references, or 0
+        self.waiters: list[ResultWaiter | ResultCallback] = []  # until it is in the journal
+        self.request: tuple[Any, ...]  # the arguments of its `vol.commit`, once it is sent
 
     def close(self, view: View) -> None:
-        """Take what its keys are now; the next operation goes into another batch."""
-        found: list[Effect] = [(DELETE_RANGE, start, end) for start, end in self.ranges]
+        """Capture the current values of its keys; later operations go into another batch."""
+        effects: list[Effect] = [(DELETE_RANGE, start, end) for start, end in self.ranges]
         value_of = view.changed
         for key in self.keys:
             value = value_of(key)
-            found.append((DELETE, key) if value is None else (PUT, key, value))
-        self.effects = tuple(found)
+            effects.append((DELETE, key) if value is None else (PUT, key, value))
+        self.effects = tuple(effects)
 
     def chunks(self, view: View) -> dict[bytes, int]:
-        """Chunks that it names, and their lengths."""
-        found: Iterable[tuple[Any, ...]] = self.effects
-        if not self.effects:  # operations may still be added to it
-            found = ((PUT, key, view.changed(key)) for key in self.keys)
+        """The IDs and lengths of the chunks that the batch references."""
+        effects: Iterable[tuple[Any, ...]] = self.effects
+        if not self.effects:  # The batch is still open.
+            effects = ((PUT, key, view.changed(key)) for key in self.keys)
         return {
             extent[2]: extent[4]
-            for effect in found
+            for effect in effects
             if effect[0] == PUT
             and effect[1][8] == EXTENT
             and effect[2] is not None
@@ -106,97 +98,105 @@ class LeaseBatch:
 
 
 class WriteLease:
-    """The state of holding a volume's delegation, or of not holding it (`epoch` 0)."""
+    """The state of the write lease and the batches under it. It does no I/O.
+
+    `grant` sets `epoch`. `LeaseHolder` then sets `wanted`, `recalled` and `returning`, always in
+    this order. `end` and `lose` clear all four.
+    """
 
     __slots__ = (
-        "_changed", "_chunked", "_number", "_open", "batches", "durable", "epoch", "frail",
-        "frail_bytes", "frail_oldest", "journaled", "no", "pending", "recalled", "returning",
-        "saved", "sent", "syncs", "unsaved", "wanted",
+        "_changed", "_last_batch", "_last_op_with_chunk", "_open", "batches", "committed_batches",
+        "epoch", "in_flight", "last_durable", "last_journaled", "last_op", "pending_bytes",
+        "recalled", "recorder", "returning", "sync_waiters", "volatile", "volatile_bytes",
+        "volatile_oldest", "wanted",
     )  # fmt: skip
 
     def __init__(self) -> None:
-        """Not held."""
         self.epoch = 0
-        self.wanted = False  # by somebody else: it is about to be recalled
-        self.recalled = False
-        self.returning = False  # from now on others may change the volume
+        self.wanted = False  # The leader has recalled it, and the recall hook is running.
+        self.recalled = False  # No new operation may start, and the batches are being sent.
+        self.returning = False  # `vol.return` was sent, so others may change the volume.
         self.batches: deque[LeaseBatch] = deque()
-        self.pending = 0  # bytes in them
-        self.sent: LeaseBatch | None = (
-            None  # the first of them, when it may be in the journal already
-        )
-        self.saved = 0  # batches that are known to be
-        self.no = 0  # of the session's last operation here, or last request that a home judges
-        self.journaled = 0  # the last operation of this delegation that is known to be there
-        self.durable = 0  # and the last that is durable
-        self.syncs: deque[tuple[int, Callable[[bool | DfsError], None]]] = deque()  # wait for that
-        self.frail: deque[tuple[LocalTxn, int, float]] = deque()  # those after it: bytes, and when
-        self.frail_bytes = 0
-        self.frail_oldest = 0  # no stamp of a chunk that they rely on is lower; 0: there is none
-        self._chunked = 0  # the last of them that relies on one
-        self._open: LeaseBatch | None = None  # the last one, if operations may still be added to it
-        self._number = 0  # of the newest batch
+        self.pending_bytes = 0  # in `batches`
+        self.in_flight: LeaseBatch | None = None  # the first batch, once it has been sent
+        self.committed_batches = 0
+        # Operation numbers. Commit requests without the lease also count in `last_op`.
+        self.last_op = self.last_durable = self.last_journaled = 0
+        self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
+        self.volatile: deque[tuple[LocalTxn, int, float]] = deque()  # with their size and time
+        self.volatile_bytes = 0
+        self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
+        self._last_op_with_chunk = 0
+        self._open: LeaseBatch | None = None  # the last batch, while it accepts operations
+        self._last_batch = 0
         self._changed = trio.lowlevel.ParkingLot()
-        self.unsaved = ChangeRecorder()
+        self.recorder = ChangeRecorder()
 
     @property
     def held(self) -> bool:
-        """Whether the session holds it, as far as it knows; the lease is looked at elsewhere."""
+        """Whether the lease was granted and has not ended; `Freshness` tracks its expiry."""
         return self.epoch > 0
 
     @property
-    def sole(self) -> bool:
-        """Whether nobody else can have changed anything, as long as the lease lasts."""
+    def excludes_others(self) -> bool:
+        """Whether no other session can have changed the volume, unless the lease has expired."""
         return self.epoch > 0 and not self.returning
 
+    @property
+    def backlogged(self) -> bool:
+        """Whether so much is pending that new operations must wait."""
+        return self.pending_bytes > MAX_PENDING
+
     def grant(self, epoch: int) -> None:
-        """It is ours."""
+        """Record that the leader has granted the lease."""
         self.epoch = epoch
-        self.journaled = self.durable = self._chunked = 0
+        self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
-    def recall(self) -> bool:
-        """Somebody else wants it: begin nothing new; whether that is news."""
-        news = self.held and not self.recalled
-        self.recalled = self.recalled or self.held
-        return news
-
     def end(self) -> None:
-        """It was given back."""
+        """Record that the lease was returned."""
         self.epoch = 0
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
     def lose(self, error: DfsError) -> set[int]:
-        """It was taken, and what was not durable is lost; returns the inodes that concerns."""
-        lost = inodes_of(key for txn, _, _ in self.frail for key in txn.changes)
+        """Drop the lease and all batches; returns the inodes whose volatile changes are lost."""
+        lost = inodes_of(key for txn, _, _ in self.volatile for key in txn.changes)
         for batch in self.batches:
             for waiter in batch.waiters:
                 waiter.resolve(error)
-        while self.syncs:
-            self.syncs.popleft()[1](error)
-        self.frail.clear()
-        self.frail_bytes = self.frail_oldest = self._chunked = 0
+        while self.sync_waiters:
+            self.sync_waiters.popleft()[1](error)
+        self.volatile.clear()
         self.batches.clear()
-        self._open = self.sent = None
-        self.pending = 0
-        self.unsaved.batches_lost()
+        self.pending_bytes = self.volatile_bytes = self.volatile_oldest = 0
+        self._last_op_with_chunk = 0
+        self._open = self.in_flight = None
+        self.recorder.batches_lost()
         self.end()
         return lost
 
+    def notify_change(self) -> None:
+        """Wake the callers of `wait_change`."""
+        self._changed.unpark_all()
+
+    async def wait_change(self) -> None:
+        """Wait for a confirmed batch, the start or end of the lease, or `notify_change`."""
+        await self._changed.park()
+
     # ------------------------------------------------------------------ batches
 
-    def commit(self, view: View, txn: LocalTxn, oldest: int, now: float) -> None:
-        """Apply a transaction to the view and to the open batch; raises `TooLarge` before that."""
+    def apply(self, view: View, txn: LocalTxn, oldest: int, now: float) -> None:
+        """Apply a transaction to the view and the open batch; `TooLarge` is raised first."""
         changes, ranges = txn.changes, txn.ranges
         size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
         if size >= MEASURED and commitsize.check(txn.final_effects()) >= LARGE:
             self._close(view)
         batch = self._open
         if batch is None:
-            self._number += 1
-            batch = self._open = LeaseBatch(self._number, now)
+            self._last_batch += 1
+            batch = self._open = LeaseBatch(self._last_batch, now)
             self.batches.append(batch)
         for start, end in ranges:
             for key in view.changed_between(start, end):
@@ -205,54 +205,54 @@ class WriteLease:
         batch.keys.update(changes)
         batch.ranges += ranges
         batch.size += size
-        self.pending += size
-        batch.last = self.no = self.no + 1
-        self.frail.append((txn, size, now))
-        self.frail_bytes += size
+        self.pending_bytes += size
+        batch.last_op = self.last_op = self.last_op + 1
+        self.volatile.append((txn, size, now))
+        self.volatile_bytes += size
         if oldest:
-            self._chunked = self.no
-            self.frail_oldest = min(oldest, self.frail_oldest or oldest)
+            self._last_op_with_chunk = self.last_op
+            self.volatile_oldest = min(oldest, self.volatile_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
-        self.unsaved.operation_applied(batch.number, changes, ranges, oldest)
+        self.recorder.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:
                 self._close(view)
             return
         count = len(batch.keys) + len(batch.ranges)
-        if batch.size >= RIPE_BYTES or count >= RIPE_ITEMS:
-            batch.ripe = True
-            if batch.size >= RIPE_BYTES * 3 // 2 or count >= MOST_ITEMS:
+        if batch.size >= READY_BYTES or count >= READY_ITEMS:
+            batch.ready = True
+            if batch.size >= READY_BYTES * 3 // 2 or count >= MAX_ITEMS:
                 self._close(view)
 
     def due(self, now: float) -> float:
-        """When to look again whether the oldest batch is to be sent; `now` or before: it is."""
+        """The monotonic time until which the oldest batch may wait, as things stand."""
         batch = self.batches[0]
-        if len(self.batches) > 1 or batch is not self._open or batch.ripe or batch.waiters:
+        if len(self.batches) > 1 or batch is not self._open or batch.ready or batch.waiters:
             return now
-        since = self.frail[0][2] if self.frail else now
-        return min(since + LINGER, batch.since + (WITNESSED if batch.witnessed else LINGER))
+        since = self.volatile[0][2] if self.volatile else now
+        return min(since + LINGER, batch.since + (WITNESSED_LINGER if batch.witnessed else LINGER))
 
     def _close(self, view: View) -> None:
         if self._open is not None:
             self._open.close(view)
             self._open = None
 
-    def first(self, view: View) -> LeaseBatch:
-        """The oldest batch, closed; it remains pending until it is `confirmed`."""
+    def close_oldest(self, view: View) -> LeaseBatch:
+        """Close and return the oldest batch, which stays pending until `confirm`."""
         if self.batches[0] is self._open:
             self._close(view)
         return self.batches[0]
 
-    def confirm(self, view: View, no: int, seq: int) -> None:
-        """The entries up to `seq` hold the operations up to `no`: have the view know it.
+    def confirm(self, view: View, op: int, seq: int) -> None:
+        """Record that the journal up to entry `seq` holds the operations up to `op`.
 
-        `seq` is the view's next entry, or one that it has left behind.
+        `seq` is the view's next entry, or one that the view has already passed.
         """
-        self.made_durable(no)  # first: a program waits for it
-        self.journaled = max(self.journaled, no)
+        self.note_durable(op)  # This comes first because a program waits for it.
+        self.last_journaled = max(self.last_journaled, op)
         if seq > view.seq:
             view.pass_over(seq)
-        while self.batches and self.batches[0].last <= no:
+        while self.batches and self.batches[0].last_op <= op:
             batch = self.batches.popleft()
             waiters, batch.waiters = batch.waiters, []
             for waiter in waiters:
@@ -260,46 +260,40 @@ class WriteLease:
             view.confirm_local(seq, batch.keys, batch.ranges, batch.number)
             if batch is self._open:
                 self._open = None
-            self.sent = None
-            self.saved += 1
-            self.pending -= batch.size
-            self.unsaved.batch_committed(batch.number)
+            self.in_flight = None
+            self.committed_batches += 1
+            self.pending_bytes -= batch.size
+            self.recorder.batch_committed(batch.number)
         if self._changed:
             self._changed.unpark_all()
 
-    # ------------------------------------------------------------------ what is durable
+    def resolve_waiters(self, result: bool | DfsError) -> None:
+        """End the wait of all callers that wait for a batch; the batches stay pending."""
+        for batch in self.batches:
+            waiters, batch.waiters = batch.waiters, []
+            for waiter in waiters:
+                waiter.resolve(result)
 
-    def intent(self) -> tuple[Effect, ...]:
-        """The effects of all that is not durable, which is about to be sent to witnesses."""
-        self.unsaved.batch_sending(self._number, self.no)
+    # ------------------------------------------------------------------ intents
+
+    def start_intent(self) -> tuple[Effect, ...]:
+        """Return the effects of all volatile operations, which the caller sends to witnesses."""
+        self.recorder.batch_sending(self._last_batch, self.last_op)
         self.batches[-1].witnessed = True
-        found: list[Effect] = []
-        for txn, _, _ in self.frail:
-            found += txn.final_effects()
-        return tuple(found)
+        effects: list[Effect] = []
+        for txn, _, _ in self.volatile:
+            effects += txn.final_effects()
+        return tuple(effects)
 
-    def made_durable(self, no: int) -> None:
-        """The operations up to `no` are."""
-        syncs, frail = self.syncs, self.frail
-        while syncs and syncs[0][0] <= no:
-            syncs.popleft()[1](True)
-        if no <= self.durable:
+    def note_durable(self, op: int) -> None:
+        """Record that the operations up to `op` are durable, and complete their syncs."""
+        waiters, volatile = self.sync_waiters, self.volatile
+        while waiters and waiters[0][0] <= op:
+            waiters.popleft()[1](True)
+        if op <= self.last_durable:
             return
-        self.durable = no
-        while len(frail) > self.no - no:
-            self.frail_bytes -= frail.popleft()[1]
-        if no >= self._chunked:
-            self.frail_oldest = 0
-
-    @property
-    def crowded(self) -> bool:
-        """Whether so much is pending that operations must wait."""
-        return self.pending > MAX_PENDING
-
-    def stir(self) -> None:
-        """Let who waits for a change look again."""
-        self._changed.unpark_all()
-
-    async def wait_change(self) -> None:
-        """Until batches were confirmed, or the delegation came or went, or somebody says so."""
-        await self._changed.park()
+        self.last_durable = op
+        while len(volatile) > self.last_op - op:
+            self.volatile_bytes -= volatile.popleft()[1]
+        if op >= self._last_op_with_chunk:
+            self.volatile_oldest = 0

@@ -129,7 +129,7 @@ async def _client(world: WholeCluster, name: str, log: _Log) -> None:
         with suppress(DfsError):
             async with world.filesystem(world.connect(name), VOLUME) as fs:
                 handle = await fs.open((await fs.lookup(ROOT_INO, b"log")).ino, writable=True)
-                fs.session._standing.deadline = fs.session.deadline = PATIENCE
+                fs.session._state.deadline = fs.session.deadline = PATIENCE
                 while True:
                     await trio.sleep(random.uniform(0, 0.2))
                     await _write(fs, handle, random, lines, log, name)

@@ -377,7 +377,7 @@ class SweepSession:
         self.sid = self.home.open(self.mode, name, force=force)
         core = self.home.core
         self.params = core.params
-        self._round = core.params.get("round", 0)
+        self._gc_cycle = core.params.get("round", 0)
         self.view = View(NodeCache(), core.root, core.covered, core.params["salt"])
         await self.refresh()
 
@@ -404,7 +404,7 @@ class SweepSession:
             except Missing as e:
                 await self._fetch(e)
             else:
-                self._round = max(self._round, entries.marked(entries.decode(entry)))
+                self._gc_cycle = max(self._gc_cycle, entries.marked(entries.decode(entry)))
 
     async def _fetch(self, missing: Missing) -> None:
         """Get tree nodes, or go on from the newest tree if they are gone."""

@@ -170,7 +170,7 @@ class SweepWriter(SweepProgram):
         self.writes += 1
 
     def _told(self, stamp: int) -> int:
-        """As `Committer._told`."""
+        """As `Committer._chunk_age`."""
         return stamp if stamp >= CYCLE_BASE else -max(1, self.clock.elapsed_ns() - stamp)
 
 

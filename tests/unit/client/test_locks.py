@@ -8,6 +8,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
+from dfs.client.session.lock_client import LockMode
 from dfs.errors import FsError
 from dfs.volume.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
@@ -65,11 +66,11 @@ async def test_who_waits_here_is_served_by_an_unlock_that_was_noted_before():
     """As while the lease of a holder of the delegation is over."""
     here, place = LocalLocks(), LockTarget(1, False)
     first, second = (RangeLock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
-    here.do(PendingLockRequest(make_request(TAKE, 1, place, first)))
+    here.submit(PendingLockRequest(make_request(TAKE, 1, place, first)))
     waiting = PendingLockRequest(make_request(WAIT, 2, place, second))
-    here.do(waiting)
+    here.submit(waiting)
     here.table.drop(place, first)
-    here.do(PendingLockRequest(make_request(FREE, 3, place, first)))
+    here.submit(PendingLockRequest(make_request(FREE, 3, place, first)))
     assert waiting.outcome == DONE
 
 
@@ -77,7 +78,7 @@ async def test_a_turn_that_comes_while_all_is_told_does_not_count():
     """The home forgets it: what it is told then does not have it."""
     async with filesystem(new_home()) as fs:
         handle, locks = await opened(fs), fs.session.locks
-        homes, telling, heard = fs.session._standing.router, trio.Event(), trio.Event()
+        homes, telling, heard = fs.session._state.router, trio.Event(), trio.Event()
         asked = homes.ask
 
         async def ask(method, args, **kw):
@@ -97,7 +98,7 @@ async def test_a_turn_that_comes_while_all_is_told_does_not_count():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.lock, handle, LockClaim(1))
             await trio.sleep(1)
-            locks._asked()  # as by a watch
+            locks._report_now()  # as by a watch
             await trio.sleep(2)
             assert telling.is_set()
             assert not locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
@@ -110,7 +111,7 @@ async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
     """Else another one here would get the same lock."""
     async with filesystem(new_home()) as fs:
         one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
-        homes = fs.session._standing.router
+        homes = fs.session._state.router
         asked = homes.ask
 
         async def ask(method, args, **kw):
@@ -127,7 +128,7 @@ async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
             nursery.start_soon(fs.lock, one, LockClaim(1))
             await trio.sleep(1)
             await fs.lock(two, LockClaim(2))
-            assert locks._lent == 0
+            assert locks._mode is LockMode.REMOTE
             nursery.cancel_scope.cancel()
         homes.ask = asked
 

@@ -270,13 +270,13 @@ def any_reason(monkeypatch):
 
 
 def gives_up(monkeypatch):
-    real = committer.Committer._refuse
+    real = committer.Committer._fail_waiters
 
     def refuse(self, error):
         real(self, error)
-        self._standing.lose("the disks are full")
+        self._state.lose("the disks are full")
 
-    monkeypatch.setattr(committer.Committer, "_refuse", refuse)
+    monkeypatch.setattr(committer.Committer, "_fail_waiters", refuse)
     return test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(100)
 
 

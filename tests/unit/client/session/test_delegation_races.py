@@ -57,7 +57,7 @@ async def test_what_others_did_is_seen_before_the_answer_to_the_return():
             await write_file(other, ROOT_INO, b"new", b"content")
             ino = (await other.lookup(ROOT_INO, b"warm0")).ino
             await write_back(other, ino, b"changed")
-            assert fs.session._delegation.held  # it does not know yet
+            assert fs.session._lease.held  # it does not know yet
             assert await read_file(fs, ino) == b"changed"
             await fs.lookup(ROOT_INO, b"new")
 
@@ -190,7 +190,7 @@ async def test_a_look_that_is_fenced_late_does_not_end_the_next_session():
             return await call(to, method, args, *more, **options)
 
         fs.rpc.call = slow
-        session._freshness.lose()
+        session._freshness.invalidate()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.refresh)
             await trio.sleep(0.1)
@@ -273,10 +273,10 @@ async def test_what_a_silent_session_may_have_open_is_not_purged():
         await silent.unlink(ROOT_INO, b"f")
         await fs.session.refresh()
         orphans = OrphanPurger(fs.session, fs.namespace, fs.files.table)
-        fs.session._delegation.epoch = 1  # granted, because the other one is silent
+        fs.session._lease.epoch = 1  # granted, because the other one is silent
         assert fs.session.view_is_current
         assert await orphans.purge() == 0
-        fs.session._delegation.epoch = 0
+        fs.session._lease.epoch = 0
         assert bytes(await silent.read(handle, 0, 100)) == b"content"
         await silent.release(handle)
 

@@ -109,7 +109,7 @@ async def test_who_waits_for_news_of_a_session_that_ends_is_answered(monkeypatch
         async def cut(_received):
             """More entries than an answer holds: the view is behind until a watch has the rest."""
 
-        monkeypatch.setattr(fs.session._standing, "absorb", cut)
+        monkeypatch.setattr(fs.session._follower, "absorb", cut)
         with trio.fail_after(5):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(fs.mkdir, ROOT_INO, b"d", 0o755)
@@ -121,7 +121,7 @@ async def test_who_waits_for_news_of_a_session_that_ends_is_answered(monkeypatch
 async def test_a_session_that_has_used_its_inode_numbers_keeps_what_it_has():
     home = new_home()
     async with filesystem(home, seed=1, mode="rwx") as fs:
-        fs.session._standing.minted = (1 << COUNTER_BITS) - 1
+        fs.session._state.inodes_allocated = (1 << COUNTER_BITS) - 1
         with pytest.raises(FsError) as e:
             await fs.mkdir(ROOT_INO, b"d", 0o755)
         assert e.value.errno == errno.ENOSPC

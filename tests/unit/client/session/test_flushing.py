@@ -80,7 +80,9 @@ async def test_who_does_not_answer_is_named_after_ten_seconds():
         ):
             began = trio.current_time()
             assert await flush_volume(volumes, "v") == ("mount that died",)
-            assert flushing.PATIENCE <= trio.current_time() - began < flushing.PATIENCE + 1
+            assert (
+                flushing.FLUSH_TIMEOUT <= trio.current_time() - began < flushing.FLUSH_TIMEOUT + 1
+            )
 
 
 async def test_an_error_is_left_for_the_program_that_wrote(monkeypatch):

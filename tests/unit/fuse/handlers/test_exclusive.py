@@ -39,7 +39,7 @@ async def test_an_exclusive_mount_invalidates_nothing():
         operations = handlers(fs, told)
         await write_file(fs, ROOT_INO, b"f", b"content")
         await operations.lookup(ROOT_INO, b"f", CONTEXT)
-        for fn in fs.session._standing.on_change:
+        for fn in fs.session._state.hooks.changed:
             fn(None)
         assert told.inodes == told.entries == []
 

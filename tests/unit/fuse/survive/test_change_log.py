@@ -44,7 +44,7 @@ async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(han
         ino = await write_file(other, 1, b"f", b"first")
         options = {"flush": False, "deadline": 3.0}
         async with filesystem(home, seed=1, succession=Successor(nonces), **options) as fs:
-            assert not await restored(fs, handoff, fs.session._standing.recovery)
+            assert not await restored(fs, handoff, fs.session._state.recovery)
             handle = await fs.open(ino, writable=True)
             await fs.write(handle, 0, b"OLD")
             knob = "lose_answer" if arrived else "lose_request"

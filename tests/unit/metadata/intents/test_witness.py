@@ -137,7 +137,7 @@ async def test_a_session_that_is_lost_tells_of_no_loss_of_what_was_synced():
         assert await s.sync()
         s.world.network.isolate("holder")
         await s.ask(s.owner, "vol.close", s.session.sid)
-        s.session._standing.lose("it has heard so before it heard of the replay")
+        s.session._state.lose("it has heard so before it heard of the replay")
         assert told == [set()]
         assert await s.seen() == s.count
 
@@ -251,7 +251,7 @@ async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
         await s.warm()
         assert await s.sync(oldest=gc_epoch_of(2))
         await s.session.transact(lambda txn: txn.delete(KEY), oldest=gc_epoch_of(2))
-        s.session._standing.note_gc_cycle(4)
+        s.session._state.note_gc_cycle(4)
         assert not await s.sync()
         assert await s.sync()
 

@@ -1,0 +1,37 @@
+"""The callbacks through which a session notifies its own parts and the layers above it."""
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+
+OnChange = Callable[[Sequence[bytes] | None], None]
+OnFenced = Callable[[bool, set[int]], None]
+OnClosed = Callable[[Sequence[int]], None]
+OnRecall = Callable[[Callable[[], None]], None]
+Renew = Callable[[Mapping[bytes, int]], Awaitable[int]]
+BeforeCommit = Callable[[Collection[bytes]], Awaitable[None]]
+
+
+class SessionHooks:
+    """The callbacks of one `Session`. Each comment names the code that registers them."""
+
+    def __init__(self) -> None:
+        self.opened: list[Callable[[], None]] = []  # LockClient, LeaseHolder, Committer
+        self.lock_report_wanted: list[Callable[[], None]] = []  # LockClient
+        self.flush_requested: list[Callable[[int], None]] = []  # FlushResponder
+        self.fenced: list[OnFenced] = []  # LockClient, Committer, Session.on_fenced
+        self.changed: list[OnChange] = []  # Session.on_change
+        self.closed: list[OnClosed] = []  # Session.on_closed
+        self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
+        self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
+        self.before_commit: BeforeCommit | None = None  # Session.before_commit
+        self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
+        self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source
+
+    def notify_changed(self, keys: Sequence[bytes] | None) -> None:
+        """Call the callbacks of `Session.on_change`."""
+        for fn in self.changed:
+            fn(keys)
+
+    def notify_fenced(self, discard: bool, inos: set[int]) -> None:
+        """Call the callbacks of `Session.on_fenced`."""
+        for fn in self.fenced:
+            fn(discard, inos)
