@@ -53,9 +53,9 @@ class SweepVolume:
         self.volume = volume
         self.log: list[bytes] = []
         self.core = LeaderCore()
-        self.over = False
-        self.owned = True
-        self.checkpoint_at = self.stirred_at = homes.loop.now
+        self.ended = False
+        self.is_leader = True
+        self.checkpoint_at = self.control_entry_at = homes.loop.now
         self.folder_blobs = SweepBlobs(homes.cluster)
         self.clock = homes.cluster.clock()
         self.state = ModelState()
@@ -77,15 +77,15 @@ class SweepVolume:
 
     @property
     def tail(self) -> "SweepVolume":
-        """See `loose`."""
+        """See `uncovered`."""
         return self
 
     @property
-    def loose(self) -> int:
+    def uncovered(self) -> int:
         """Entries after the last checkpoint."""
         return self.core.seq - self.core.covered
 
-    loose_bytes = 0
+    uncovered_bytes = 0
 
     def entries(self, after: int, _size: int) -> list[tuple[int, bytes]]:
         """Numbered."""
@@ -95,7 +95,7 @@ class SweepVolume:
         """Run it in the background."""
         self.homes.loop.start(function(*args))
 
-    async def run(self, request: Request) -> Answer:
+    async def execute(self, request: Request) -> Answer:
         """See `decide`."""
         return self.decide(request)
 
