@@ -269,7 +269,7 @@ class GcCycle:
 
         def in_round() -> bool:
             """Whether no other collector, which could delete these trees, has begun a cycle."""
-            return gc_cycle_of(session.least_stamp) < self.report.round
+            return gc_cycle_of(session.min_gc_epoch) < self.report.round
 
         for info in volumes:
             found = marks.get(info.volume_id)

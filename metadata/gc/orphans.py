@@ -53,11 +53,11 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
 
 async def _free(session: Session, inos: list[int]) -> list[int]:
     """The orphans that are known not to be open."""
-    if not session.company:
-        return inos if session.last else []  # an older program may have them open
+    if not session.has_peers:
+        return inos if session.is_only_writer else []  # an older program may have them open
     seq, give_up = session.view.seq, trio.current_time() + TIMEOUT
     while trio.current_time() < give_up:
-        held = await session.ask_held(seq)
+        held = await session.query_open_orphans(seq)
         if held is None or (held.caught_up and not held.all_writers_report):
             break
         if held.caught_up:

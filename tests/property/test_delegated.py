@@ -157,7 +157,7 @@ async def holder(bits, latency):
             await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o700)
             await fs.rmdir(ROOT_INO, b"warm%d" % i)
             await trio.sleep(0.2)
-        assert fs.session.here
+        assert fs.session.commits_locally
         await fs.session.commit_pending()
         home.latency = latency
         yield home, fs

@@ -15,8 +15,8 @@ async def test_a_partitioned_client_does_not_miss_the_file_of_a_new_one():
         await world.create_volume("v")
         async with world.filesystem(world.connect("first"), "v") as first:
             await trio.sleep(1)
-            assert first.session.last
-            assert not first.session.here
+            assert first.session.is_only_writer
+            assert not first.session.commits_locally
             world.network.isolate("first")
             async with world.filesystem(world.connect("second"), "v") as second:
                 await second.mkdir(ROOT_INO, b"new", 0o755)

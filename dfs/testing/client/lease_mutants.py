@@ -34,7 +34,7 @@ def _newest_first() -> list[Patch]:
         self._close(view)
         return self.batches[-1]
 
-    return [(WriteLease, "first", first)]
+    return [(WriteLease, "close_oldest", first)]
 
 
 def _early_sync() -> list[Patch]:
@@ -47,16 +47,16 @@ def _early_sync() -> list[Patch]:
 def _past_lease() -> list[Patch]:
     def lease(self: LeaseHolder, asked_at: float, owner: int | None) -> None:
         real(self, asked_at, owner)
-        self._standing.freshness.limit = math.inf
+        self._state.freshness.limit = math.inf
 
-    real = LeaseHolder._lease
-    return [(LeaseHolder, "_lease", lease)]
+    real = LeaseHolder._start_timer
+    return [(LeaseHolder, "_start_timer", lease)]
 
 
 def _returned_first() -> list[Patch]:
     async def linger(self: Committer) -> None:
-        if self._delegation.recalled:
-            await self._holder.give_back(self._delegation.epoch)
+        if self._lease.recalled:
+            await self._holder.give_back(self._lease.epoch)
         await real(self)
 
     real = Committer._linger
@@ -97,8 +97,8 @@ def _late_values() -> list[Patch]:
         batch.close(view)
         return batch
 
-    real = WriteLease.first
-    return [(WriteLease, "first", first)]
+    real = WriteLease.close_oldest
+    return [(WriteLease, "close_oldest", first)]
 
 
 _MUTANTS: dict[str, Callable[[], list[Patch]]] = {

@@ -304,7 +304,7 @@ _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "unfenced": (LockService, "_close_dead", _leave_alive),
     "kept_book": (LeaderLockTable, "lend", _lend),
     "unlock_first": (FileLocks, "_commit", _commit),
-    "blind": (LockClient, "_see", _see),
+    "blind": (LockClient, "_catch_up", _see),
     "data_kept": (WriteErrors, "discard_writes", _keep),
 }
 

@@ -166,7 +166,9 @@ async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
             await history.strike.wait()
         fault = random.random()
         if turns and random.random() < 0.6:  # rare enough that some get the delegation
-            holder = next((n for n, fs in sorted(history.there.items()) if fs.session.here), None)
+            holder = next(
+                (n for n, fs in sorted(history.there.items()) if fs.session.commits_locally), None
+            )
             network.isolate(holder or f"client{random.randrange(RIVALS)}")
             seconds = random.choice((random.uniform(0.1, 3), random.uniform(16, 45)))
             if seconds > 3:
@@ -305,7 +307,7 @@ class _Worker:
             *(self.rival.fight,) * 3,
             *(self.rival.look,) * 2,
         )
-        self.history.counts["delegated"] += self.fs.session.here
+        self.history.counts["delegated"] += self.fs.session.commits_locally
         try:
             await self.random.choice(choices)()
             self.history.done += 1

@@ -386,8 +386,6 @@ class SweepSession:
         """See `SessionState.min_gc_epoch`."""
         return int(cast("Any", SessionState.min_gc_epoch).fget(self))
 
-    least_stamp = min_gc_epoch
-
     async def _way(self) -> None:
         cluster = self.homes.cluster
         await sleep(cluster.random.random() * WAY)

@@ -167,7 +167,7 @@ class VolumeWriters:
 
     def _change(self, session: Session, last: Name | None, txn: Txn) -> Name:
         random, state = self._random, dict(txn.scan(_GROUP))
-        if last is not None and session.here and last[0] == session.sid:
+        if last is not None and session.commits_locally and last[0] == session.sid:
             if state != self.states[last] and _name(state) == last:
                 raise Violation(f"I4: session {session.sid:x} does not read what it wrote")
             if _name(state) < last and _name(state)[0] == last[0]:

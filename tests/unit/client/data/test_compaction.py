@@ -94,7 +94,7 @@ async def test_who_syncs_all_the_time_is_not_disturbed_for_long():
     home = new_home()
     home.delegates = True
     async with filesystem(home, delegate=True) as fs:
-        while not fs.session.here:
+        while not fs.session.commits_locally:
             await fs.mkdir(1, b"%d" % trio.current_time(), 0o755)
             await trio.sleep(1)
         data = random.Random(3).randbytes(1000 * PAGE)

@@ -592,7 +592,7 @@ async def test_data_given_up_while_its_chunks_are_sent_is_not_committed_after_al
         for n in range(5):
             await write_file(fs, 1, b"f%d" % n, b"")
             await trio.sleep(0.2)
-        assert fs.session.here
+        assert fs.session.commits_locally
         fh = await fs.open(ino, writable=True)
         await fs.session.commit_pending()
         home.chunks.delay = 3.0

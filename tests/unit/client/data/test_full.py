@@ -58,7 +58,7 @@ async def test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(size
             told = await outcome(fs.fsync, fh)
             assert told.code == errno.ENOSPC
             assert told.seconds < SOON
-        assert "write because their disks are full: node1 /disk1" in fs.session.full
+        assert "write because their disks are full: node1 /disk1" in fs.session.disk_full_reason
         handle = await fs.opendir(ROOT_INO)
         assert (await outcome(fs.fsyncdir, handle)).code == errno.ENOSPC
         await fs.rename(ROOT_INO, b"f", ROOT_INO, b"g")  # acknowledged: it must not be lost
@@ -66,7 +66,7 @@ async def test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(size
 
         home.full = set()
         assert await outcome(fs.fsync, fh) == Outcome(0, pytest.approx(0.5, abs=0.5))
-        assert fs.session.full == ""
+        assert fs.session.disk_full_reason == ""
         assert fs.session.sid == sid
         await fs.release(fh)
         async with filesystem(home, seed=2) as other:

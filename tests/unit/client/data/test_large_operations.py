@@ -43,7 +43,7 @@ async def volume(delegated):
         for number in range(20):
             await fs.mkdir(1, b"warm-%d" % number, 0o755)
         await trio.sleep(1)
-        assert fs.session.here == delegated
+        assert fs.session.commits_locally == delegated
         fs.files._compactor.schedule = lambda *_, bulk: None  # files stay fragmented
         yield fs, expected
         await fs.shut_down()

@@ -311,7 +311,7 @@ async def test_homes_that_take_nothing_because_they_are_full_are_enospc_to_fsync
     async with filesystem(home, delegate=True, deadline=3.0) as fs:
         for i in range(4):
             ino = await write_file(fs, 1, b"%d" % i, b"x")
-        assert fs.session.here
+        assert fs.session.commits_locally
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"y")
         fs.rpc.down = {1, 2, 3}

@@ -76,7 +76,7 @@ async def test_the_present_has_what_was_closed_under_a_delegation():
     async with past() as p, p.open() as volume:
         for i in range(10):  # enough to be given the delegation
             await volume.write_bytes(f"file{i}", b"data")
-        assert volume.fs.session.here
+        assert volume.fs.session.commits_locally
         info = await open_volume_by_name(p.cluster, "v")
         now = await current_state(p.cluster, info.volume_id)
         names = await p.names(now.root)
