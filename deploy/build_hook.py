@@ -1,4 +1,4 @@
-"""Hatchling build hook that records the commit in wheels and source archives; see `dfs.system.git_commit`.
+"""A Hatchling build hook that records the commit in wheels and source archives.
 
 The environment variable DFS_COMMIT supplies the commit of a source tree without git data.
 """

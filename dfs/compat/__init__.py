@@ -15,7 +15,7 @@ from types import CodeType, ModuleType
 
 
 def _read_table() -> dict[str, str]:
-    # Every program of dfs runs this at its start, so it uses neither pathlib nor importlib.resources.
+    # Every program runs this at its start, so it imports neither pathlib nor importlib.resources.
     path = os.path.join(os.path.dirname(__file__), "moved.txt")
     with open(path, encoding="ascii") as file:
         return dict(line.split(" ", 1) for line in file if line[0] != "#")

@@ -1,7 +1,7 @@
-"""COMPAT(0.1): functions and classes whose successors have other arguments or results."""
+"""COMPAT(0.1), COMPAT(0.2): released names that have no successor with the same signature."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
 from dfs.client import lifetime
@@ -11,6 +11,8 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.posix import limits
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
+from dfs.cluster import joint_quorum
+from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
 from dfs.volume import items
 
@@ -61,3 +63,17 @@ class Homes(VolumeRouter):
 def exceeded(what: str, limit: int, used: int) -> FsError:
     """The error for an operation that would exceed a quota."""
     return limits.exceeded(str(limit), str(used), what)
+
+
+def chunks_missing(
+    m: ClusterMap,
+    reports: Mapping[int, joint_quorum.ChunkProgress],
+    rules: joint_quorum.TransitionRules = joint_quorum.RULES,
+) -> list[str]:
+    """The reasons why the chunks of a transition have not finished moving."""
+    return list(joint_quorum.blockers_of(m, CHUNK, reports, rules).reasons)
+
+
+def group_of(key: bytes) -> bytes:
+    """The group that an item's key belongs to."""
+    return key[: items.GROUP_SIZE]

@@ -1,8 +1,10 @@
 """Programs and scripts written against a release keep working; `tests/released.py` has the format."""
 
 import contextlib
+import os
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,10 @@ WITHDRAWN = {
     *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
     "dfs.client.session Session.returned",
     "dfs.client.chunkio ChunkClient.proven",
+}
+# Internal names without a successor: the access to pyfuse3's private parts, and helper functions
+# that cannot be called without the code that contained them.
+REMOVED = {
 }
 
 
@@ -59,6 +65,31 @@ def test_json_fields_still_exist_with_their_types(cluster, tmp_path, monkeypatch
 
 def test_error_classes_keep_their_codes_and_bases():
     assert not recorded("error") - set(released.error_lines())
+
+
+def test_modules_functions_and_classes_still_import():
+    assert set().union(*map(released.missing_names, recorded("module"))) == REMOVED
+
+
+def test_every_entry_of_the_table_of_moved_names_resolves():
+    for line in (ROOT / "dfs/compat/moved.txt").read_text().splitlines():
+        if not line.startswith("#"):
+            old, _, *pairs = line.split()
+            names = " ".join(pair.partition("=")[0] for pair in pairs)
+            assert not released.missing_names(f"module {old} {names}")
+
+
+def test_a_moved_module_shares_its_state_and_can_be_run(monkeypatch):
+    from dfs.client import committer  # a moved module
+
+    from dfs.client.session import lease_holder
+
+    monkeypatch.setattr(committer, "ASK_AFTER", 99)
+    assert (committer.ASK_AFTER, lease_holder.ASK_AFTER) == (99, 99)
+    # A running daemon of a release starts its job processes by this name.
+    command = [sys.executable, "-m", "dfs.rpc.worker", str(os.getpid())]
+    done = subprocess.run(command, input=b"", capture_output=True, check=False)
+    assert (done.returncode, done.stderr) == (0, b"")
 
 
 def test_python_names_still_import_and_take_the_same_arguments():
