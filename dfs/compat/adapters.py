@@ -1,7 +1,7 @@
 """COMPAT(0.1), COMPAT(0.2): released names that have no successor with the same signature."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any
 
 from dfs.client import lifetime
@@ -36,7 +36,9 @@ async def open_filesystem(
     store plain text.
     """
     async with lifetime.open_filesystem(
-        *(cluster, volume, chunks),
+        cluster,
+        volume,
+        chunks,
         mode=mode,
         name=name,
         deadline=deadline,
@@ -77,3 +79,8 @@ def chunks_missing(
 def group_of(key: bytes) -> bytes:
     """The group that an item's key belongs to."""
     return key[: items.GROUP_SIZE]
+
+
+def first_after(losses: Sequence[tuple[bytes, bytes, int]], at: bytes) -> bytes | None:
+    """The start of the first lost key range that ends after the key `at`."""
+    return min((start for start, end, _ in losses if end > at), default=None)

@@ -23,9 +23,25 @@ WITHDRAWN = {
     "dfs.client.session Session.returned",
     "dfs.client.chunkio ChunkClient.proven",
 }
-# Internal names without a successor: the access to pyfuse3's private parts, and helper functions
-# that cannot be called without the code that contained them.
+# Internal names without a successor: the access to pyfuse3's private parts, and helpers whose
+# callers no longer exist.
 REMOVED = {
+    "dfs.cli.client.connected",
+    "dfs.cli.network.somebody_serves",
+    "dfs.fuse.__main__.chunk_client",
+    "dfs.fuse.alarm.Alarm",
+    "dfs.fuse.bare",
+    "dfs.fuse.forms.Bare",
+    "dfs.fuse.kernel.answers.Bare",
+    "dfs.fuse.listen.Listener",
+    "dfs.fuse.listen.install",
+    "dfs.fuse.listen.listening",
+    "dfs.metadata.requests.check_open",
+    "dfs.mountservice.replacing.replace",
+    "dfs.mountservice.service.serve_at",
+    "dfs.rpc.mapkeeper.settled",
+    "dfs.testing.journal_mutants.Mutants",
+    "dfs.testing.scenario_sync.find",
 }
 
 
@@ -81,7 +97,6 @@ def test_every_entry_of_the_table_of_moved_names_resolves():
 
 def test_a_moved_module_shares_its_state_and_can_be_run(monkeypatch):
     from dfs.client import committer  # a moved module
-
     from dfs.client.session import lease_holder
 
     monkeypatch.setattr(committer, "ASK_AFTER", 99)

@@ -53,6 +53,8 @@ class Task:
             wait = self._coroutine.throw(error) if error else self._coroutine.send(None)
         except StopIteration:
             self._end()
+        except (AttributeError, NameError, TypeError):
+            raise  # A fault in a fake must end the run, even if no task waits for this one.
         except Exception as e:
             self.error = e
             self._end()

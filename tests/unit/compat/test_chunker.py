@@ -1,8 +1,8 @@
 """Fixed chunk boundaries."""
 
 import pytest
-
 from dfs.chunks.chunker import plan
+
 from dfs.chunks.format import MAX_CHUNK
 from dfs.errors import InvalidArgument
 

@@ -5,10 +5,10 @@ import random
 import pytest
 import trio
 import trio.lowlevel
+from dfs.rpc.retry import pause, retry
 
 from dfs.base.clock import SystemClock
 from dfs.errors import Busy, Corrupt, Unreachable
-from dfs.rpc.retry import pause, retry
 
 
 async def attempt(failures, deadline=10.0, error=Unreachable, **options):
