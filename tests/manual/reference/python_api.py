@@ -23,11 +23,13 @@ INTRODUCTION = """
 
 A name is public if one of the modules on this page defines it and it does not begin with an underscore. The same holds for
 the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
-They may add names, optional arguments and fields.
+They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
+release 0.3; their earlier names still work.
 
 All other modules are internal, including `dfs.cli`, `dfs.admin`, `dfs.rpc`, `dfs.wire` and the packages of the daemons. To
 automate administration, run the commands with [`--json`](json.md). Commands, flags and JSON fields are as stable as the
-public names.
+public names. Internal modules, classes and functions remain importable under their released names, but their members
+and arguments can change.
 
 `tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
 `tests/integration/test_released.py` checks the code against every list.
