@@ -8,7 +8,7 @@ A caller that /proc does not show then counts as unprivileged.
 import os
 from collections.abc import Container
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 UNKNOWN = (1 << 32) - 1  # FUSE_INVALID_UIDGID
 _FIRST_PID_NAMESPACE = 0xEFFFFFFC  # its inode number, PROC_PID_INIT_INO
@@ -50,7 +50,7 @@ def sees_every_process() -> bool:
         return False
 
 
-def uid_of(ctx: Any) -> int:
+def uid_of(ctx: Requester) -> int:
     """Return a caller's file system UID, or `UNKNOWN` if neither request nor /proc has it."""
     if ctx.uid != UNKNOWN:
         return int(ctx.uid)
@@ -58,7 +58,7 @@ def uid_of(ctx: Any) -> int:
     return int(ids[-1]) if ids else UNKNOWN
 
 
-def groups_of(ctx: Any) -> Container[int]:
+def groups_of(ctx: Requester) -> Container[int]:
     """Return a caller's groups; only the primary group if /proc does not show the caller."""
     status = read_proc(ctx.pid, "status") or b""
     first = status_field(status, b"Gid")[-1:] if ctx.gid == UNKNOWN else [ctx.gid]

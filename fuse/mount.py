@@ -133,7 +133,7 @@ def tune(real_mountpoint: str, *, writeback: bool = False) -> None:
 
 
 def make_transport(name: str) -> FuseTransport:
-    """A transport by its name; raises `ConfigError` if it needs what is not installed."""
+    """Return the transport with this name. Raises `ConfigError` if its library is missing."""
     if name == KERNEL:
         return KernelTransport()
     try:

@@ -137,21 +137,21 @@ async def _start_and_wait(
 ) -> None:
     """Start the new local nodes, print join commands for the others, and wait for all of them."""
     newest = cluster.get_map()
-    here: list[ClusterNode] = []
+    nearby: list[ClusterNode] = []
     if directory.has_map() and directory.local_nodes(newest):
-        here = [node for node in nodes if is_local(node.metadata_addr or node.chunk_addr)]
+        nearby = [node for node in nodes if is_local(node.metadata_addr or node.chunk_addr)]
         _save_map(directory, newest)
-    if here:
+    if nearby:
         directory.become_owner(newest)
-    for node in here:
+    for node in nearby:
         data = directory.path / node.name
         format_node(data, newest, node)
         if read(data) is None and (invitation := await invite(cluster, node)):
             store(data, await accept(invitation))
-    if here:
+    if nearby:
         with directory.locked(LOCK_TIMEOUT):
-            await start(directory.path, tuple(node.name for node in here), LOCK_TIMEOUT)
-    away = [node for node in nodes if node not in here]
+            await start(directory.path, tuple(node.name for node in nearby), LOCK_TIMEOUT)
+    away = [node for node in nodes if node not in nearby]
     seeds = [n.metadata_addr for n in newest.nodes if n.metadata_addr and n not in nodes]
     seeds = [address for address in seeds if not is_nowhere(address)][:2]
     for node in away:
@@ -172,7 +172,7 @@ async def _wait_for_nodes(
     """Wait until the nodes answer. Raises `DfsError`, which ends with `advice`."""
     nodes = [node for node in cluster.get_map().nodes if node.name in names]
     end = trio.current_time() + seconds
-    silent = ""
+    failure = ""
     for node in nodes:
         for role in ROLES:
             if not node.address(role):
@@ -181,9 +181,9 @@ async def _wait_for_nodes(
             try:
                 await wait_for_ping(cluster.rpc, node, role, timeout=left)
             except DfsError as e:
-                silent = f"{node.name} does not answer: {e}"
-    if silent:
-        raise DfsError(f"{silent}. {advice}")
+                failure = f"{node.name} does not answer: {e}"
+    if failure:
+        raise DfsError(f"{failure}. {advice}")
 
 
 async def _wait_for_moved(

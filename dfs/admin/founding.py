@@ -59,23 +59,23 @@ async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
     """Create the cluster and the local node. Return the join commands for the other machines."""
     machine.check()
     own = await _find_own(nodes)
-    here = ClusterDir(machine.ETC)
-    if here.has_map() and _places(here.load_map().nodes) != _places(nodes):
+    etc = ClusterDir(machine.ETC)
+    if etc.has_map() and _places(etc.load_map().nodes) != _places(nodes):
         raise ConfigError(
-            f"{here.path} belongs to another cluster: remove it if that cluster is no longer needed"
+            f"{etc.path} belongs to another cluster: remove it if that cluster is no longer needed"
         )
     await machine.prepare()
-    if not here.file.exists():
-        here.create(ClusterMap.create(secrets.token_bytes(16), nodes), [], secure=True)
-    cluster = here.load_map()
+    if not etc.file.exists():
+        etc.create(ClusterMap.create(secrets.token_bytes(16), nodes), [], secure=True)
+    cluster = etc.load_map()
     node = next(node for node in cluster.nodes if node.name == own.name)
-    authority = here.path / AUTHORITY
-    papers = issue(read_authority(authority), node) if authority.exists() else None
-    await serve_here(cluster, node, papers)
+    authority = etc.path / AUTHORITY
+    credentials = issue(read_authority(authority), node) if authority.exists() else None
+    await serve_here(cluster, node, credentials)
     authority.unlink(missing_ok=True)  # the node has it, and gives it to the others
     others = [other.name for other in cluster.nodes if other != node]
     return [
-        f"dfs node join {name} {await invitation_for(here.file, name, LIFETIME)}" for name in others
+        f"dfs node join {name} {await invitation_for(etc.file, name, LIFETIME)}" for name in others
     ]
 
 

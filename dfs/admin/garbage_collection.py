@@ -14,7 +14,7 @@ from dfs.daemon.workers import PAUSED
 from dfs.errors import HOW_TO_START, DfsError, Forbidden, InvalidArgument, NoQuorum, UnknownMethod
 from dfs.rpc.hedging import all_answers
 
-TIMEOUT = 5.0  # seconds a node is given
+TIMEOUT = 5.0  # seconds to wait for a node
 WORKER = "collect"
 
 Answers = dict[str, Any]  # node name -> answer or DfsError
@@ -36,9 +36,9 @@ async def _ask_all(cluster: Cluster, method: str, args: tuple[Any, ...] = ()) ->
             )
         if _all(found, Forbidden):
             raise next(iter(found.values()))
-        told = grouped((name, _why(cluster, name, e)) for name, e in found.items())
+        details = grouped((name, _why(cluster, name, e)) for name, e in found.items())
         raise NoQuorum(
-            f"no metadata node answers ({told}): start them with {HOW_TO_START};"
+            f"no metadata node answers ({details}): start them with {HOW_TO_START};"
             " `dfs cluster status` shows what is down"
         )
     return found
@@ -127,8 +127,8 @@ async def explain(cluster: Cluster, prefixes: Sequence[bytes]) -> list[dict[str,
     for row in rows:
         names = [v.name for v in volumes if v.params.get("salt") == row["family"]]
         path = await _path(cluster, names, row["inode"]) if row["inode"] else ""
-        told = {key: row[key] for key in ("size", "references", "since")}
-        found.append({"id": row["id"].hex(), **told, "volumes": names, "path": path})
+        details = {key: row[key] for key in ("size", "references", "since")}
+        found.append({"id": row["id"].hex(), **details, "volumes": names, "path": path})
     return found
 
 

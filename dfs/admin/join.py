@@ -59,7 +59,7 @@ async def join(
 ) -> None:
     """Join with an invitation, or at the addresses of metadata nodes; raises `DfsError`."""
     invitation = _read_invitation(words)
-    papers: NodeCredentials | None = None
+    credentials: NodeCredentials | None = None
     _check_machine(directory)  # before an invitation is used up
     if invitation is not None and directory is None:
         await machine.prepare()
@@ -68,15 +68,15 @@ async def join(
             ref = reference(cluster_id, words, directory)
         else:
             data = (directory or machine.DATA) / name
-            papers = read(data) or await accept(invitation)
+            credentials = read(data) or await accept(invitation)
             file = Path(private, FILE)
-            await trio.Path(file).write_bytes(papers.credential)
+            await trio.Path(file).write_bytes(credentials.credential)
             seeds = (invitation.address,)
             ref = ClusterRef(seeds, invitation.cluster_id, credential=Credential(file))
         if directory is not None:
-            await join_directory(name, ref, directory, papers)
+            await join_directory(name, ref, directory, credentials)
         else:
-            await join_machine(name, ref, allow=allow, papers=papers)
+            await join_machine(name, ref, allow=allow, papers=credentials)
 
 
 def _read_invitation(words: tuple[str, ...]) -> Invitation | None:
@@ -88,7 +88,7 @@ def _read_invitation(words: tuple[str, ...]) -> Invitation | None:
 
 
 def _check_machine(directory: Path | None) -> None:
-    """Raise `ConfigError` unless a node can be made and started here."""
+    """Raise `ConfigError` unless this machine can create and start a node."""
     if directory is None:
         machine.check()
     else:
@@ -99,22 +99,22 @@ async def join_directory(
     name: str, ref: ClusterRef, directory: Path, papers: NodeCredentials | None = None
 ) -> None:
     """Make and start the node in a cluster directory, which is made if need be."""
-    here = ClusterDir(directory)
-    newest, node = await _find(name, ref, here.path / name, papers)
+    local = ClusterDir(directory)
+    newest, node = await _find(name, ref, local.path / name, papers)
     if papers is None and not all(map(is_local, _addresses(node))):
         raise ConfigError(
             f"{name} must listen at {' and '.join(_addresses(node))}, which --dir supports only "
             "with an invitation: leave out --dir to run it under systemd, or use `dfs node "
             "format` with another service manager"
         )
-    here.become_owner(newest)
-    _write_files(here, newest)
-    await _replace_banned_credential(here, ref, newest, papers)
-    format_node(here.path / name, newest, node)
+    local.become_owner(newest)
+    _write_files(local, newest)
+    await _replace_banned_credential(local, ref, newest, papers)
+    format_node(local.path / name, newest, node)
     if papers is not None:
-        _install_credentials(here, here.path / name, papers)
-    with here.locked(LOCK_TIMEOUT):
-        await start(here.path, (name,), LOCK_TIMEOUT)
+        _install_credentials(local, local.path / name, papers)
+    with local.locked(LOCK_TIMEOUT):
+        await start(local.path, (name,), LOCK_TIMEOUT)
 
 
 async def join_machine(
@@ -137,23 +137,23 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
 
     The cluster's files are in /etc/dfs already.  Raises `DfsError`.
     """
-    here, data = ClusterDir(machine.ETC), machine.DATA / node.name
-    for file in (here.path / "map", here.file):
+    local, data = ClusterDir(machine.ETC), machine.DATA / node.name
+    for file in (local.path / "map", local.file):
         file.chmod(file.stat().st_mode | 0o444)  # whatever the umask: the daemons read it
     machine.chown_node_directory(node.name)
-    files = ["--cluster-map", str(here.path / "map"), "--data", str(data)]
+    files = ["--cluster-map", str(local.path / "map"), "--data", str(data)]
     as_user = ["runuser", "-u", machine.USER, "--", sys.executable, "-P", "-m", "dfs.cli.main"]
     await machine.call(*as_user, "node", "format", "--new", "--name", node.name, *files)
     if papers is not None:
-        _install_credentials(here, data, papers)
+        _install_credentials(local, data, papers)
     roles = [role for role in ROLES if node.address(role)]
     units = [f"dfs-{PROGRAMS[role]}@{node.name}" for role in roles]
     try:
         await machine.call("systemctl", "enable", "--now", *units)
     except DfsError as e:
-        told = " ".join(f"-u {unit}" for unit in units)
-        raise DfsError(f"{e}: see `journalctl {told}` for the cause") from e
-    async with endpoint(newest, here) as rpc:
+        unit_flags = " ".join(f"-u {unit}" for unit in units)
+        raise DfsError(f"{e}: see `journalctl {unit_flags}` for the cause") from e
+    async with endpoint(newest, local) as rpc:
         for unit, role in zip(units, roles, strict=True):
             try:
                 await wait_for_ping(rpc, node, role, timeout=START_TIMEOUT)
@@ -167,9 +167,9 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
 async def _complete(newest: ClusterMap) -> None:
     """Create a new cluster's system volume if all its replicas run, or log the missing nodes."""
     async with endpoint(newest, ClusterDir(machine.ETC)) as rpc:
-        homes = newest.volume_replicas(SYSTEM_VOLUME)
+        replicas = newest.volume_replicas(SYSTEM_VOLUME)
         answers = {}
-        for number in homes:
+        for number in replicas:
             try:
                 answers[number] = await has_journal(
                     rpc, newest.address(METADATA, number), SYSTEM_VOLUME
@@ -178,16 +178,16 @@ async def _complete(newest: ClusterMap) -> None:
                 continue
         if any(answers.values()):
             return
-        if len(answers) == len(homes):
+        if len(answers) == len(replicas):
             await bootstrap(rpc, newest, timeout=START_TIMEOUT)
             log.info("the cluster is complete: create a file system with `dfs volume create NAME`")
         else:
-            missing = ", ".join(newest.node(n).name for n in homes if n not in answers)
+            missing = ", ".join(newest.node(n).name for n in replicas if n not in answers)
             log.info(f"the cluster can be used once {missing} has joined")
 
 
 async def _find(
-    name: str, ref: ClusterRef, data: Path, papers: NodeCredentials | None
+    name: str, ref: ClusterRef, data: Path, issued: NodeCredentials | None
 ) -> tuple[ClusterMap, ClusterNode]:
     """Return the newest map and the node. Raises `ConfigError` if it must not start empty."""
     async with connect(ref, name="dfs") as cluster:
@@ -199,7 +199,7 @@ async def _find(
                 f"the cluster has no node {name}: add it with `dfs cluster node add {name}` and "
                 "`dfs cluster apply`"
             )
-        if papers is not None and (given := subject_of(papers).name) != node.node_id.hex():
+        if issued is not None and (given := subject_of(issued).name) != node.node_id.hex():
             invited = next((n.name for n in newest.nodes if n.node_id.hex() == given), "another")
             raise ConfigError(
                 f"this invitation was for {invited}, not for {name}, and is now used up: get a "
@@ -211,30 +211,30 @@ async def _find(
     return newest, node
 
 
-def _install_credentials(here: ClusterDir, data: Path, papers: NodeCredentials) -> None:
+def _install_credentials(local: ClusterDir, data: Path, issued: NodeCredentials) -> None:
     """Install credentials for the daemons, and for this machine's clients if they have none."""
-    store(data, papers)
-    if not (here.path / FILE).exists():
-        replace_file(here.path / FILE, papers.credential, secret=True)
+    store(data, issued)
+    if not (local.path / FILE).exists():
+        replace_file(local.path / FILE, issued.credential, secret=True)
 
 
 async def _replace_banned_credential(
-    here: ClusterDir, ref: ClusterRef, newest: ClusterMap, papers: NodeCredentials | None
+    local: ClusterDir, ref: ClusterRef, newest: ClusterMap, issued: NodeCredentials | None
 ) -> None:
     """Replace the machine's credential if it belongs to a node that is or will be banned."""
-    file = here.path / FILE
-    if papers is None or not file.exists():
+    file = local.path / FILE
+    if issued is None or not file.exists():
         return
     try:
         old = subject_of(NodeCredentials(file.read_bytes(), b""))
-        if old.kind != NODE or old == subject_of(papers):
+        if old.kind != NODE or old == subject_of(issued):
             return
         banned = {node_id for _, node_id in newest.removed} | await _leaving(ref, newest)
     except (DfsError, OSError, ValueError) as e:  # the invitation is used up, so continue
         log.warning(f"keeping {file}, because its validity cannot be checked: {e}")
         return
     if old.name in {node_id.hex() for node_id in banned}:
-        replace_file(file, papers.credential, secret=True)
+        replace_file(file, issued.credential, secret=True)
         log.info(f"replaced {file}, which belonged to a removed node")
 
 
@@ -251,16 +251,16 @@ async def _leaving(ref: ClusterRef, newest: ClusterMap) -> set[bytes]:
     return {n.node_id for n in newest.nodes if n.name in names or n.number in numbers}
 
 
-def _write_files(here: ClusterDir, newest: ClusterMap) -> None:
+def _write_files(local: ClusterDir, newest: ClusterMap) -> None:
     """Save the map and the cluster file. Raises `ConfigError` if they are another cluster's."""
-    if here.has_map() and here.load_map().cluster_id != newest.cluster_id:
+    if local.has_map() and local.load_map().cluster_id != newest.cluster_id:
         raise ConfigError(
-            f"{here.path} belongs to cluster {here.load_map().cluster_id.hex()[:8]}, but cluster "
+            f"{local.path} belongs to cluster {local.load_map().cluster_id.hex()[:8]}, but cluster "
             f"{newest.cluster_id.hex()[:8]} answered: remove the directory if it is no longer "
             "needed"
         )
-    machine.make_directory(here.path)
-    here.adopt(newest)
+    machine.make_directory(local.path)
+    local.adopt(newest)
 
 
 def _allow_address(node: ClusterNode, *, allow: bool) -> None:

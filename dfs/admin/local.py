@@ -1,13 +1,13 @@
 """A cluster directory on this machine, with the data directories and processes of its nodes.
 
     DIR/cluster.json              how clients find the cluster
-    DIR/credential.pem            who its commands and mounts are to other machines
-    DIR/authority.pem             makes credentials, while nodes are yet to be made elsewhere
+    DIR/credential.pem            authenticates commands and mounts to other machines
+    DIR/authority.pem             the CA, kept while nodes on other machines need credentials
     DIR/map                       the first cluster map
-    DIR/dfs.toml                  options, if somebody has written some
-    DIR/NODE/map, metadata/, chunks/    what a node's two daemons are given
+    DIR/dfs.toml                  optional settings
+    DIR/NODE/map, metadata/, chunks/    the map and data of a node's two daemons
     DIR/run/NODE-PROGRAM.pid      one per process; mounts have mount*.pid and mount*.mountpoint
-    DIR/log/NODE-PROGRAM.log      what the process said
+    DIR/log/NODE-PROGRAM.log      the output of the process
 
 A process is signalled only after its command line has been checked, because the number in a pid
 file may have been reused.
@@ -143,7 +143,7 @@ class ClusterDir:
             self.path.mkdir(parents=True, exist_ok=True)
         except OSError as e:
             raise ConfigError(f"cannot make {self.path}: {e.strerror}") from e
-        with locked(self.path, INIT_TIMEOUT, "`dfs cluster init`"):  # of two, one makes it
+        with locked(self.path, INIT_TIMEOUT, "`dfs cluster init`"):  # against a concurrent init
             self._create(cluster, local, names, secure=secure)
 
     def _create(
@@ -207,7 +207,7 @@ class ClusterDir:
 
     def adopt(self, cluster: ClusterMap) -> None:
         """Save a newer map, and its members as the seed addresses. Raises `ConfigError`."""
-        with contextlib.suppress(ConfigError):  # none here, or damaged: this one takes its place
+        with contextlib.suppress(ConfigError):  # a missing or damaged map is replaced
             if self.load_map().epoch > cluster.epoch:
                 return
         try:
@@ -228,12 +228,12 @@ class ClusterDir:
             yield
 
     def missing(self, node: ClusterNode) -> list[Path]:
-        """Data directories that a node on this machine should have here and has not."""
+        """Return the data directories that a local node should have but lacks."""
         if not is_local(node.metadata_addr or node.chunk_addr):
             return []
         wanted = [role for role in ROLES if node.address(role)]
-        here = self.roles(node)
-        return [self.path / node.name / DIRECTORIES[role] for role in wanted if role not in here]
+        present = self.roles(node)
+        return [self.path / node.name / DIRECTORIES[role] for role in wanted if role not in present]
 
     def local_nodes(self, cluster: ClusterMap) -> list[ClusterNode]:
         """The nodes whose data directories are here."""
@@ -260,8 +260,8 @@ class ClusterDir:
         found = []
         for file in sorted(self.run.glob("mount*.pid")):
             with contextlib.suppress(OSError):
-                told = file.with_suffix(".mountpoint").read_bytes()
-                where = os.fsdecode(told.removesuffix(b"\n"))
+                recorded = file.with_suffix(".mountpoint").read_bytes()
+                where = os.fsdecode(recorded.removesuffix(b"\n"))
                 process = ManagedProcess(
                     file.stem, file, ("-m", "fuse"), self.log / f"{file.stem}.log"
                 )
@@ -410,7 +410,7 @@ def stop(processes: Iterable[ManagedProcess], *, timeout: float = STOP_TIMEOUT) 
 
 
 def _open(process: ManagedProcess, stack: contextlib.ExitStack) -> int:
-    """A descriptor of a process (pidfd_open(2)) until the stack is left; -1 if it does not run."""
+    """Open a pidfd that `stack` closes. Return -1 if the process is not running."""
     pid = process.pid()
     if pid is None:
         return -1

@@ -137,7 +137,7 @@ class NodeUsage(NamedTuple):
 
 
 async def usage(cluster: Cluster, newest: ClusterMap) -> NodeUsage:
-    """Ask all nodes what they hold."""
+    """Ask all nodes for their disk usage."""
     found = NodeUsage({}, {})
     for (number, role), answer in (await statuses(cluster.rpc, newest)).items():
         if isinstance(answer, dict):
@@ -162,8 +162,8 @@ async def change_blockers(cluster: Cluster) -> list[str]:
     async with trio.open_nursery() as nursery:
         for number in newest.voters:
             nursery.start_soon(ask, newest.address(METADATA, number))
-    told = [entry for entry in found if entry[1]]
-    return max(told)[1] if told else []
+    reports = [entry for entry in found if entry[1]]
+    return max(reports)[1] if reports else []
 
 
 def describe_transition(cluster: ClusterMap) -> str:

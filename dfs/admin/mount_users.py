@@ -56,7 +56,7 @@ def users(mount: MountEntry) -> list[str]:
     ours = _namespace("self")
     for pid in pids():
         if pid != os.getpid():  # our own references are inherited from a process that is listed
-            how = _use(pid, mount, here=_namespace(pid) == ours)
+            how = _use(pid, mount, same_ns=_namespace(pid) == ours)
             if how is not None:
                 found.append(f"process {describe_process(pid)} {how}")
     for device in Path("/sys/block").glob("loop*/loop/backing_file"):
@@ -116,9 +116,9 @@ def is_stopped(pid: int) -> bool:
     return _read(Path(f"/proc/{pid}/stat")).rpartition(b")")[2].split()[:1] in ([b"T"], [b"t"])
 
 
-def _use(pid: int, mount: MountEntry, *, here: bool) -> str | None:
-    """Describe how a process uses a mount. Paths are comparable only in our namespace (`here`)."""
-    for name, how in LINKS.items() if here else ():
+def _use(pid: int, mount: MountEntry, *, same_ns: bool) -> str | None:
+    """Describe how a process uses a mount. Paths are comparable only within our namespace."""
+    for name, how in LINKS.items() if same_ns else ():
         if _within(_link(Path(f"/proc/{pid}/{name}")), mount.point):
             return f"{how} it"
     wanted = re.compile(rb"^mnt_id:\s*%d$" % mount.number, re.MULTILINE)

@@ -70,8 +70,8 @@ def start_mount(
             child.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             child.kill()
-    silent = DeadlineExceeded.code if late else DfsError.code
-    code, reason = parse_failure(said) or (silent, f"no answer, see {process.log}")
+    fallback = DeadlineExceeded.code if late else DfsError.code
+    code, reason = parse_failure(said) or (fallback, f"no answer, see {process.log}")
     raise from_wire(code, f"mounting {volume} on {where} failed: {reason}", ())
 
 

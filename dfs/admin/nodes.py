@@ -151,11 +151,11 @@ async def majority_runs(rpc: Rpc, cluster: ClusterMap, running: Iterable[Cluster
 
 
 async def waits_for_others(rpc: Rpc, cluster: ClusterMap, node: ClusterNode) -> str:
-    """Why a starting metadata daemon needs more daemons than run now; "" if it does not say so."""
+    """Return why a starting metadata daemon waits for more daemons, or "" if it reports none."""
     try:
         (status,), _ = await rpc.call(node.metadata_addr, "node.status", timeout=JOURNAL_TIMEOUT)
     except DfsError:
-        return ""  # the caller goes on to wait for the daemon, and reports its silence
+        return ""  # the caller's own wait reports an unresponsive daemon
     others = {x.metadata_addr for x in cluster.nodes if x.metadata_addr and x != node}
     needed = status.get("needs_nodes", 0)
     if 2 * (needed - 1) <= len(others) + 1:  # a plain majority, which the caller has seen running
@@ -225,8 +225,8 @@ def system_genesis(cluster: ClusterMap) -> bytes:
         "class": "strict",
         "name": "",
     }
-    homes = tuple(sorted(cluster.volume_replicas(SYSTEM_VOLUME)))
-    return encode(GENESIS, 1, params, 1, homes)
+    replicas = tuple(sorted(cluster.volume_replicas(SYSTEM_VOLUME)))
+    return encode(GENESIS, 1, params, 1, replicas)
 
 
 async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
@@ -236,7 +236,7 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
     entry. All replicas must answer for that. Once a majority has the journal, nothing is written,
     because a replica that lost its journal must not get an empty one. Raises `NoQuorum`.
     """
-    homes = cluster.volume_replicas(SYSTEM_VOLUME)
+    replicas = cluster.volume_replicas(SYSTEM_VOLUME)
     present: dict[int, bool] = {}
     why: dict[int, DfsError] = {}
 
@@ -253,23 +253,23 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
 
     with trio.move_on_after(timeout):
         async with trio.open_nursery() as nursery:
-            for number in homes:
+            for number in replicas:
                 nursery.start_soon(ask, number)
-    if sum(present.values()) > len(homes) // 2:
+    if sum(present.values()) > len(replicas) // 2:
         return False
-    silent = [number for number in homes if number not in present]
-    if silent and any(present.values()):
-        told = grouped((cluster.node(x).name, _why(cluster, why, x)) for x in silent)
-        raise NoQuorum(f"too few nodes answer ({told}): start them, then try again")
-    if silent:
-        told = grouped((cluster.node(x).name, _why(cluster, why, x)) for x in silent)
+    unresponsive = [number for number in replicas if number not in present]
+    if unresponsive and any(present.values()):
+        reasons = grouped((cluster.node(x).name, _why(cluster, why, x)) for x in unresponsive)
+        raise NoQuorum(f"too few nodes answer ({reasons}): start them, then try again")
+    if unresponsive:
+        reasons = grouped((cluster.node(x).name, _why(cluster, why, x)) for x in unresponsive)
         raise NoQuorum(
             "too few nodes answer to determine whether the cluster has its system volume; to "
-            f"create it, all of {', '.join(cluster.node(x).name for x in homes)} must be "
-            f"running ({told})"
+            f"create it, all of {', '.join(cluster.node(x).name for x in replicas)} must be "
+            f"running ({reasons})"
         )
     entry = system_genesis(cluster)
-    for number in homes:
+    for number in replicas:
         if not present[number]:
             address = cluster.address(METADATA, number)
             await rpc.call(address, "jrnl.genesis", (SYSTEM_VOLUME, entry), timeout=timeout)

@@ -33,7 +33,7 @@ Child = subprocess.Popen[bytes] | None
 Started = tuple[ClusterNode, str, ManagedProcess, Child]
 Failure = tuple[str, str]  # the process or node, what is wrong with it
 
-LOCK_TIMEOUT = 60.0  # seconds that `down` waits for an `up` at work
+LOCK_TIMEOUT = 60.0  # seconds that `down` waits for a running `up`
 EXIT_TIMEOUT = 10.0  # seconds a process is given to notice that its port is taken
 
 
@@ -103,7 +103,7 @@ async def _wait_for_all(
                 await until(node, role)
             except DfsError as e:
                 if child is not None:
-                    await trio.sleep(EXIT_TIMEOUT)  # if its port is taken, it exits and says so
+                    await trio.sleep(EXIT_TIMEOUT)  # if its port is taken, it exits with an error
                 why = f"runs, but at {address} it does not {verb}: {reason(e, address)}"
                 failures.append((process.name, f"{why}; see {process.log}"))
             nursery.cancel_scope.cancel()
@@ -175,8 +175,8 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> None:
 def _choose(
     directory: ClusterDir, cluster: ClusterMap, names: tuple[str, ...]
 ) -> list[ClusterNode]:
-    here = directory.local_nodes(cluster)
-    local = [node for node in cluster.nodes if node in here or directory.missing(node)]
+    present = directory.local_nodes(cluster)
+    local = [node for node in cluster.nodes if node in present or directory.missing(node)]
     if not names:
         if not local:
             raise ConfigError(

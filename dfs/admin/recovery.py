@@ -88,7 +88,7 @@ async def plan(data: Path, names: Sequence[str], chunks_of: Sequence[str] = ()) 
 
 
 def _check_survivors(
-    before: ClusterMap, after: ClusterMap, here: ClusterNode, answering: set[Daemon]
+    before: ClusterMap, after: ClusterMap, local: ClusterNode, answering: set[Daemon]
 ) -> None:
     kept = _daemons(after)
     if has_quorum(before, {number for number, role in kept | answering if role == METADATA}):
@@ -104,9 +104,9 @@ def _check_survivors(
             "name each such node as a survivor (with --chunks-of if only its chunkserver is "
             "intact), or stop its daemons"
         )
-    silent = [d for d in sorted(kept - answering) if d[1] == METADATA and d[0] != here.number]
-    if silent:
-        names = ", ".join(_name(before, daemon) for daemon in silent)
+    down = [d for d in sorted(kept - answering) if d[1] == METADATA and d[0] != local.number]
+    if down:
+        names = ", ".join(_name(before, daemon) for daemon in down)
         raise ConfigError(
             f"no answer from {names}: start the other survivors first, since one of them may have"
             " a newer cluster map"

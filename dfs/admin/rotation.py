@@ -24,7 +24,7 @@ from dfs.errors import ConfigError, DfsError, Forbidden, StaleEpoch, Unreachable
 from dfs.system.usertext import read_pem, split_pem
 
 NOTE = "operator credential rotated"
-PROPAGATION_TIMEOUT = 30.0  # seconds in which nodes learn of the new one
+PROPAGATION_TIMEOUT = 30.0  # seconds for the nodes to learn of the new credential
 _POLL = 0.5
 
 

@@ -121,7 +121,7 @@ async def finish(file: Path) -> None:
 
 
 async def _let_clients_reconnect(role: str) -> None:
-    """Wait until no client takes a restarted chunkserver for down; two down would fail writes."""
+    """Wait until clients have reconnected to a restarted chunkserver; two down fail writes."""
     if role == CHUNK:
         await trio.sleep(RECONNECT)
 

@@ -69,8 +69,8 @@ async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
             async with registry(cluster, mode="ro") as opened:
                 volumes = await opened.list()
     except (DfsError, trio.TooSlowError) as e:
-        told = str(e) or f"no answer within {REGISTRY_TIMEOUT:g} s"
-        text = f"the registry of volumes cannot be read: {told}"
+        reported = str(e) or f"no answer within {REGISTRY_TIMEOUT:g} s"
+        text = f"the registry of volumes cannot be read: {reported}"
         if isinstance(e, Forbidden):
             text = "volumes are listed only for operators; `dfs volume list` shows your grants"
         report["errors"].append(_error("cluster", METADATA, text, 1))
@@ -174,8 +174,8 @@ def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
 def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
     """Return the report on nodes that are down or still out, or None if there are none."""
     said = (x.get("redundancy") for x in answers.values() if isinstance(x, dict))
-    told = next(filter(None, said), None)
-    if told is None:
+    reported = next(filter(None, said), None)
+    if reported is None:
         return None
     known = {node.number: node.name for node in cluster.nodes}
 
@@ -187,10 +187,10 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
         ]
 
     return {
-        "out_after": told["out_after"],
-        "away": named(told["away"]),
-        "back": named(told.get("back", ())),
-        "waits": list(told["waits"]),
+        "out_after": reported["out_after"],
+        "away": named(reported["away"]),
+        "back": named(reported.get("back", ())),
+        "waits": list(reported["waits"]),
     }
 
 

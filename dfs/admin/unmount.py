@@ -60,7 +60,7 @@ def unmount(path: Path, *, lazy: bool = False) -> None:
 
 
 def unmount_all(directory: ClusterDir) -> None:
-    """Unmount everything that was mounted from a cluster directory, also what is in use."""
+    """Unmount everything that was mounted from a cluster directory, even if it is in use."""
     for process, where in directory.mounts():
         mounted = _is_volume(where)
         if mounted:
@@ -68,10 +68,10 @@ def unmount_all(directory: ClusterDir) -> None:
                 unmount(Path(where))
             except DfsError as e:
                 log.warning(f"{e}")
-        # While the mount stands it can have the kernel hand over what is written to open files.
+        # While it is mounted, the process can still collect the kernel's dirty pages.
         if stop([process], timeout=TIMEOUT):
-            told = f"dfs: the mount on {where} did not end within {TIMEOUT:g} s and was killed"
-            log.warning(told)
+            message = f"dfs: the mount on {where} did not end within {TIMEOUT:g} s and was killed"
+            log.warning(message)
         if _is_volume(where):
             unmount(Path(where), lazy=True)
         if mounted:
@@ -120,7 +120,7 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        env={**os.environ, "LC_ALL": "C"},  # its words are looked at
+        env={**os.environ, "LC_ALL": "C"},  # its messages are parsed
     )
     try:
         _, said = process.communicate(timeout=REPORT_AFTER)
@@ -151,7 +151,7 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
 def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool:
     """Wait for the process to exit. Return False, with a warning, if it has a reason to stay."""
     began = time.monotonic()
-    looked = told = False
+    looked = reported = False
     # A candidate may serve an earlier, detached mount, so the first exit ends the wait.
     while servers and all(mount_point(pid) is not None for pid in servers):
         waited = time.monotonic() - began
@@ -169,8 +169,8 @@ def _wait_for_exit(mount: MountEntry, servers: list[int], *, lazy: bool) -> bool
                 f"exits when the last file is closed{who and f': {who}'}"
             )
             return False
-        if waited > REPORT_AFTER and not told:
-            told = True
+        if waited > REPORT_AFTER and not reported:
+            reported = True
             log.warning(
                 f"{mount.point} is unmounted; waiting up to {TIMEOUT:g} s for process "
                 f"{_list(servers)} to commit its writes; check the nodes with `dfs cluster status`"
@@ -194,11 +194,11 @@ def _refuse_stopped(state: str, servers: list[int]) -> None:
 
 def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[MountCopy]) -> None:
     """Flush the writes through another mount of the file system, and report those mounts."""
-    told = (
+    message = (
         f"{mount.point} is unmounted; process {_list(servers)} keeps running, since the file "
         "system is"
     )
-    told += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
+    message += f" mounted elsewhere, too: {summarize(list(map(str, elsewhere)))}"
     sync = subprocess.Popen(  # noqa: S603 - a process, since it may hang in the kernel
         ["sync", elsewhere[0].path],  # noqa: S607
         stdin=subprocess.DEVNULL,
@@ -211,8 +211,8 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
     except subprocess.TimeoutExpired:
         why = f"no answer in {SYNC_TIMEOUT:g} s"
     if sync.returncode != 0:
-        raise DfsError(f"{told}; the last writes may not be in the cluster yet: {why}")
-    log.warning(f"{told}")
+        raise DfsError(f"{message}; the last writes may not be in the cluster yet: {why}")
+    log.warning(f"{message}")
 
 
 def _list(servers: list[int]) -> str:

@@ -66,7 +66,7 @@ class UserAdmin:
                 )
             return there or new
 
-        file = await self._file(name, new.credential)  # first: a user without it is useless
+        file = await self._file(name, new.credential)  # first, because a user needs a credential
         await self._change(name, begin)
         return file
 
@@ -197,7 +197,7 @@ def portable_credential_file(known: ClusterMap, credential: bytes) -> bytes:
 
 @contextlib.asynccontextmanager
 async def users(file: Path, timeout: float) -> AsyncIterator[UserAdmin]:
-    """The users of a cluster file's cluster, for the length of the block."""
+    """Open the `UserAdmin` of a cluster file's cluster for the duration of a `with` block."""
     async with reached(file) as cluster:
         await cluster.refresh_map()
         yield UserAdmin(cluster, timeout)

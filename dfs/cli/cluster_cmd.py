@@ -143,13 +143,13 @@ def init(
             )
         members, params = read_spec(spec)
     new = ClusterMap.create(secrets.token_bytes(16), members, params=params)
-    here = [
+    nearby = [
         node
         for node in new.nodes
         if spec is None or is_local(node.metadata_addr or node.chunk_addr)
     ]
     target = ClusterDir(directory)
-    target.create(new, here, secure=secure)
+    target.create(new, nearby, secure=secure)
     click.echo(
         f"made cluster {new.cluster_id.hex()[:8]} with {len(new.nodes)} nodes "
         f"({new.n} copies, {new.w} of them before a write is acknowledged) in {target.path}"
@@ -164,7 +164,7 @@ def init(
         )
     if warning := sharing_warning(avoidable_sharing(new)):
         click.echo(f"WARNING: {warning}", err=True)
-    away = len(new.nodes) - len(here)
+    away = len(new.nodes) - len(nearby)
     if away:
         format_ = f"dfs node format --cluster-map {target.path / 'map'} --name NAME --data DIR"
         if secure:
@@ -177,7 +177,7 @@ def init(
         click.echo(
             f"when all nodes are running, run once: dfs --cluster {target.file} cluster bootstrap"
         )
-    if here:
+    if nearby:
         click.echo(f"start it: dfs cluster up --dir {directory}")
 
 

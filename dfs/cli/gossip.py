@@ -65,5 +65,5 @@ async def _ask(file: Path, name: str | None) -> tuple[ClusterMap, str, tuple[dic
         return known, *found
     if refused := next((e for e in failures.values() if isinstance(e, Forbidden)), None):
         raise refused
-    told = grouped((node, reason(e, addresses[node])) for node, e in failures.items())
-    raise Unreachable(f"no node returned its list of live members: {told}")
+    reasons = grouped((node, reason(e, addresses[node])) for node, e in failures.items())
+    raise Unreachable(f"no node returned its list of live members: {reasons}")

@@ -121,8 +121,8 @@ async def _drop(file: Path, target: str, holder: str) -> dict[str, int]:
         if not isinstance(kept, DfsError) and any(t["node"] == number and t["count"] for t in kept)
     ]
     if not holding:
-        told = f" ({'; '.join(unresponsive)})" if unresponsive else ""
-        raise NotFound(f"no node that answers keeps hints for {target}{told}")
+        suffix = f" ({'; '.join(unresponsive)})" if unresponsive else ""
+        raise NotFound(f"no node that answers keeps hints for {target}{suffix}")
     dropped: dict[str, int] = {}
     async with reached(file) as cluster:
         for node in cluster.get_map().nodes:

@@ -300,11 +300,11 @@ def where(cluster_path: str | None, as_json: bool, key: str) -> None:
         async with reached(cluster_file(cluster_path)) as cluster:
             newest = cluster.get_map()
             partition = partition_of_key(key.encode())
-            homes = newest.replicas(METADATA, partition)
-            rest = [n for n in newest.preference(METADATA, partition) if n not in homes]
+            replicas = newest.replicas(METADATA, partition)
+            rest = [n for n in newest.preference(METADATA, partition) if n not in replicas]
             return {
                 "partition": partition,
-                "homes": [newest.node(n).name for n in homes],
+                "homes": [newest.node(n).name for n in replicas],
                 "fallbacks": [newest.node(n).name for n in rest],
             }
 

@@ -147,11 +147,11 @@ def format_(
     else:
         made = format_data(data, cluster, member, ROLE_OF[role])
     if authority is not None:
-        papers = issue(read(authority), member)
+        credentials = issue(read(authority), member)
         if role is None:
-            store(data, papers)
+            store(data, credentials)
         else:
-            store_role(data, ROLE_OF[role], papers)
+            store_role(data, ROLE_OF[role], credentials)
     for path in made:
         click.echo(f"made {path}")
     if made and owner and os.geteuid() == 0:

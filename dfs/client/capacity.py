@@ -34,14 +34,14 @@ log = logging.getLogger(__name__)
 MAP_INTERVAL = 5.0  # seconds between polls for a newer map
 SPACE_INTERVAL = 30.0  # seconds between polls of the free space
 NEAR_INTERVAL = 1.0  # the same while a disk is near its limit
-SELDOM = 4  # while nodes are slow, the first two intervals are up to so many times longer
+SELDOM = 4  # while nodes are slow, the first two intervals grow by up to this factor
 TIMEOUT = 5.0
 STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they can write
 LOOK_PATIENCE = 0.5  # seconds that `tell_now` waits for the first poll
 # Fields of `node.status`: whether the node's garbage collector is freeing space (None: it runs on
 # another node), and (GC cycles started, the last cycle that found nothing).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
-ENOUGH = 4 << 20  # bytes: a chunkserver with less room may refuse the next chunk
+ENOUGH = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
 
 
 class Refuse(Protocol):
@@ -92,9 +92,9 @@ class ClusterWatch:
         for (role, _), status in self._statuses.items():
             if role == CHUNK:
                 unused = int(status.get("disk_free", 0))
-                room = int(status.get("disk_room", unused))
-                total += status.get("disk_total", 0) - unused + room
-                free += room
+                usable = int(status.get("disk_room", unused))
+                total += status.get("disk_total", 0) - unused + usable
+                free += usable
                 stored += status.get("used", 0)
             elif (known := status.get("reclaimable", (0, 0)))[1]:
                 share = known[0] / known[1]

@@ -32,7 +32,7 @@ from dfs.system.usertext import split_pem
 
 FILE_FORMAT = 1
 CLUSTER_ID_SIZE = 16
-SEED_TIMEOUT = 6.0  # seconds a seed is given to answer
+SEED_TIMEOUT = 6.0  # seconds to wait for a seed's reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +105,7 @@ class BlobSource(Protocol):
     """What a session needs of `dfs.rpc.blobs.BlobClient`."""
 
     async def get_many(self, hashes: Any, *, timeout: float = 10) -> dict[bytes, bytes]:
-        """Verified blobs by hash; raises when one is nowhere to be found."""
+        """Return verified blobs by hash. Raises an error if no replica has one of them."""
         ...
 
     async def put_many(self, blobs: Any, *, timeout: float = 10) -> list[bytes]:
@@ -143,7 +143,7 @@ class Cluster:
         self._set_map = set_map
 
     def learn(self, error: DfsError) -> bool:
-        """Take the map out of a `StaleEpoch`; whether it was newer, so that a retry makes sense."""
+        """Adopt the map in a `StaleEpoch`. Return whether it is newer, so that a retry can work."""
         keeper = self.get_map
         return isinstance(keeper, MapKeeper) and keeper.learn(error)
 
@@ -188,9 +188,9 @@ async def load_map(
         )
         if refused is not None:
             raise refused
-        told = "; ".join(f"{seed}: {why}" for seed, why in failures.items()) or "no seeds given"
+        reasons = "; ".join(f"{seed}: {why}" for seed, why in failures.items()) or "no seeds given"
         raise Unreachable(
-            f"no node of the cluster answers ({told}); start the daemons with {HOW_TO_START}"
+            f"no node of the cluster answers ({reasons}); start the daemons with {HOW_TO_START}"
         )
     if silence is not None and failures:
         for node in found[1].nodes:

@@ -78,7 +78,7 @@ async def answered(
     opening: contextlib.AbstractAsyncContextManager[T],
     timeout: float,
 ) -> AsyncIterator[T]:
-    """Enter `opening` within `timeout` seconds; name the volume and silent nodes in its errors."""
+    """Enter `opening` within `timeout` seconds. Errors name the volume and unresponsive nodes."""
     limit = trio.CancelScope(deadline=trio.current_time() + timeout)
     entered = False
     try:
@@ -98,7 +98,7 @@ async def answered(
 
 
 def reason(error: DfsError, address: str) -> str:
-    """What an error of a call to `address` says, without the address and without advice."""
+    """Return the text of an error from a call to `address`, without the address or any advice."""
     text = str(error)
     if isinstance(error, WrongCluster) and len(error.details) == 2:
         ours, theirs = (bytes(cluster_id).hex()[:8] or "(none)" for cluster_id in error.details)
@@ -111,7 +111,7 @@ def reason(error: DfsError, address: str) -> str:
 
 
 def grouped(reasons: Iterable[tuple[str, str]]) -> str:
-    """`a, b: why; c: why` of (name, why), each reason once."""
+    """Format (name, reason) pairs as `a, b: reason; c: reason`, with each reason once."""
     names: dict[str, list[str]] = {}
     for name, why in reasons:
         names.setdefault(why, []).append(name)
@@ -151,7 +151,7 @@ async def known_forks(cluster: Cluster) -> list[Fork]:
 
 
 async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
-    """What to raise when no seed of a cluster file answered; `error` if they do now."""
+    """Return the error for a cluster file whose seeds did not answer; `error` if they do now."""
     rpc = RpcEndpoint(
         cluster_id=ref.cluster_id, name="dfs", clock=SystemClock(), random=SystemRandom(),
         epoch=lambda: 0, trust=LocalTrust.of_servers(ref.owner), credential=ref.credential,
@@ -162,19 +162,19 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
         nursery.cancel_scope.cancel()
     if not failures:
         return error
-    told = grouped((address, reason(e, address)) for address, e in sorted(failures.items()))
+    reasons = grouped((address, reason(e, address)) for address, e in sorted(failures.items()))
     if any(isinstance(e, WrongCluster) for e in failures.values()):
         return WrongCluster(
-            f"{file} does not belong to the cluster that answers ({told}): another cluster uses"
+            f"{file} does not belong to the cluster that answers ({reasons}): another cluster uses"
             " these ports; select the right file with --cluster or DFS_CLUSTER"
         )
     if all(isinstance(e, ProtocolError | WrongVersion) for e in failures.values()):
         return WrongVersion(
-            f"no node of the cluster in {file} speaks a compatible protocol ({told}): check the"
+            f"no node of the cluster in {file} speaks a compatible protocol ({reasons}): check the"
             " addresses in the file, and the dfs releases on both sides"
         )
     return Unreachable(
-        f"no node of the cluster in {file} answers ({told}): start the daemons with"
+        f"no node of the cluster in {file} answers ({reasons}): start the daemons with"
         f" {HOW_TO_START}; `dfs cluster status` shows what is down"
     )
 
@@ -184,16 +184,16 @@ async def explain_silence(
 ) -> NoQuorum:
     """Return the error for a volume without a quorum, which names the unresponsive replicas."""
     known = cluster.get_map()
-    homes = sorted(known.volume_replicas(volume_id))
-    names = {known.address(METADATA, n): known.node(n).name for n in homes}
+    replicas = sorted(known.volume_replicas(volume_id))
+    names = {known.address(METADATA, n): known.node(n).name for n in replicas}
     failures = await ping_all(cluster.rpc, names)
     if failures:
-        told = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
+        reasons = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
         step = (
             f"start them with {HOW_TO_START}; `dfs cluster status` shows what is down. If they are"
             f" permanently lost, see `dfs cluster recover` ({GUIDE})"
         )
     else:
-        told = f"{', '.join(names.values())} are up, but did not agree in time"
+        reasons = f"{', '.join(names.values())} are up, but did not agree in time"
         step = "try again, or wait longer with `dfs --timeout SECONDS`"
-    return NoQuorum(f"{what}: no quorum within {seconds:g} s ({told}): {step}")
+    return NoQuorum(f"{what}: no quorum within {seconds:g} s ({reasons}): {step}")

@@ -61,7 +61,7 @@ def wrap(key: bytes, secret: bytes) -> bytes:
 
 
 def unwrap(value: bytes, secret: bytes) -> bytes:
-    """The key in a SECRET item; raises `Forbidden` if that is not the secret."""
+    """Return the key in a SECRET item. Raises `Forbidden` if the secret is wrong."""
     salt, cost, sealed = items.decode_secret(value)
     nonce, wrapped = sealed[:_NONCE], sealed[_NONCE:]
     for spelling in spellings(secret):

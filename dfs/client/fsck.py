@@ -41,7 +41,7 @@ from dfs.volume.repair import plan
 from dfs.volume.salvage import LOST_CHUNK, RevertedFile
 from dfs.volume.view import Txn
 
-FETCH = 256  # tree nodes asked for at once
+FETCH = 256  # tree nodes per request
 PASSES = 3  # repair passes, because one repair may reveal further problems
 EFFECTS = 256  # in one transaction of a repair
 EFFECT_BYTES = 256 << 10
@@ -83,8 +83,8 @@ class Report:
     repaired: list[tuple[str, str]] = field(default_factory=list)  # (invariant, text)
     lost: list[Loss] = field(default_factory=list)
     planned: list[tuple[str, str]] = field(default_factory=list)  # what a repair would do
-    older: list[RevertedFile] = field(default_factory=list)  # what is, or would be, as it was
-    damaged: list[State] = field(default_factory=list)  # past states that lack tree nodes
+    older: list[RevertedFile] = field(default_factory=list)  # files that a repair reverts
+    damaged: list[State] = field(default_factory=list)  # restore points that lack tree nodes
 
     @property
     def ok(self) -> bool:
@@ -93,7 +93,7 @@ class Report:
 
     @property
     def status(self) -> int:
-        """As fsck(8) exits: 0 sound, 1 everything was corrected, 4 something is left."""
+        """The exit status, as in fsck(8): 0 sound, 1 all corrected, 4 problems remain."""
         return 4 if self.problems or self.lost else 1 if self.repaired else 0
 
     def as_dict(self) -> dict[str, Any]:
@@ -127,11 +127,11 @@ class Report:
 
     def lines(self) -> list[str]:
         """Return the report as lines of text."""
-        verdict = "sound" if self.ok else count(len(self.problems), "problem")
+        summary = "sound" if self.ok else count(len(self.problems), "problem")
         done = f", {count(len(self.repaired), 'repair')}" if self.repaired else ""
         return [
             *(f"repaired {invariant}: {text}" for invariant, text in self.repaired),
-            f"volume {self.volume} at commit {self.seq}: {verdict}{done}",
+            f"volume {self.volume} at commit {self.seq}: {summary}{done}",
             f"  {self.inodes} inodes, {self.directories} of them directories, {self.size} bytes",
             f"  {self.chunks} chunks with {self.copies} verified replicas",
             *(f"  {invariant}: {text}" for invariant, text in self.problems),
@@ -347,7 +347,7 @@ async def _repair(
 
 
 def parts(effects: list[Effect]) -> list[list[Effect]]:
-    """The effects in their order, in parts that each fit into a transaction."""
+    """Split the effects, in order, into parts that each fit into a transaction."""
     found: list[list[Effect]] = []
     size = EFFECT_BYTES
     for effect in effects:
@@ -396,19 +396,19 @@ async def _check_chunks(
     for chunk_id, copies in sorted(found.items()):
         wanted = len(copies.replicas) if all_copies else quorum(node_map, chunk_id)
         if copies.good < wanted:
-            told = ", ".join(
+            each = ", ".join(
                 f"{node_map.node(n).name} {state}"
                 for n, state in {**copies.replicas, **copies.others}.items()
             )
             report.problems.append(
                 (
                     "C1",
-                    f"chunk {chunk_id.hex()} has {copies.good} of {wanted} good replicas ({told})",
+                    f"chunk {chunk_id.hex()} has {copies.good} of {wanted} good replicas ({each})",
                 )
             )
         if copies.lost:
-            silent = [node_map.node(n).name for n in copies.unresponsive()]
-            why, advice = _explain(chunk_id, copies, silent)
+            unresponsive = [node_map.node(n).name for n in copies.unresponsive()]
+            why, advice = _explain(chunk_id, copies, unresponsive)
             for where in findings.references[chunk_id]:
                 report.lost.append(_loss(findings, where, why, advice))
     report.problems.sort()
@@ -418,18 +418,18 @@ async def _check_chunks(
     report.lost = _joined(report.lost)
 
 
-def _explain(chunk_id: bytes, copies: ChunkReplicas, silent: list[str]) -> tuple[str, str]:
-    """Why a chunk cannot be had, and what to do about it."""
+def _explain(chunk_id: bytes, copies: ChunkReplicas, unresponsive: list[str]) -> tuple[str, str]:
+    """Return why a chunk is unavailable, and advice for the user."""
     if chunk_id == LOST_CHUNK:
         return (
             "it was lost with tree nodes, and no restore point contains it",
             "restore it from a backup, or write it again; reads fail until then",
         )
     short = chunk_id.hex()[:16]
-    if silent:
+    if unresponsive:
         return (
             f"no reachable chunkserver has a good replica of chunk {short}",
-            f"bring back {', '.join(silent)} and check again",
+            f"bring back {', '.join(unresponsive)} and check again",
         )
     bad = sum(state == "quarantined" for state in {**copies.replicas, **copies.others}.values())
     return (

@@ -49,7 +49,7 @@ MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
-ATTEMPT = 1.5  # seconds a first coordinator is given before another one is asked
+ATTEMPT = 1.5  # seconds to wait for the first coordinator before asking another
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 
@@ -131,7 +131,7 @@ class KV:
         self._space = space
         self._timeout = timeout
         self._silence = unresponsive_nodes_of(cluster.rpc, cluster.clock)
-        self._epoch = -1  # of the map that the next is made from
+        self._epoch = -1  # of the map from which `_orders` was computed
         self._orders: dict[int, tuple[int, ...]] = {}  # partition -> coordinators, replicas first
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
@@ -194,7 +194,7 @@ class KV:
         self, key: bytes, value: bytes | None, context: bytes | None, options: Options
     ) -> Entry:
         key = _as_bytes(key, "key")
-        # The same id for every attempt: a coordinator that did it already says so.
+        # Every attempt has the same ID, so that a coordinator can detect a repeat.
         request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
         new, _siblings, info = await self._ask(
             key, "kv.put", (value, context), {**options, "request": request}
@@ -220,14 +220,14 @@ class KV:
         args: tuple[Any, ...],
         partition: int = 0,
     ) -> Any:
-        """Ask one node after the other until one answers for good or time is up."""
+        """Try the nodes in turn until one gives a final answer or the timeout expires."""
         self._guard.check()
         clock = self._cluster.clock
         now = clock.monotonic()
         deadline = now + self._timeout
         attempt = 0
         tried = 0
-        without: set[int] = set()  # found no quorum, or have no room: others may
+        without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
         error: DfsError | None = None
         while True:
             # the map may change between attempts
@@ -237,9 +237,9 @@ class KV:
                 raise error or Unreachable("the cluster map names no metadata node")
             node = order[tried % len(order)]
             try:
-                # all are asked before one of them is waited for
-                patience = ATTEMPT * 2.0 ** (attempt // len(order))
-                return await self._attempt(node, method, args, min(left, patience))
+                # the timeout doubles only after every node has been tried
+                limit = ATTEMPT * 2.0 ** (attempt // len(order))
+                return await self._attempt(node, method, args, min(left, limit))
             except (NoQuorum, DiskFull) as e:
                 error = e if isinstance(e, NoQuorum) or error is None else error
                 tried += 1
@@ -277,9 +277,9 @@ class KV:
             self._orders.clear()
         found = self._orders.get(partition)
         if found is None:
-            homes = cluster_map.read_replicas(METADATA, partition)
+            replicas = cluster_map.read_replicas(METADATA, partition)
             rest = cluster_map.preference(METADATA, partition)
-            found = (*homes, *(node for node in rest if node not in homes))
+            found = (*replicas, *(node for node in rest if node not in replicas))
             self._orders[partition] = found
         return found
 

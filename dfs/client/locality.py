@@ -16,7 +16,7 @@ FAR, ZONE, MACHINE = range(3)
 
 
 def machine_name() -> str:
-    """What this machine is called."""
+    """Return the name of this machine."""
     return os.environ.get(MACHINE_NAME_VARIABLE) or os.uname().nodename
 
 
@@ -39,14 +39,14 @@ def _is_ours(host: str) -> bool:
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((host, 9))  # sends nothing: the kernel chooses what it would send from
+            probe.connect((host, 9))  # sends nothing; the kernel only picks a source address
             return ip == ipaddress.ip_address(probe.getsockname()[0])
-    except OSError:  # no way there
+    except OSError:  # no route
         return False
 
 
 def nearness(current: ClusterMap, here: Callable[[ClusterNode], bool]) -> Callable[[int], int]:
-    """How near each node of a map is: FAR, ZONE or MACHINE."""
+    """Return a function that gives a node's proximity: FAR, ZONE or MACHINE."""
     ours = [node for node in current.nodes if here(node)]
     machine, zones = {node.number for node in ours}, {node.zone for node in ours}
 

@@ -17,8 +17,8 @@ from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.volume import items
 from dfs.volume.check import Findings, Range
 
-PAGE = 4000  # items looked at in one step
-ASKED = 100_000  # chunks that are kept in memory until servers are asked for them
+PAGE = 4000  # items per page
+ASKED = 100_000  # chunks that are collected before the servers are queried
 SHOWN = 5  # servers named in a message
 
 
@@ -29,11 +29,11 @@ class DamagedFile:
     volume: str
     path: str
     ranges: tuple[tuple[int, int], ...]  # offset, length; ascending
-    silent: tuple[str, ...]  # nodes that may have it: they do not answer
+    silent: tuple[str, ...]  # unresponsive nodes that may have the data
 
     @property
     def size(self) -> int:
-        """Bytes that are gone."""
+        """The number of lost bytes."""
         return sum(length for _, length in self.ranges)
 
     def __str__(self) -> str:
@@ -89,7 +89,7 @@ async def lost_files(
     return sorted(found, key=lambda file: file.path)
 
 
-_Range = tuple[int, int, tuple[int, ...]]  # offset, length, silent servers
+_Range = tuple[int, int, tuple[int, ...]]  # offset, length, unresponsive servers
 
 
 async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
@@ -98,9 +98,9 @@ async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
     uses: dict[bytes, list[Range]] = {}
 
     async def ask() -> None:
-        for chunk_id, silent in (await find_missing(cluster, uses)).items():
+        for chunk_id, unresponsive in (await find_missing(cluster, uses)).items():
             for ino, offset, length in uses[chunk_id]:
-                gone.setdefault(ino, []).append((offset, length, silent))
+                gone.setdefault(ino, []).append((offset, length, unresponsive))
         uses.clear()
 
     async for page in _pages(session):

@@ -44,7 +44,7 @@ from dfs.errors import (
     Unreachable,
 )
 
-STAGED = b"map/staged"  # key of the register
+STAGED = b"map/staged"  # key of the KV entry
 FORMAT = 1
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, Busy)
 
@@ -60,18 +60,18 @@ class Membership:
     """The operations by which an operator changes the members of a cluster."""
 
     def __init__(self, cluster: Cluster, *, timeout: float = 10.0) -> None:
-        """Every step is given `timeout` seconds."""
+        """Limit each step to `timeout` seconds."""
         self._cluster = cluster
         self._timeout = timeout
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
 
     async def newest(self) -> ClusterMap:
-        """The newest map that answers; never an older one than is known here."""
+        """Fetch the newest map. The result is never older than the one this client has."""
         await self._cluster.refresh_map()
         return self._cluster.get_map()
 
     async def staged(self) -> Staged:
-        """What is staged; edits of concurrent operators one after the other.
+        """Return the staged edits. Those of concurrent operators are concatenated.
 
         Raises `Corrupt` when another version of dfs staged them.
         """
@@ -82,14 +82,14 @@ class Membership:
         return Staged(tuple(edits), entry.context)
 
     async def stage(self, edits: Sequence[Edit]) -> Staged:
-        """Add edits to what is staged; raises `ConfigError` if all together cannot be applied."""
+        """Stage more edits. Raises `ConfigError` if the combined edits are invalid."""
         before = await self.staged()
         together = (*before.edits, *edits)
         apply_edits(await self.newest(), together)
         return await self._store(together, before.context)
 
     async def reset(self) -> int:
-        """Drop what is staged, readable or not; returns how many operators' edits that were."""
+        """Drop all staged edits, even unreadable ones. Return the number of edit sets dropped."""
         entry = await self._kv.get(STAGED)
         empty: Any = (FORMAT, ())
         dropped = [value for value in entry.values if value != codec.pack(empty)]
@@ -138,7 +138,7 @@ class Membership:
         present = await self._at(epoch)
         new = apply_edits(present, staged.edits)
         await self._check_single(present, new)
-        # Before the map: in its first phase the register needs a quorum of old and new homes.
+        # Do this first: the new map's first phase needs quorums of old and new replicas.
         changed = await self._store((), staged.context)
         try:
             await self._agree(new, staged.edits)
@@ -242,7 +242,7 @@ def _decode(value: bytes) -> tuple[Edit, ...]:
 
 
 def _split(present: ClusterMap, edits: Sequence[Edit]) -> tuple[tuple[Add, ...], tuple[Edit, ...]]:
-    """New nodes that can join first, without data, and the edits that are left then."""
+    """Split edits into the new nodes that can join first, without data, and all the rest."""
     taken = {a for node in present.nodes for role in ROLES if (a := node.address(role))}
     joining: list[Add] = []
     rest: list[Edit] = []

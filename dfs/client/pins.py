@@ -23,14 +23,10 @@ from dfs.client.states import PIN_TIME, READING, State, until
 from dfs.errors import DfsError, NotFound
 from dfs.volume.view import Txn
 
-LIFETIME = (
-    24 * 3600 * 10**9
-)  # ns that a pin outlives its last renewal: clocks may be wrong by hours
+LIFETIME = 24 * 3600 * 10**9  # ns after the last renewal; clocks may be wrong by hours
 RENEW = LIFETIME // 4
-PIN_AFTER = (
-    10.0  # seconds of reading after which a state is pinned: most commands have ended by then
-)
-RETRY_INTERVAL = 60.0  # seconds until another attempt, when that failed
+PIN_AFTER = 10.0  # seconds of reading before a pin is made; most commands end sooner
+RETRY_INTERVAL = 60.0  # seconds between attempts to pin
 CLEANUP_TIMEOUT = 5.0  # seconds for dropping the pin
 SENDING = "sending"
 log = logging.getLogger(__name__)
@@ -114,7 +110,7 @@ async def reading(
             nursery.start_soon(_keep, cluster, info, state, by, held)
         try:
             yield
-        except Exception as e:  # as it is, not wrapped in a group
+        except Exception as e:  # re-raised without an exception group
             error = e
         finally:
             nursery.cancel_scope.cancel()
@@ -153,7 +149,7 @@ async def _keep(
 
 
 async def _renew(volumes: Registry, mine: Pin, held: list[State]) -> None:
-    """Renew a pin, when it is time and when it is asked for, until cancelled."""
+    """Renew a pin periodically and on request, until cancelled."""
     one = trio.Lock()
 
     async def renew(*, early: bool = True) -> None:

@@ -52,12 +52,12 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 CREATING, CREATED, DELETING = "creating", "created", "deleting"
 GENESIS_TIMEOUT = 15.0
 CHUNK_SIZE = 4 << 20
-SEALED_KEY = "secret"  # the parameter with that of an encrypted volume
+SEALED_KEY = "secret"  # the parameter with an encrypted volume's wrapped key
 # Parameters that each attempt generates anew.
 _OWN = frozenset(("salt", "created", "n", "w", SEALED_KEY))
 ROOT = "root"  # the parameter that names the tree a volume starts from, unless it starts empty
-RECEIVING = "receiving"  # names the tree that a volume is to have when it has arrived
-RECEIVED = "received"  # what has arrived from its source, see `dfs.client.backup.following`
+RECEIVING = "receiving"  # names the tree that a volume will have once it is received
+RECEIVED = "received"  # the progress of receiving; see `dfs.client.backup.following`
 PENDING = "pending"  # names a received snapshot that the volume has yet to be rolled to
 
 
@@ -71,7 +71,7 @@ class VolumeInfo(NamedTuple):
 
 
 def check_name(name: str) -> None:
-    """Raise `InvalidArgument` for what cannot name a volume."""
+    """Raise `InvalidArgument` for an invalid volume name."""
     volume, colon, _ = name.partition(":")
     if colon and _NAME.fullmatch(volume):
         raise InvalidArgument(
@@ -91,7 +91,7 @@ class Registry:
         """Use `open_registry`."""
         self.cluster = cluster
         self.session = session
-        self.found: dict[bytes, str] = {}  # id -> name of what was asked for, to name it in errors
+        self.found: dict[bytes, str] = {}  # ID -> name of each volume looked up, for errors
 
     async def list(self) -> builtins.list[VolumeInfo]:
         """All volumes, by name."""
@@ -103,12 +103,12 @@ class Registry:
         return await self.read(op)
 
     async def there(self, name: str) -> VolumeInfo:
-        """The volume of a name, complete or not; raises `VolumeNotFound`."""
+        """Look up a volume, even a partly created one. Raises `VolumeNotFound`."""
         check_name(name)
         return await self.read(partial(_there, name=name))
 
     async def find(self, name: str) -> VolumeInfo:
-        """The volume of a name, which is created completely; raises `VolumeNotFound`."""
+        """Look up a completely created volume. Raises `VolumeNotFound`."""
         info = await self.there(name)
         if info.state == CREATING and RECEIVING in info.params:
             raise VolumeNotFound(
@@ -146,7 +146,7 @@ class Registry:
         return await self.finish(await self.session.transact(partial(begin, new=new)))
 
     def new(self, name: str, params: dict[str, Any]) -> VolumeInfo:
-        """A volume to be created, with these genesis parameters and its own; see `begin`."""
+        """Return the entry for a new volume with these parameters; see `begin`."""
         check_name(name)
         cluster_map = self.cluster.get_map()
         own = {
@@ -158,7 +158,7 @@ class Registry:
         return VolumeInfo(name, self.cluster.random.randbytes(16), CREATING, {**own, **params})
 
     async def finish(self, info: VolumeInfo, settings: VolumeSettings | None = None) -> VolumeInfo:
-        """Do what is left of the creation of a volume whose name was written by `begin`.
+        """Complete the creation of a volume whose name `begin` has written.
 
         `settings` replace those of the tree that the volume starts from.
         """
@@ -258,41 +258,41 @@ class Registry:
             )
 
     async def genesis(self, info: VolumeInfo) -> None:
-        """Make the journal at the volume's homes: all are asked, a majority must have it.
+        """Create the journal on all of the volume's replicas. A majority must succeed.
 
         It may be repeated while the volume's state is "creating".  Raises `NoQuorum`, and
         `VolumeNotFound` when it was deleted meanwhile.
         """
         cluster_map = self.cluster.get_map()
-        homes = tuple(cluster_map.volume_replicas(info.volume_id))
+        replicas = tuple(cluster_map.volume_replicas(info.volume_id))
         # In 0.1, `dfs volume create` would take a "creating" volume for its own and finish it. It
         # sends all parameters, so the replicas see a different genesis entry and refuse.
         params = {key: value for key, value in info.params.items() if key != RECEIVING}
-        entry = entries.encode(entries.GENESIS, info.params["created"], params, 1, homes)
-        majority = len(homes) // 2 + 1
+        entry = entries.encode(entries.GENESIS, info.params["created"], params, 1, replicas)
+        majority = len(replicas) // 2 + 1
 
-        async def ask(home: int) -> None:
+        async def ask(replica: int) -> None:
             await self.cluster.rpc.call(
-                cluster_map.address(METADATA, home),
+                cluster_map.address(METADATA, replica),
                 "jrnl.genesis",
                 (info.volume_id, entry),
                 timeout=GENESIS_TIMEOUT,
                 epoch=cluster_map.epoch,
             )
 
-        answers = await all_answers(homes, ask, enough=majority)
-        failures = {home: e for home, e in answers.items() if isinstance(e, DfsError)}
+        answers = await all_answers(replicas, ask, enough=majority)
+        failures = {replica: e for replica, e in answers.items() if isinstance(e, DfsError)}
         for e in failures.values():
             self.cluster.learn(e)
         if any(isinstance(e, VolumeDeleted) for e in failures.values()):
             raise _deleted_meanwhile(info)
-        done = len(homes) - len(failures)
+        done = len(replicas) - len(failures)
         if done < majority:
             name = cluster_map.name_of
-            told = "; ".join(f"{name(home)}: {why}" for home, why in sorted(failures.items()))
+            reasons = "; ".join(f"{name(n)}: {why}" for n, why in sorted(failures.items()))
             raise NoQuorum(
-                f"volume {info.name!r}: only {done} of {len(homes)} replicas created its journal"
-                f" ({told}); create the volume again when more nodes are up"
+                f"volume {info.name!r}: only {done} of {len(replicas)} replicas created its journal"
+                f" ({reasons}); create the volume again when more nodes are up"
             )
 
 
@@ -335,9 +335,9 @@ def _there(txn: Txn, name: str) -> VolumeInfo:
 
 
 def begin(txn: Txn, new: VolumeInfo, *, any_root: bool = False) -> VolumeInfo:
-    """Write the name of a new volume, or find the attempt to create it that was interrupted.
+    """Write the name of a new volume, or find an interrupted attempt to create it.
 
-    `any_root`: that one may start from another state of the same volumes.  Raises `AlreadyExists`.
+    `any_root`: it may start from another state of the same volumes.  Raises `AlreadyExists`.
     """
     there = _get(txn, new.name)
     if there is None:
@@ -358,9 +358,9 @@ def begin(txn: Txn, new: VolumeInfo, *, any_root: bool = False) -> VolumeInfo:
 
 
 def begin_receiving(txn: Txn, new: VolumeInfo) -> VolumeInfo:
-    """Write the name of a volume that is to arrive, or find the one that has arrived in part.
+    """Write the name of a volume that is to be received, or find the partly received one.
 
-    That goes on as `new`, even if it was to become another state of the same volume.  Raises
+    It continues as `new`, even if it was to become another state of the same volume.  Raises
     `AlreadyExists`.
     """
     there = _get(txn, new.name)
@@ -445,7 +445,7 @@ def _put(txn: Txn, info: VolumeInfo) -> None:
 async def open_registry(
     cluster: Cluster, *, mode: str = "rw", deadline: float = DEADLINE
 ) -> AsyncIterator[Registry]:
-    """The registry for the length of the block."""
+    """Open the registry for the duration of a `with` block."""
     async with open_session(
         cluster, SYSTEM_VOLUME, mode=mode, name="registry", deadline=deadline
     ) as session:

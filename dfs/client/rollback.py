@@ -32,7 +32,7 @@ from dfs.errors import Fenced, InUse, NotFound
 from dfs.volume import items
 from dfs.volume.view import Txn
 
-BEFORE, TARGET = "before-rollback-", "rollback-to-"  # how snapshots are called that it makes
+BEFORE, TARGET = "before-rollback-", "rollback-to-"  # prefixes of the snapshots it creates
 
 
 async def roll_back(

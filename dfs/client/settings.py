@@ -34,7 +34,7 @@ class VolumeSettings(NamedTuple):
 
     quota_bytes: int = 0  # 0: no limit
     quota_inodes: int = 0
-    copies: int = 0  # 0: as many as the cluster keeps
+    copies: int = 0  # 0: the cluster's default
     secret: bytes = b""  # the SECRET item; empty if the volume is not encrypted
 
     @classmethod
@@ -100,7 +100,7 @@ async def read_current(past: FixedSession) -> CurrentSettings:
 
 
 async def current_settings_for(past: FixedSession) -> CurrentSettings | None:
-    """The settings to use with a past state, or None if the state's own have to do.
+    """Return the settings to use with a restore point, or None to use its own.
 
     A snapshot is the way to rescue the files of a volume that has lost its quorum or a part of its
     tree, so it stays usable while the present cannot be read.  An encrypted volume raises `FsError`

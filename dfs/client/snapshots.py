@@ -39,7 +39,7 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,126}")
 
 
 def check_snapshot_name(name: str) -> None:
-    """Raise `InvalidArgument` for what cannot name a snapshot."""
+    """Raise `InvalidArgument` for an invalid snapshot name."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument(
             f"{name!r} is not a valid snapshot name: use 1 to 127 letters, digits, dots, dashes"
@@ -136,7 +136,7 @@ async def clone_volume(
     *,
     params: dict[str, Any] | None = None,
 ) -> VolumeInfo:
-    """Make the volume `new` with what `volume` holds now, or held in a kept state.
+    """Create the volume `new` from the current contents of `volume`, or from a restore point.
 
     From then on the two are independent.  The new volume gets the settings that `volume` has now
     (`dfs.client.settings`), except those in `params`.  Raises `VolumeNotFound`, `AlreadyExists`,
@@ -194,7 +194,7 @@ async def mark_now(volumes: Registry, info: VolumeInfo) -> ForcedCheckpoint:
 async def list_now(
     volumes: Registry, info: VolumeInfo, write: Callable[[Txn, ForcedCheckpoint], T]
 ) -> T:
-    """Have `write` list the state of now while its tree is certain to be there."""
+    """Run `write` to list the current state as a restore point, before GC can collect it."""
     return await list_found(volumes, partial(mark_now, volumes, info), write)
 
 
@@ -241,7 +241,7 @@ def _get(txn: Txn, info: VolumeInfo, name: str) -> State:
 
 
 def free_name(txn: Txn, volume_id: bytes, now: int, prefix: str = "") -> str:
-    """A name after the time for a snapshot that was given none."""
+    """Return an unused snapshot name that is based on the time."""
     first = prefix + datetime.fromtimestamp(now // 10**9, UTC).strftime("%Y%m%dT%H%M%SZ")
     names = chain((first,), (f"{first}-{number}" for number in count(2)))
     return next(name for name in names if states.snapshot(txn, volume_id, name) is None)

@@ -17,7 +17,7 @@ PIN_TIME = "%Y%m%dT%H%M%SZ"
 _PIN = re.compile(r"(?:sending|reading)-until-(\d{8}T\d{6}Z)-[0-9a-f]+")
 
 
-READING = "reading"  # pins of readers begin with it
+READING = "reading"  # prefix of readers' pins
 
 
 class State(NamedTuple):
@@ -27,7 +27,7 @@ class State(NamedTuple):
     time: int  # ns
     root: bytes  # of its tree; b"" is the empty one
     name: str = ""
-    made_by: tuple[str, ...] = ()  # who wrote since the state before, or who made the snapshot
+    made_by: tuple[str, ...] = ()  # the writers since the previous restore point, or the creator
 
 
 def until(name: str) -> int | None:
@@ -46,7 +46,7 @@ def is_readers(name: str) -> bool:
 
 
 def history(txn: Txn, volume_id: bytes) -> list[State]:
-    """What history keeps of a volume, the oldest first."""
+    """Return the restore points in a volume's history, oldest first."""
     found = []
     for key, value in txn.scan_range(*_numbers(volume_id)):
         time, root, writers = items.decode_state(value)
@@ -82,7 +82,7 @@ def _names(volume_id: bytes) -> tuple[bytes, bytes]:
 
 
 def count(txn: Txn, volume_id: bytes) -> int:
-    """How many snapshots a volume has."""
+    """Return the number of a volume's snapshots."""
     return len(txn.scan_range(*_names(volume_id)))
 
 
@@ -98,7 +98,7 @@ def _snapshot(name: bytes, value: bytes) -> State:
 
 
 def is_kept(txn: Txn, volume_id: bytes, state: State) -> bool:
-    """Whether a state that was read before is listed still."""
+    """Whether a restore point that was read earlier is still listed."""
     if state.name:
         found = snapshot(txn, volume_id, state.name)
         return found is not None and found.root == state.root
@@ -113,18 +113,18 @@ def names(txn: Txn, volume_id: bytes, root: bytes) -> bool:
 
 
 def put_snapshot(txn: Txn, volume_id: bytes, state: State) -> None:
-    """Keep a state under its name."""
+    """Add a restore point as a snapshot under its name."""
     value = items.encode_snapshot(state.seq, state.time, state.root, "".join(state.made_by[:1]))
     txn.put(items.snapshot_key(volume_id, state.name.encode()), value)
 
 
 def drop_snapshot(txn: Txn, volume_id: bytes, name: str) -> None:
-    """Delete a snapshot; what only it had is given back."""
+    """Delete a snapshot. GC then frees the data that only it referenced."""
     txn.delete(items.snapshot_key(volume_id, name.encode()))
 
 
 def drop_all(txn: Txn, volume_id: bytes) -> None:
-    """Forget every state of a volume that was deleted."""
+    """Remove all restore points of a deleted volume."""
     for start, end in (_numbers(volume_id), _names(volume_id)):
         for key, _ in txn.scan_range(start, end):
             txn.delete(key)

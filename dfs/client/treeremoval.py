@@ -31,7 +31,7 @@ class _TreeRemoval:
         self._fs = fs
         self._path = path
         self._on_error = on_error
-        self._above: list[bytes] = []  # names from the path's own to the directory at work
+        self._above: list[bytes] = []  # the path to the directory that is being emptied
         self._kept: set[int] = set()  # directories that cannot become empty
         self.removed = 0
 

@@ -29,7 +29,7 @@ from dfs.volume import items
 TIMEOUT = 10.0  # seconds for one request
 BATCH = 128  # volumes in one request
 PARALLEL = 16  # sessions at once, where daemons are older
-_ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica may do better
+_ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica may succeed
 
 
 class VolumeUsage(NamedTuple):
@@ -45,7 +45,7 @@ class VolumeUsage(NamedTuple):
 async def usages(
     cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
 ) -> dict[bytes, VolumeUsage]:
-    """What volumes hold, of those that answer in time; `survey` also says why others do not."""
+    """Return the usage of the volumes that answer in time. `survey` also returns the errors."""
     found = await survey(cluster, volumes, timeout=timeout)
     return {volume: used for volume, used in found.items() if isinstance(used, VolumeUsage)}
 
@@ -53,18 +53,18 @@ async def usages(
 async def survey(
     cluster: Cluster, volumes: list[bytes], *, timeout: float = TIMEOUT
 ) -> dict[bytes, VolumeUsage | DfsError]:
-    """What each volume holds, or the error that keeps it unknown.
+    """Return the usage of each volume, or the error that prevented reading it.
 
     Each metadata node is asked about many volumes at once: those that it normally leads.  It passes
     on the question where another node leads.  `timeout`: seconds for each request, not for all.
     """
     found: dict[bytes, VolumeUsage | DfsError] = {}
     current = cluster.get_map()
-    # Volume -> its replicas that have not been asked: in the order of the map, silent ones last.
+    # Volume -> its replicas that have not been asked, in map order with unresponsive ones last.
     left = {v: [current.address(METADATA, n) for n in current.volume_replicas(v)] for v in volumes}
-    silent = await ping_all(cluster.rpc, dict.fromkeys(chain.from_iterable(left.values())))
+    down = await ping_all(cluster.rpc, dict.fromkeys(chain.from_iterable(left.values())))
     for addresses in left.values():
-        addresses.sort(key=silent.__contains__)
+        addresses.sort(key=down.__contains__)
 
     async def ask(address: str, its: list[bytes]) -> None:
         for start in range(0, len(its), BATCH):
@@ -90,19 +90,19 @@ async def survey(
         for volume in [v for v, used in found.items() if isinstance(used, UnknownMethod)]:
             nursery.start_soon(ask_older, volume)
     return {
-        volume: used if isinstance(used, VolumeUsage) else _explained(current, volume, silent, used)
+        volume: used if isinstance(used, VolumeUsage) else _explained(current, volume, down, used)
         for volume, used in found.items()
     }
 
 
 def _explained(
-    current: ClusterMap, volume: bytes, silent: dict[str, DfsError], error: DfsError
+    current: ClusterMap, volume: bytes, failed: dict[str, DfsError], error: DfsError
 ) -> DfsError:
-    """An error that names the silent replicas if they are a majority; else `error`."""
+    """Return an error that names the unresponsive replicas if they are a majority, or `error`."""
     names = {
         current.address(METADATA, n): current.name_of(n) for n in current.volume_replicas(volume)
     }
-    down = [(name, reason(silent[at], at)) for at, name in names.items() if at in silent]
+    down = [(name, reason(failed[at], at)) for at, name in names.items() if at in failed]
     if 2 * len(down) < len(names):
         return error
     return NoQuorum(f"too few of its metadata nodes answer ({grouped(down)}): start them")
@@ -132,7 +132,7 @@ def _decoded(
 
 
 async def _by_session(cluster: Cluster, volume: bytes, timeout: float) -> VolumeUsage | DfsError:
-    """The way of daemons up to release 0.2, which know no `vol.usages`."""
+    """Read the usage through sessions, because daemons up to release 0.2 lack `vol.usages`."""
     try:
         async with open_session(
             cluster, volume, mode="ro", name="dfs usage", deadline=timeout

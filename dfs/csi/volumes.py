@@ -311,16 +311,16 @@ class VolumeController:
     async def controller_expand_volume(self, request: Any) -> dict[str, Any]:
         """Raise the quota of a volume, even while it is in use.  Mounts notice the change."""
         require_fields(request, "volume_id", "capacity_range")
-        room = RequestedSize.of(request)
+        requested = RequestedSize.of(request)
         name = VolumeId.parse(request.volume_id).name
         async with self._locks.hold(name), registry(self._file, request.secrets) as volumes:
             info = await find(volumes, request.volume_id)
             size = info.params.get("quota_bytes", 0)
-            if size and room.most and size > room.most:
+            if size and requested.most and size > requested.most:
                 raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes and cannot shrink")
-            if size and size < room.least:
-                size, _ = await change_limits(volumes, name, room.least)
-            return {"capacity_bytes": size or room.size}
+            if size and size < requested.least:
+                size, _ = await change_limits(volumes, name, requested.least)
+            return {"capacity_bytes": size or requested.size}
 
     async def controller_modify_volume(self, request: Any) -> dict[str, Any]:
         """Change the mutable parameters of a volume."""

@@ -26,7 +26,7 @@ from dfs.fuse import binding
 from dfs.fuse.binding import EntryAttributes, FileInfo, FUSEError, StatvfsData
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.validity import SHORT, ListingCache
-from dfs.fuse.callers import groups_of, sees_every_process
+from dfs.fuse.callers import Requester, groups_of, sees_every_process
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
@@ -583,12 +583,17 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def read(self, fh: int, offset: int, size: int) -> Any:
-        """READ."""
+        """READ. The result is a `Buffer`, which pyfuse3's signature does not allow for."""
         return await self._fs.read(fh, offset, size)
 
     @fuse_handler
     async def write(
-        self, fh: int, offset: int, data: bytes, ctx: Any = None, kill_privileges: bool = False
+        self,
+        fh: int,
+        offset: int,
+        data: bytes,
+        ctx: Requester | None = None,
+        kill_privileges: bool = False,
     ) -> int:
         """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back."""
         if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:

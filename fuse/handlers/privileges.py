@@ -17,20 +17,19 @@ file that has set-ID bits.
 import errno
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
-from typing import Any
 
 from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix import privileges
 from dfs.errors import FsError
 from dfs.fuse.cache.invalidator import Invalidator
-from dfs.fuse.callers import read_proc, status_field, uid_of
+from dfs.fuse.callers import Requester, read_proc, status_field, uid_of
 from dfs.volume import items
 
 CAP_FOWNER, CAP_FSETID = 3, 4
 
 
-def has_capability(ctx: Any, capability: int) -> bool:
+def has_capability(ctx: Requester, capability: int) -> bool:
     """Whether a caller has a capability in the user namespace of this process.
 
     A caller in a PID namespace that is not visible from here has it if it is known to be root.
@@ -52,8 +51,8 @@ class PrivilegeDropper:
         self,
         fs: FileSystem,
         invalidator: Invalidator,
-        capable: Callable[[Any, int], bool],
-        groups_of: Callable[[Any], Container[int]],
+        capable: Callable[[Requester, int], bool],
+        groups_of: Callable[[Requester], Container[int]],
         *,
         xattrs: bool,
     ) -> None:
@@ -78,7 +77,7 @@ class PrivilegeDropper:
                     self.unprivileged.discard(ino)
 
     async def drop(
-        self, ino: int, ctx: Any, *, forced: bool = False, capability: bool = True
+        self, ino: int, ctx: Requester | None, *, forced: bool = False, capability: bool = True
     ) -> bool:
         """Clear what a change by this caller must clear; return whether the file had privileges.
 
@@ -105,7 +104,7 @@ class PrivilegeDropper:
                 self._invalidator.expire_attributes(ino)
         return True
 
-    async def before_write(self, ino: int, ctx: Any, *, forced: bool) -> None:
+    async def before_write(self, ino: int, ctx: Requester | None, *, forced: bool) -> None:
         """Call `drop` for a write; `ctx` is None for pages that the kernel writes back.
 
         Such pages may be older than capabilities that were set on this mount, so those stay. A
@@ -114,9 +113,8 @@ class PrivilegeDropper:
         if not (forced or self._fs.session.fresh):
             return
         capability = ctx is not None or not self._xattrs
-        self.unprivileged.add(
-            ino
-        )  # before the wait, so that a change during it takes the inode out again
+        # Added before the wait, so that a change during the wait removes the inode again.
+        self.unprivileged.add(ino)
         had = True
         try:
             had = await self.drop(ino, ctx, forced=forced, capability=capability)
@@ -127,7 +125,7 @@ class PrivilegeDropper:
             if had:
                 self.unprivileged.discard(ino)
 
-    async def empty_setattr(self, ino: int, ctx: Any, owner: int) -> None:
+    async def empty_setattr(self, ino: int, ctx: Requester, owner: int) -> None:
         """Handle a SETATTR without fields, for a file of the user `owner`.
 
         The kernel sends one for `chown(-1, -1)`, and before a change of content that must clear

@@ -105,10 +105,10 @@ def statx(of: Any, birth: int) -> bytes:
 def add_entry(page: DirectoryPage, name: bytes, of: Any, cookie: int) -> bool:
     """Add an entry with attributes to a page; return False if it does not fit."""
     length = len(name)
-    room = page.room - _ENTRY_SIZE - (length + 7 & ~7)
-    if room < 0:
+    remaining = page.room - _ENTRY_SIZE - (length + 7 & ~7)
+    if remaining < 0:
         return False
-    page.room = room
+    page.room = remaining
     # This repeats `entry` with a single `pack`, because large directories spend their time here.
     ino, mode, valid, whole = of.st_ino, of.st_mode, of.entry_timeout, int(of.entry_timeout)
     atime, mtime, ctime = of.st_atime_ns, of.st_mtime_ns, of.st_ctime_ns
@@ -131,10 +131,10 @@ def add_name(page: DirectoryPage, name: bytes, ino: int, kind: int, cookie: int)
     and counts no lookup (`fuse_direntplus_link` in Linux's fs/fuse/readdir.c).
     """
     length = len(name)
-    room = page.room - _ENTRY_SIZE - (length + 7 & ~7)
-    if room < 0:
+    remaining = page.room - _ENTRY_SIZE - (length + 7 & ~7)
+    if remaining < 0:
         return False
-    page.room = room
+    page.room = remaining
     page.parts += (ABSENT + _DIRENT(ino, cookie, length, kind), name, _PADDING[length & 7])
     return True
 

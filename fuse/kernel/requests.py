@@ -71,11 +71,11 @@ def _names(body: memoryview, start: int = 0) -> tuple[bytes, bytes]:
     return first, second
 
 
-def _fitting(value: bytes, room: int) -> Buffer:
-    """Return an xattr reply for a buffer of `room` bytes; a `room` of 0 asks for the length."""
-    if not room:
+def _fitting(value: bytes, size: int) -> Buffer:
+    """Return an xattr reply for a buffer of `size` bytes; a `size` of 0 asks for the length."""
+    if not size:
         return wire.GETXATTR_OUT.pack(len(value))
-    if len(value) > room:
+    if len(value) > size:
         raise FUSEError(errno.ERANGE)
     return value
 
@@ -243,15 +243,15 @@ class RequestDecoder:
 
     async def getxattr(self, head: Head, body: memoryview) -> Buffer:
         """Return the value of an extended attribute, or its length."""
-        (room,) = wire.GETXATTR_IN.unpack_from(body)
+        (size,) = wire.GETXATTR_IN.unpack_from(body)
         name = _name(body, wire.GETXATTR_IN.size)
-        return _fitting(await self._operations.getxattr(head[3], name, _caller(head)), room)
+        return _fitting(await self._operations.getxattr(head[3], name, _caller(head)), size)
 
     async def listxattr(self, head: Head, body: memoryview) -> Buffer:
         """Return the NUL-terminated names of all extended attributes, or their length."""
-        (room,) = wire.GETXATTR_IN.unpack_from(body)
+        (size,) = wire.GETXATTR_IN.unpack_from(body)
         names = await self._operations.listxattr(head[3], _caller(head))
-        return _fitting(b"".join(name + b"\0" for name in names), room)
+        return _fitting(b"".join(name + b"\0" for name in names), size)
 
     async def setxattr(self, head: Head, body: memoryview) -> Buffer:
         """Set an extended attribute."""
@@ -364,8 +364,8 @@ class RequestDecoder:
 
     async def readdirplus(self, _head: Head, body: memoryview) -> Buffer:
         """Return one page of a directory's entries."""
-        handle, cookie, room, *_ = wire.READ_IN.unpack_from(body)
-        page = replies.DirectoryPage(room)
+        handle, cookie, size, *_ = wire.READ_IN.unpack_from(body)
+        page = replies.DirectoryPage(size)
         await self._operations.readdir(handle, cookie, page)
         return b"".join(page.parts)
 

@@ -100,7 +100,7 @@ class ReceiveRecord(NamedTuple):
         return self._replace(source=offer.source, seq=offer.seq, sent=_added(sent, offer.settings))
 
     def follow(self, present: VolumeSettings) -> VolumeSettings:
-        """The settings that a copy gets which has the settings `present`."""
+        """Return the new settings of a copy whose current settings are `present`."""
         return _merged(present, self.sent, self.sent[-1]) if self.sent else present
 
     def applied(self) -> "ReceiveRecord":

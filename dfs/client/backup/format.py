@@ -13,11 +13,11 @@ and continues with frames, big endian:
     proof     16  BLAKE3 of the proof before (of the first frame: magic and version), length, kind
                   and body; of a CHUNK its id stands for the body, because that proves the rest
 
-    HEAD   first in each part: a map, see `StreamHead`; whoever reads ignores keys he does not know
+    HEAD   first in each part: a map, see `StreamHead`; readers ignore unknown keys
     CHUNK  32 bytes of the chunk's id, then the chunk as it is stored (`dfs.chunks.format`)
-    ITEMS  ((key, value or None: it is gone), ...), of `dfs.volume.items`, keys ascending through
+    ITEMS  ((key, value or None if removed), ...), of `dfs.volume.items`, keys ascending through
            all parts
-    END    last in each part, always as long, so that it is found from the end of a file: whether it
+    END    last in each part, of fixed size, so that it is found from the end of a file: whether it
            is the last part (u8), CHUNKs and items in it (u64 each), length (u16) of the last item's
            key, the key filled up with zeros to 512 bytes
 
@@ -58,8 +58,8 @@ _FRAME = struct.Struct(">IB")
 _END = struct.Struct(">?QQH512s")
 TAIL = _FRAME.size + _END.size + PROOF  # bytes of the last frame of a part
 
-Change = tuple[bytes, bytes | None]  # an item's key, and its value unless it is gone
-Read = Callable[[int], Awaitable[Buffer]]  # so many bytes, fewer only at the end
+Change = tuple[bytes, bytes | None]  # an item's key and value; None if it was removed
+Read = Callable[[int], Awaitable[Buffer]]  # reads that many bytes, fewer only at the end
 Offload = Callable[..., Awaitable[Any]]
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 MAX_REMEMBERED = 100_000  # ids of chunks that are remembered
 MAX_BUFFERED = 64 << 20  # bytes of unreferenced chunks; a sender needs at most half of that
-REFERENCED = 0  # in place of a stamp: the volume's tree refers to the chunk
+REFERENCED = 0  # in place of a GC epoch: the volume's tree refers to the chunk
 
 
 class IncomingChunks:
@@ -30,7 +30,7 @@ class IncomingChunks:
         self.stored = 0  # bytes that the cluster did not have, as they are stored
         self._session = session
         self._chunks = chunks
-        self._known: dict[bytes, int] = {}  # id -> stamp, the latest last
+        self._known: dict[bytes, int] = {}  # ID -> GC epoch, the latest last
         self._buffered: dict[bytes, Buffer] = {}  # encoded, the latest last
         self._buffered_bytes = 0
 
@@ -66,7 +66,7 @@ class IncomingChunks:
         return min((stamp for stamp in stamps if stamp != REFERENCED), default=0)
 
     async def _store_again(self, chunk_id: bytes, least: int) -> int:
-        """Store a chunk again that has too few replicas or too old a stamp. Return its stamp."""
+        """Store a chunk again that has too few replicas or an old GC epoch. Return its epoch."""
         try:
             encoded = self._buffered.get(chunk_id) or await self._chunks.read_encoded(chunk_id)
         except NotFound as e:
@@ -84,7 +84,7 @@ class IncomingChunks:
             self._buffered_bytes -= len(self._buffered.pop(chunk_id, b""))
 
     def mark_outdated(self, ids: Iterable[bytes]) -> None:
-        """Forget the stamps of chunks for which a commit was refused as too old."""
+        """Forget the GC epochs of chunks for which a commit was refused as too old."""
         for chunk_id in ids:
             self._known.pop(chunk_id, None)
 

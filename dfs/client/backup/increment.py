@@ -49,7 +49,7 @@ Fill = Callable[[VolumeInfo], Awaitable[ReceiveResult]]  # receives the stream i
 
 
 def staging_name(name: str) -> str:
-    """The name of the volume in which changes of `name` arrive."""
+    """Return the name of the staging volume that receives the increments of `name`."""
     if len(name) + len(SUFFIX) > LONGEST:
         mark = f"-{digest(name.encode()).hex()[:8]}"
         name = name[: LONGEST - len(SUFFIX) - len(mark)] + mark
@@ -237,7 +237,7 @@ async def _stage(
 async def _list(
     volumes: Registry, info: VolumeInfo, head: StreamHead, state: State, in_new: VolumeSettings
 ) -> bool:
-    """Add the state that has arrived to the snapshots; whether the volume is to be rolled to it."""
+    """List the received state as a snapshot. Return whether to roll the volume to it."""
     cluster, deadline = volumes.cluster, volumes.session.deadline
     now = await force_checkpoint(cluster, info.volume_id, deadline=deadline)
     in_base = await read_settings(

@@ -148,15 +148,15 @@ class StreamReceiver:
     # ------------------------------------------------------------------------------------ reading
 
     async def _read(self, groups: "trio.MemorySendChannel[_Group]", nursery: trio.Nursery) -> None:
-        room = trio.CapacityLimiter(PUTS)
+        cap = trio.CapacityLimiter(PUTS)
         puts: list[trio.Event] = []
         while True:
             frame = await self._reader.next()
             if isinstance(frame, StreamChunk):
                 done = trio.Event()
                 puts.append(done)
-                await room.acquire_on_behalf_of(done)
-                nursery.start_soon(self._put, frame, done, room)
+                await cap.acquire_on_behalf_of(done)
+                nursery.start_soon(self._put, frame, done, cap)
             elif isinstance(frame, PartEnd):
                 if frame.last:
                     return
@@ -164,7 +164,7 @@ class StreamReceiver:
                 await groups.send(_Group(frame, puts))
                 puts = []
 
-    async def _put(self, chunk: StreamChunk, done: trio.Event, room: trio.CapacityLimiter) -> None:
+    async def _put(self, chunk: StreamChunk, done: trio.Event, cap: trio.CapacityLimiter) -> None:
         length = ChunkHeader.parse(chunk.encoded).length
         try:
             await self._landing.put(chunk)
@@ -173,7 +173,7 @@ class StreamReceiver:
         self.received.chunks += 1
         self.received.size += length
         self._progress(length)
-        room.release_on_behalf_of(done)
+        cap.release_on_behalf_of(done)
         done.set()
 
     # --------------------------------------------------------------------------------- committing

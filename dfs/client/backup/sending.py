@@ -105,7 +105,7 @@ class StreamSender:
         self._known: dict[bytes, None] = {}  # chunks that the receiver has, the latest last
 
     async def run(self, head: StreamHead) -> SendResult:
-        """Send what comes after `head.after`; raises what reading and writing raise."""
+        """Send everything after the key `head.after`. Errors of reads and writes propagate."""
         error: Exception | None = None
         pieces, ahead = trio.open_memory_channel[_Piece](AHEAD)
         async with trio.open_nursery() as nursery:
@@ -156,7 +156,7 @@ class StreamSender:
     async def _produce(
         self, head: StreamHead, pieces: "trio.MemorySendChannel[_Piece]", nursery: trio.Nursery
     ) -> None:
-        """Put everything into the channel, in order, an error as the last of it."""
+        """Send all pieces into the channel in order. An error is sent as the last piece."""
         async with pieces:
             try:
                 after = head.after
@@ -217,11 +217,11 @@ class StreamSender:
         except FsError:
             names = None
         file = f"inode {ino:x}" if names is None else os.fsdecode(b"/" + b"/".join(names))
-        silent = "start the nodes that do not answer, or " if type(error) is NoQuorum else ""
+        advice = "start the nodes that do not answer, or " if type(error) is NoQuorum else ""
         volume = head.volume
         return type(error)(
             f"volume {volume} was not sent completely, because {printable(file)} cannot be read:"
-            f" {error}; {silent}delete the file or restore an older version (`dfs restore`), and"
+            f" {error}; {advice}delete the file or restore an older version (`dfs restore`), and"
             f" then send the current state of the volume; `dfs fsck --lost {volume}` lists all"
             " such files",
             *error.details,
@@ -231,7 +231,7 @@ class StreamSender:
 async def differences(
     there: FixedSession, old: bytes, new: bytes, after: bytes
 ) -> list[Difference]:
-    """The next items after a key that differ between two trees, none at the end."""
+    """Return the next differing items of two trees after a key; empty at the end."""
     while True:
         try:
             return changes(there.nodes.get, old, new, after, AT_ONCE)

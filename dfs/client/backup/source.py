@@ -94,7 +94,7 @@ async def source(
     if token is not None:
         wanted = _resumed(there, token, wanted, at)
     base = there.find(since, now) if since else None
-    silent = await flush_volume(volumes, volume) if wanted is None else ()
+    unflushed = await flush_volume(volumes, volume) if wanted is None else ()
     pins: list[Pin] = []
     try:
         if token is not None and wanted is not None and until(wanted.name) is not None:
@@ -124,7 +124,7 @@ async def source(
             size=0 if usage is None or base is not None else items.decode_usage(usage)[0],
             params=params,
         )
-        yield SendSource(session, head, tuple(pins), silent)
+        yield SendSource(session, head, tuple(pins), unflushed)
     except BaseException:
         if not lasting():
             with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), contextlib.suppress(DfsError):

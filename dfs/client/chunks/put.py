@@ -144,9 +144,8 @@ class ChunkPut:
             self.errors[node] = answer
             learn_map(self.client.get_map, answer)
             if self.map.epoch < self.client.get_map().epoch and isinstance(answer, StaleEpoch):
-                self.map_changed = (
-                    True  # the server is no longer a replica: restart with the new map
-                )
+                # The server is no longer a replica, so restart with the new map.
+                self.map_changed = True
             else:
                 self._use_stand_ins()
         else:

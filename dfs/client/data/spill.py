@@ -83,11 +83,11 @@ class InlineSpiller:
     async def _find_runs(self, keys: list[bytes]) -> list[_Run]:
         """Return runs of adjacent inline extents of at least `MIN_RUN` bytes, a chunk at most."""
         runs: list[_Run] = []
-        group, end, room = b"", -1, items.MAX_EXTENT
+        group, end, remaining = b"", -1, items.MAX_EXTENT
         for first in range(0, len(keys), STEP):
             read_pieces = partial(_inline_pieces, keys[first : first + STEP])
             for piece in await self._session.read(read_pieces):
-                if (room := room - len(piece.data)) < 0:
+                if (remaining := remaining - len(piece.data)) < 0:
                     break
                 if piece.start != end or not piece.key.startswith(group):
                     runs.append([])

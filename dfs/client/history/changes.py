@@ -37,7 +37,7 @@ class PathChange(NamedTuple):
     """The change of one path."""
 
     what: str  # CREATED, CHANGED, ATTRIBUTES, RENAMED or REMOVED
-    path: Names  # where it is now; of what was removed, where it was
+    path: Names  # the current path, or the last one if it was removed
     inode: Inode | None  # as it is now; None: it was removed
     before: Names | None = None  # RENAMED: where it was
 
@@ -70,7 +70,7 @@ class _Side:
 
 
 async def changes_between(session: FixedSession, old: bytes, new: bytes) -> list[PathChange]:
-    """What is different in the tree `new`, by path."""
+    """Return the changes that lead to the tree `new`, by path."""
     hints: dict[int, bytes] = {}
     was, now = (_Side(TreePaths(session, root, hints)) for root in (old, new))
     last = b""

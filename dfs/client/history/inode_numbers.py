@@ -39,11 +39,11 @@ class HistoryInodeNumbers:
         self._look_at = FEW
 
     def __len__(self) -> int:
-        """How many are remembered."""
+        """Return the number of mappings."""
         return len(self._places)
 
     def of(self, place: HistoryInode) -> int:
-        """The number of an inode, the same as long as it is remembered."""
+        """Return an inode's number on this mount, which is stable until it is pruned."""
         text = place.name + b"/" + place.state.root + place.ino.to_bytes(8, "big")
         number = hash64(self._salt, text) | HISTORY_INO
         while number == HISTORY_INO or self._places.get(number, place) != place:

@@ -73,12 +73,12 @@ class RestorePointPool:
         self._states: dict[bytes, State] = {}
         self._listed_at = -inf
         self._request: _ListRequest | None = None
-        self._opened: dict[State, OpenRestorePoint] = {}  # what was used last is the last
+        self._opened: dict[State, OpenRestorePoint] = {}  # least recently used first
         self._opening = trio.Lock()
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Background work of the file systems; until cancelled."""
+        """Run the background tasks of the file systems until cancelled."""
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while True:
@@ -136,7 +136,7 @@ class RestorePointPool:
         return {name.encode(): state._replace(made_by=()) for name, state in found.items()}
 
     def session(self, state: State) -> FixedSession:
-        """A session at a state."""
+        """Return a session that reads a restore point."""
         session = self._session
         deadline = session.deadline
         fixed = FixedSession(
@@ -152,7 +152,7 @@ class RestorePointPool:
 
     @contextlib.asynccontextmanager
     async def reading(self, state: State) -> AsyncIterator[FileSystem]:
-        """The file system of a state, for the length of the block."""
+        """Use the file system of a restore point for the duration of a `with` block."""
         opened = await self.acquire(state)
         try:
             yield opened.fs

@@ -39,14 +39,14 @@ PAGE = 1000  # entries of a directory, or extents of a file, that are read at on
 XATTR_PAGE = 100  # extended attributes likewise: each may be 63 KiB
 BATCH = 200  # inodes in one transaction
 BATCH_BYTES = 512 << 10  # of items in one transaction
-CLEANUP_TIMEOUT = 30.0  # seconds for removing what was not finished
+CLEANUP_TIMEOUT = 30.0  # seconds for removing an unfinished restore
 
 
 @dataclass(slots=True)
 class RestoreProgress:
     """The running totals of a restore."""
 
-    files: int = 0  # and whatever else is no directory
+    files: int = 0  # all inodes except directories
     directories: int = 0
     bytes: int = 0
 
@@ -59,7 +59,7 @@ class _Node(NamedTuple):
     ino: int
     inode: Inode
     items: list[tuple[bytes, bytes]]  # the target of a symbolic link
-    path: bytes  # below what is restored, for messages
+    path: bytes  # relative to the restored path, for messages
 
 
 @dataclass(slots=True)
@@ -179,7 +179,7 @@ class Restore:
     # ------------------------------------------------------------------ copying
 
     async def _tree(self, top: int, parent: int, name: bytes) -> None:
-        """Make everything at and below an inode of the past."""
+        """Restore an inode and everything below it."""
         pending = [(*await self._add(parent, name, top, b""), b"")]
         while pending:
             old, new, path = pending.pop()
@@ -207,7 +207,7 @@ class Restore:
             await self._fs.session.transact(set_times)
 
     async def _page(self, group: bytes, after: bytes) -> list[tuple[bytes, bytes]]:
-        """The next items of a group in the past, none at its end."""
+        """Return a group's next items in the restore point; empty at the end."""
         most = XATTR_PAGE if group[-1] == items.XATTR else PAGE
         return await self._past.session.read(lambda txn: txn.scan(group, after, most))
 
@@ -264,7 +264,7 @@ class Restore:
                         return
 
     async def _commit(self) -> None:
-        """Make what was added, in one transaction."""
+        """Commit the queued inodes and items in one transaction."""
         batch, self._batch = self._batch, _Batch()
         if not (batch.nodes or batch.links or batch.items):
             return
@@ -306,7 +306,7 @@ class Restore:
                 return
 
     def _admit(self, txn: Txn, nodes: list[_Node]) -> tuple[int, int]:
-        """Raise EDQUOT or ENOSPC unless these inodes fit; the bytes and inodes made with them.
+        """Return the bytes and inodes with these added. Raises EDQUOT or ENOSPC if too many.
 
         What is replaced does not count, and a restore that adds nothing works even over the quota.
         """
@@ -375,7 +375,7 @@ async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
 
 
 def _chunk(key: bytes, value: bytes) -> tuple[bytes, int, int] | None:
-    """(id, offset in it, its length) of the chunk that an item names, if it names one."""
+    """Return (ID, offset, length) of the chunk that an item references, if any."""
     if key[8] != items.EXTENT:
         return None
     _, where, *chunk = items.decode_extent(value)

@@ -90,14 +90,14 @@ class RestorePoints(NamedTuple):
         if not found:
             return "it has no restore points yet"
         first, last = (local_time(state.time) for state in (found[0], found[-1]))
-        told = f"it has one restore point, from {first}"
+        text = f"it has one restore point, from {first}"
         if len(found) > 1:
-            told = f"it has {len(found)} restore points from {first} to {last}"
+            text = f"it has {len(found)} restore points from {first} to {last}"
         if snapshots := [state.name for state in self.snapshots if until(state.name) is None]:
             names = ", ".join(snapshots[:SHOWN])
             more = len(snapshots) - SHOWN
-            told += f"; snapshots: {names}{f' and {more} more' if more > 0 else ''}"
-        return told
+            text += f"; snapshots: {names}{f' and {more} more' if more > 0 else ''}"
+        return text
 
 
 def read_restore_points(txn: Txn, info: VolumeInfo) -> RestorePoints:

@@ -38,10 +38,10 @@ from dfs.volume.salvage import (
 )
 from dfs.volume.view import Txn
 
-FETCH = 256  # tree nodes asked for at once
+FETCH = 256  # tree nodes per request
 TIMEOUT = 60.0  # seconds for them
 PUT_BYTES = 4 << 20  # of nodes that are stored at a time
-PIN = "unfinished-repair"  # how snapshots are called that last as long as a repair
+PIN = "unfinished-repair"  # prefix of the temporary snapshots of a repair
 _NOTHING = TreeNode(0, (), ())
 
 
@@ -49,9 +49,9 @@ class SalvageResult(NamedTuple):
     """The result of a salvage, or of its dry run."""
 
     lost: int  # nodes
-    exact: bool  # they could be made again as they were
+    exact: bool  # the lost nodes were rebuilt exactly
     outcome: SalvagedVolume
-    damaged: list[State]  # that are kept and lack the same nodes, the oldest first
+    damaged: list[State]  # restore points that lack the same nodes, oldest first
     seq: int  # of the last journal entry in it
 
 
@@ -159,7 +159,7 @@ class _Job:
                 return None
             journal, checkpoints = await self._read_journal()
             if session.view.root == root and journal.floor <= covered:
-                break  # else there is a newer tree, and the collector may have been at this one
+                break  # otherwise GC may have collected this tree
         listed = await self._listed()
         fills, used = await self._fill(gaps, _newest_first(root, (*listed, *checkpoints)))
         job = Salvage(found, gaps, fills, journal, covered)
@@ -210,13 +210,13 @@ class _Job:
             self._progress("tree nodes", len(nodes), len(nodes))
 
     async def _read_journal(self) -> tuple[JournalEffects, list[State]]:
-        """What the journal still has, and the checkpoints that it names."""
+        """Read the remaining journal entries and the checkpoints that they name."""
         floor, backlog = await read_backlog(self._session)
         checkpoints: list[State] = []
         for seq, entry in backlog:
             if entry.kind == entries.CHECKPOINT:
                 checkpoints.append(State(entry.body[0], entry.stamp, entry.body[1]))
-                if entries.rolls_back(entry, seq):  # what was before is void
+                if entries.rolls_back(entry, seq):  # earlier entries no longer apply
                     floor = entry.body[0]
         done = [(seq, of_entry(entry)) for seq, entry in backlog if seq > floor]
         opened = {
@@ -268,7 +268,7 @@ class _Job:
         start = items.suffix_u64(span.low) + 1
         first = items.extent_key(ino, max(0, start - items.MAX_EXTENT))
         pieces, missing = await self._look(root, Span(first[:-1], span.low))
-        if missing:  # holes cannot be told from lost extents
+        if missing:  # holes are indistinguishable from lost extents
             fill.sizes[ino] = 0
         for extent in decode(pieces):
             if extent.end > start:
@@ -276,7 +276,7 @@ class _Job:
                 fill.content.setdefault(place, value)
 
     async def _damaged(self, gaps: Sequence[Gap], listed: Sequence[State]) -> list[State]:
-        """States that lack something in the same ranges."""
+        """Return the restore points that have lost nodes in the same ranges."""
         found: list[State] = []
         for state in listed:
             for gap in gaps:
@@ -306,11 +306,11 @@ class _Job:
         """Install the result as the volume's tree in place of `root`."""
         volumes, info, session = self._volumes, self._info, self._session
         new_root, built = tree.build(outcome.content, session.params["salt"])
-        here: set[bytes] = set()
-        for _ in tree.reachable(self._nodes.get, root, here):
+        stored: set[bytes] = set()
+        for _ in tree.reachable(self._nodes.get, root, stored):
             pass
-        here -= self._nodes.lost.keys()
-        new = {name: data for name, data in built.items() if name not in here}
+        stored -= self._nodes.lost.keys()
+        new = {name: data for name, data in built.items() if name not in stored}
         pins = [state._replace(name=f"{PIN}-from-{state.seq}") for state in used]
         pins.append(State(session.view.seq, now, new_root, PIN, ("dfs fsck",)))
 

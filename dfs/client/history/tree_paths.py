@@ -44,10 +44,10 @@ class TreePaths:
         self._root = root
         self._hints = hints
         self._namespace = Namespace(session.params["salt"])
-        self._above: dict[int, tuple[int, bytes]] = {}  # directory -> where it stands
+        self._above: dict[int, tuple[int, bytes]] = {}  # directory -> its location
 
     async def inode(self, ino: int) -> Inode | None:
-        """An inode, None if the state has none of that number."""
+        """Return an inode, or None if the restore point lacks it."""
 
         def op(txn: Txn) -> Inode | None:
             value = txn.get(items.inode_key(ino))
@@ -56,7 +56,7 @@ class TreePaths:
         return await self._session.read_tree(self._root, op)
 
     async def find(self, names: Names) -> FoundInode | None:
-        """What a path leads to, links not followed; None if nothing."""
+        """Look up a path without following symbolic links. Return None if it is absent."""
 
         def op(txn: Txn) -> tuple[int, bytes] | None:
             ino = ROOT_INO
@@ -133,7 +133,7 @@ class TreePaths:
         ]
 
     async def data(self, ino: int, after: bytes = b"") -> list[tuple[bytes, bytes]]:
-        """What a file or a link holds, as the next items after `after`; keys without the inode."""
+        """Return a file's or link's content items after `after`, without the inode in the keys."""
 
         def op(txn: Txn) -> list[tuple[bytes, bytes]]:
             value, start = txn.get(items.symlink_key(ino)), ino.to_bytes(8, "big")

@@ -27,7 +27,7 @@ class PathVersion(NamedTuple):
     """The change of a path between two restore points."""
 
     state: State  # the first one that shows it
-    what: tuple[str, ...]  # the words above
+    what: tuple[str, ...]  # the kinds of change
     path: Names  # in that state; of what was removed, its last one
     inode: Inode | None  # None: it was removed
     ino: int  # 0: it was removed
@@ -95,7 +95,7 @@ def attributes_of(inode: Inode) -> tuple[int, ...]:
 async def history_of(
     session: FixedSession, path: Names, past: Sequence[State], *, most: int = SEARCH
 ) -> PathHistory:
-    """The versions of a path in states that are given the oldest first; empty if it never was.
+    """Return a path's versions in these restore points (oldest first); empty if it has none.
 
     Raises `FsError` if none of them can be read.
     """
@@ -136,7 +136,7 @@ async def history_of(
 async def _happened(
     older: TreePaths, newer: TreePaths, was: FoundInode | None, found: FoundInode | None, most: int
 ) -> tuple[tuple[str, ...], Names | None, FoundInode | None]:
-    """What made `found` of what a path `was`; (words, the other place, what it was there)."""
+    """Compare `found` with `was`. Return (kinds of change, the other path, its inode there)."""
     if was is not None and found is not None:
         if was.ino == found.ino:
             return changes_of(was.inode, found.inode), None, was
@@ -160,7 +160,7 @@ async def _happened(
 
 
 async def _leads(places: TreePaths, path: Names | None, to: FoundInode) -> bool:
-    """Whether a path leads to a file in this state, too: then another name of it came or went."""
+    """Whether a path leads to the file here too, so that only a link was added or removed."""
     if path is None or to.inode.kind == DIR or to.inode.nlink < 2:
         return False
     there = await places.find(path)
