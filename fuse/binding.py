@@ -44,12 +44,10 @@ except ImportError:
         """The error that a handler raises to reply with an errno."""
 
         def __init__(self, errno: int) -> None:
-            """Reply with `errno`."""
             super().__init__(errno)
             self.errno = errno
 
         def __str__(self) -> str:
-            """Return the system's text for the errno."""
             return os.strerror(self.errno)
 
     class Operations:  # type: ignore[no-redef]

@@ -7,11 +7,9 @@ class OpenInodes:
     __slots__ = ("_inodes",)
 
     def __init__(self) -> None:
-        """Nothing open."""
         self._inodes: dict[int, int] = {}
 
     def __len__(self) -> int:
-        """Number of open handles."""
         return len(self._inodes)
 
     def opened(self, handle: int, ino: int, _flags: int = 0) -> int:

@@ -309,7 +309,6 @@ async def serve(
 
 
 def _health_problem(fs: FileSystem) -> str:
-    """Return why the mount is unhealthy, or an empty string."""
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 

@@ -113,7 +113,6 @@ class SessionFiles(SessionRecovery):
         self._dead.clear()
 
     def __enter__(self) -> "SessionFiles":
-        """Return this object."""
         return self
 
     def __exit__(

@@ -27,7 +27,6 @@ class MountCopy(NamedTuple):
     pid: int | None  # a process in its namespace, or None for our own namespace
 
     def __str__(self) -> str:
-        """Describe the mount for a message."""
         if self.pid is None:
             return self.path
         return f"the mount namespace of process {describe_process(self.pid)}"

@@ -206,7 +206,6 @@ async def _authority(cluster: Cluster, place: Path, *, begun: bool) -> Certifica
 
 
 async def _restarted(cluster: Cluster, address: str, name: str, *, lenient: bool) -> None:
-    """Wait until a daemon has restarted in the requested mode and is healthy."""
     failure: DfsError | None = None
     with trio.move_on_after(START):
         while True:

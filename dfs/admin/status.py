@@ -159,7 +159,6 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
 
 
 def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
-    """The journal forks that any node reports."""
     reported = (x.get("forks", ()) for x in answers.values() if isinstance(x, dict))
     return [
         {
@@ -195,7 +194,6 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
 
 
 def _release(answer: dict[str, Any]) -> str | None:
-    """The release of a daemon, such as `0.3`."""
     version = answer.get("version")
     if version == "0.1.0":  # COMPAT(0.2): it reports the version of 0.1, but more status fields
         return "0.2" if "lenient" in answer else "0.1"

@@ -288,7 +288,6 @@ def receive(
 
 
 def _check(path: Path | None, as_json: bool) -> None:
-    """Verify a stream without a cluster."""
     from dfs.cli.progress import ProgressMeter
     from dfs.cli.streams import BackupInput
     from dfs.client.backup.checking import check

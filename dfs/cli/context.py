@@ -34,7 +34,6 @@ class Interrupted(Exception):
     """A signal ended the command after it had cleaned up."""
 
     def __init__(self, number: int) -> None:
-        """`number` is the signal."""
         super().__init__(number)
         self.number = number
 

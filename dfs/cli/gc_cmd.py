@@ -239,7 +239,6 @@ def _prefix(digits: str) -> bytes:
 
 
 async def _call(file: Path, function: Callable[..., Awaitable[T]], *args: Any) -> T:
-    """Connect to the cluster, and call `function` with it."""
     from dfs.admin.nodes import reach
 
     async with reach(file) as cluster:

@@ -52,7 +52,6 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
 
 
 def _mount_options(command: F) -> F:
-    """Add a flag for each option in the table."""
     for option in reversed(MOUNT_OPTIONS):
         command = _click_option(option)(command)
     return command

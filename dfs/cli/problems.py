@@ -26,7 +26,6 @@ class ErrorReporter:
     """Prints and counts errors.  A command that has reported any exits with status 1."""
 
     def __init__(self) -> None:
-        """Start without errors."""
         self.count = 0
         self._stalled_since: float | None = None  # the first timeout after the last success
 

@@ -36,7 +36,6 @@ class ProgressMeter:
         _error: BaseException | None,
         _traceback: TracebackType | None,
     ) -> None:
-        """Remove the bar."""
         if self._bar is not None:
             self._bar.stop()
 

@@ -24,7 +24,6 @@ T = TypeVar("T")
 def _with_registry(
     cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
 ) -> T:
-    """Run `work` with the volume registry open."""
     from dfs.cli.client import connect_registry
 
     async def run() -> T:

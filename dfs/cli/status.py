@@ -103,7 +103,6 @@ def _version(role: dict[str, Any]) -> str:
 
 
 def _print_metrics(nodes: list[dict[str, Any]]) -> None:
-    """Print the metrics addresses, if any daemon has one."""
     found = [
         f"{node['name']} {program} {role['metrics']}"
         for node in nodes
@@ -156,7 +155,6 @@ def print_table(rows: list[list[str]]) -> None:
 
 
 def _full_disk(name: str, role: dict[str, Any]) -> str:
-    """A server, its directory, and how full the disk is."""
     path = f" {role['disk_path']}" if role.get("disk_path") else ""
     return (
         f"{name}{path} ({human_size(role['disk_free'])} of {human_size(role['disk_total'])} free)"
@@ -164,7 +162,6 @@ def _full_disk(name: str, role: dict[str, Any]) -> str:
 
 
 def _problems(report: dict[str, Any]) -> list[str]:
-    """Return one line for each problem, with its remedy."""
     lines = [f"fork: {fork['text']}" for fork in report["forks"]]
     for role, lost in report["partitions_without_quorum"].items():
         if lost:

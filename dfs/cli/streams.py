@@ -38,7 +38,6 @@ class PipeSink:
     lasting = False  # whether a receiver may have a part of the stream and resume later
 
     def __init__(self, outlet: OutputStream) -> None:
-        """Nothing is written yet."""
         self._outlet = outlet
 
     async def write(self, buffers: Sequence[Buffer]) -> None:
@@ -290,11 +289,9 @@ class BackupInput:
             fcntl(self._file.fileno(), F_SETPIPE_SZ, PIPE)
 
     def __enter__(self) -> "BackupInput":
-        """Nothing more to open."""
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Close the file that is open."""
         self._file.close()
 
     def reader(self) -> StreamReader:

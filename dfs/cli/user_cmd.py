@@ -117,7 +117,6 @@ def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
 
 
 def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
-    """Format a user and the user's grants in one line."""
     parts = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
     parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
     parts = ["everything"] if grants.admin else parts or ["nothing"]

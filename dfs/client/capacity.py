@@ -207,7 +207,6 @@ class ClusterWatch:
             self._subscriber(*state[:2], coming=state[2])
 
     def _space_coming(self, *, full_now: bool) -> bool:
-        """Whether the garbage collector is expected to free space."""
         if not full_now:
             self._cycles_when_full.clear()
         answers: set[bool | None] = set()
@@ -265,7 +264,6 @@ async def _fetch_status(
     found: Statuses,
     timeout: float,
 ) -> None:
-    """Put a server's status into `found` if it replies."""
     try:
         (status,), _ = await cluster.rpc.call(
             known.address(role, node.number),

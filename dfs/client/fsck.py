@@ -58,7 +58,6 @@ class Loss:
     advice: str
 
     def __str__(self) -> str:
-        """Describe the loss in one line."""
         if not self.length:
             return f"{self.path}: {self.why}; {self.advice}"
         return (
@@ -216,7 +215,6 @@ async def _check(
 
 
 def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
-    """Add the result of a salvage, or of its dry run, to the report."""
     nodes = count(saved.lost, "tree node")
     how = "exactly: nothing is lost" if saved.exact else "from restore points"
     if repair:
@@ -307,7 +305,6 @@ async def _read_state(session: Session, report: Report, progress: Progress | Non
 
 
 async def _load_tree(session: Session, root: bytes, progress: Progress | None) -> None:
-    """Fetch all nodes below `root`, level by level."""
     row = [root] if root else []
     loaded = 0
     while row:

@@ -37,7 +37,6 @@ class DamagedFile:
         return sum(length for _, length in self.ranges)
 
     def __str__(self) -> str:
-        """Describe the loss in one line."""
         if not self.silent:
             advice = "restore it from a backup, or write it again"
         elif len(self.silent) <= SHOWN:
@@ -133,7 +132,6 @@ async def _links(session: Session, wanted: Iterable[int]) -> dict[int, set[tuple
 
 
 async def _pages(session: Session) -> AsyncIterator[list[tuple[bytes, bytes]]]:
-    """All items of the volume in order."""
     after = b""
     while True:
         start = after

@@ -227,7 +227,6 @@ class Membership:
 
 
 def _decode(value: bytes) -> tuple[Edit, ...]:
-    """The edits of one operator."""
     try:
         version, *fields = codec.unpack(value)
         if version == FORMAT:

@@ -15,7 +15,6 @@ class NamedLocks:
     """One lock for each name, which exists only while a call holds or awaits it."""
 
     def __init__(self) -> None:
-        """Start without locks."""
         self._locks: dict[str, trio.Lock] = {}
         self._users: Counter[str] = Counter()
 

@@ -48,7 +48,6 @@ class VolumeId(NamedTuple):
         return cls(found[1], found[2] or "")
 
     def __str__(self) -> str:
-        """The inverse of `parse`."""
         return f"{self.name}@{self.id}" if self.id else self.name
 
 
@@ -65,5 +64,4 @@ class SnapshotId(NamedTuple):
         return cls(found[1], found[2]) if found else None
 
     def __str__(self) -> str:
-        """The inverse of `parse`."""
         return f"{self.name}@{self.volume}"

@@ -31,7 +31,6 @@ def _lines(table: str) -> Iterator[tuple[str, str]]:
 
 
 def _describe() -> Any:
-    """Translate the tables into a protobuf file descriptor."""
     file = descriptor_pb2.FileDescriptorProto(name=_FILE, package=PACKAGE, syntax="proto3")
     known = (timestamp_pb2.DESCRIPTOR, wrappers_pb2.DESCRIPTOR)
     file.dependency.extend(one.name for one in known)

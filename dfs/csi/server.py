@@ -101,7 +101,6 @@ async def serve(
 def _handle(
     token: trio.lowlevel.TrioToken, call: str, method: CallHandler, request: Any, context: Any
 ) -> Any:
-    """Handle one call on its gRPC thread."""
     began = monotonic()
     about = next((found for name in _ABOUT if (found := getattr(request, name, ""))), "")
     try:

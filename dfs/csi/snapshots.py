@@ -66,7 +66,6 @@ class SnapshotController:
     """The handlers for snapshots; see `dfs.csi.server.find_handlers`."""
 
     def __init__(self, file: Path, locks: NamedLocks) -> None:
-        """`file` is the cluster file."""
         self._file = file
         self._locks = locks
 

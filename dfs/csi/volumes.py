@@ -184,7 +184,6 @@ class VolumeController:
     """The handlers for volumes; see `dfs.csi.server.find_handlers`."""
 
     def __init__(self, file: Path, locks: NamedLocks) -> None:
-        """`file` is the cluster file."""
         self._file = file
         self._locks = locks
 

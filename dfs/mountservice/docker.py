@@ -311,7 +311,6 @@ class DockerPlugin:
 
 
 def _remove_mount_point(target: str) -> None:
-    """Remove a former mount point."""
     with contextlib.suppress(OSError):  # it was never created, or it contains files
         Path(target).rmdir()
 

@@ -91,7 +91,6 @@ class MountProcess:
             raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
 
     def __del__(self) -> None:
-        """Close the pidfd."""
         if hasattr(self, "_descriptor"):
             os.close(self._descriptor)
 

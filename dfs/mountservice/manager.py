@@ -215,7 +215,6 @@ class MountManager:
         return target in self._inherited
 
     def _begin_watching(self, target: str) -> None:
-        """Start the task that watches a target for as long as it is in the list."""
         assert self._nursery is not None  # noqa: S101 - `run` has begun
         scope = self._watches[target] = trio.CancelScope()
         self._nursery.start_soon(self._watch, target, scope)

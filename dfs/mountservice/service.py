@@ -31,7 +31,6 @@ class MountApi:
     """The handlers of the requests that `dfs.mountservice.client` sends."""
 
     def __init__(self, manager: MountManager) -> None:
-        """The handlers delegate to `manager`."""
         self._manager = manager
 
     def routes(self) -> Routes:

@@ -33,7 +33,6 @@ class AppendTracker:
     def __init__(
         self, fs: FileSystem, inodes: OpenInodes, sizes: StaleSizes, invalidator: Invalidator
     ) -> None:
-        """No file is open."""
         self._fs = fs
         self._inodes = inodes
         self._sizes = sizes

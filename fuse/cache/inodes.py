@@ -76,7 +76,6 @@ class InodeTable:
         self._collisions: dict[bytes, list[int]] = {}  # ENTRY key -> other inodes
 
     def __len__(self) -> int:
-        """Number of inodes held."""
         return len(self._places)
 
     def __contains__(self, ino: object) -> bool:

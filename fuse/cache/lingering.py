@@ -61,7 +61,6 @@ class LingeringFiles:
         self._on_pin = on_pin
 
     def __contains__(self, ino: object) -> bool:
-        """Return whether an inode is pinned."""
         return ino in self._pins
 
     def pin(self, ino: int) -> None:

@@ -24,7 +24,6 @@ class PidlessCallers:
     __slots__ = ("_admitted", "_trusted_until", "_until")
 
     def __init__(self) -> None:
-        """Expect no retry."""
         self._until = self._trusted_until = -inf
         self._admitted: dict[int, int] = {}  # inode -> the last change that its lookup knew of
 

@@ -23,7 +23,6 @@ class RemovedInodes:
         self._on_change = on_change
 
     def __len__(self) -> int:
-        """Number of inodes remembered."""
         return len(self._attributes)
 
     def __contains__(self, ino: object) -> bool:

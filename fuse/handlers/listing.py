@@ -17,7 +17,6 @@ class LargeListing:
     __slots__ = ("_looked", "_probe", "_shown", "ino", "names_only")
 
     def __init__(self, ino: int) -> None:
-        """Start with names only."""
         self.ino = ino
         self.names_only = True  # whether the page to come, or being read, has names only
         self._probe: bytes | None = None
@@ -54,7 +53,6 @@ class LargeListings:
         self._by_ino: dict[int, list[LargeListing]] = {}
 
     def __len__(self) -> int:
-        """Number of readers."""
         return len(self._by_handle)
 
     def begin(self, handle: int, ino: int, size: int) -> None:

@@ -165,7 +165,6 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ names
 
     def _note_estale(self, error: FsError, ctx: Any) -> None:
-        """Expect the kernel's retry if the error is ESTALE."""
         if error.errno == errno.ESTALE:
             self._sizes.expect_retry(ctx.pid)
 

@@ -39,7 +39,6 @@ class MappedOperations(Operations):
         self.uids, self.gids = uids, gids
 
     def _map_caller(self, ctx: Any) -> Requester:
-        """Return the caller with the volume's IDs."""
         return Requester(self.uids.inward(ctx.uid), self.gids.inward(ctx.gid), ctx.pid, ctx.umask)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -49,7 +48,6 @@ class MappedOperations(Operations):
         return entry
 
     def _map_acl(self, value: bytes, uid: Callable[[int], int], gid: Callable[[int], int]) -> bytes:
-        """Return an ACL with translated IDs."""
         numbers = {acl.USER: uid, acl.GROUP: gid}
         return acl.encode(
             [

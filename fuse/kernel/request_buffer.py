@@ -23,7 +23,6 @@ class RequestBuffer:
     agreement: wire.InitAgreement | None = None  # set if a previous process has answered INIT
 
     def __init__(self) -> None:
-        """Allocate the buffer."""
         self.buffer = bytearray(wire.MAX_REQUEST)
 
     def agreed(self, agreement: wire.InitAgreement) -> None:

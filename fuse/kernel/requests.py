@@ -84,7 +84,6 @@ class RequestDecoder:
     """One method per opcode, which decodes the request, calls the handler and encodes the reply."""
 
     def __init__(self, operations: Operations) -> None:
-        """Dispatch to `operations`."""
         self._operations = operations
 
     def table(self) -> list[Handler | None]:

@@ -66,7 +66,6 @@ class LockBarrier:
         raise FsError(f"the kernel did not drop its caches within {TIMEOUT:g} s", errno.EIO)
 
     async def _resize(self, ino: int, pid: int) -> None:
-        """Correct the kernel's size of an open file."""
         if size := await self._size(ino):
             await self._invalidator.extend(ino, size)
             if await self._size(ino) < size:  # truncated meanwhile, so the kernel's is too large

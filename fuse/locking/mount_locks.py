@@ -36,7 +36,6 @@ class MountLocks:
     """
 
     def __init__(self, fs: FileSystem, barrier: LockBarrier) -> None:
-        """Take locks in `fs`, and cross `barrier` after each."""
         self._fs = fs
         self._barrier = barrier
         self._pids: dict[int, int] = {}  # by owner

@@ -42,7 +42,6 @@ class StatProber:
     """The connection to a mount's helper process; only one task may use it at a time."""
 
     def __init__(self, mountpoint: str) -> None:
-        """Nothing is started yet."""
         self._mountpoint = os.fsencode(mountpoint)
         self._running: tuple[subprocess.Popen[bytes], trio.socket.SocketType] | None = None
         self._unanswered = 0  # a caller that was cancelled leaves its answer behind

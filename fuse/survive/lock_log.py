@@ -82,7 +82,6 @@ class LoggedLocks(MountLocks):
             self._record(ino)
 
     def _record(self, ino: int) -> None:
-        """Record the current locks on a file."""
         held: tuple[EncodedLock, ...] = ()
         lost: tuple[EncodedLock, ...] = ()
         if ino in self._files:

@@ -132,7 +132,6 @@ async def _answer_created(operations: Operations, head: Head, body: memoryview, 
 
 
 async def _open_created(operations: Operations, head: Head, body: memoryview, ino: int) -> bytes:
-    """Open the file that a CREATE request has created."""
     caller = _caller(head)
     operations.cache.sizes.trust(caller.pid)  # a retry would find the name taken
     flags = wire.CREATE_IN.unpack_from(body)[0] & ~(os.O_CREAT | os.O_EXCL | os.O_TRUNC)

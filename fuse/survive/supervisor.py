@@ -271,7 +271,6 @@ class MountSupervisor:
     # ------------------------------------------------------------------ messages
 
     def _receive(self) -> None:
-        """Handle the pending messages from mount processes."""
         with contextlib.suppress(BlockingIOError):
             while os.read(self._woken, 4096):
                 pass

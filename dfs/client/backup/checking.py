@@ -37,7 +37,6 @@ async def check(
 
 
 def _add(found: SendResult, frame: StreamChunk | tuple[tuple[bytes, bytes | None], ...]) -> int:
-    """Count a frame, and return the bytes of file data in it."""
     if isinstance(frame, StreamChunk):
         found.chunks += 1
         return ChunkHeader.parse(frame.encoded).length

@@ -26,7 +26,6 @@ class IncomingChunks:
     """Stores chunks for the commits of one session, and tracks their GC epochs."""
 
     def __init__(self, session: Session, chunks: ChunkClient) -> None:
-        """Store through `chunks`, for the volume of `session`."""
         self.stored = 0  # bytes that the cluster did not have, as they are stored
         self._session = session
         self._chunks = chunks

@@ -213,7 +213,6 @@ async def _staging(volumes: Registry, name: str) -> VolumeInfo | None:
 async def _stage(
     volumes: Registry, info: VolumeInfo, head: StreamHead, params: dict[str, object], fill: Fill
 ) -> ReceiveResult:
-    """Receive the stream into the staging volume."""
     name = staging_name(info.name)
     chosen = {**params, ROOT: head.base, RECEIVING: head.root}
     stale = await _staging(volumes, info.name)

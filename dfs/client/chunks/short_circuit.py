@@ -143,7 +143,6 @@ class ShortCircuitReader:
             self._pool.close()
 
     def __contains__(self, chunk_id: object) -> bool:
-        """Whether the location of a chunk is known."""
         return chunk_id in self._locations
 
     def statistics(self) -> dict[str, int]:

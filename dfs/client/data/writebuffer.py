@@ -96,7 +96,6 @@ class WriteBuffer:
         return bool(self._order)
 
     def __len__(self) -> int:
-        """Number of segments."""
         windows = self._windows.values()
         return sum([len(window.segments) for window in windows])
 

@@ -52,7 +52,6 @@ class BrowsingFileSystem(FileSystem):
     """A `FileSystem` that adds the directory `.snapshots` to the root."""
 
     def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
-        """As `FileSystem`."""
         super().__init__(session, chunks, **options)
         self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
         self._pool = RestorePointPool(session, chunks)
@@ -73,7 +72,6 @@ class BrowsingFileSystem(FileSystem):
         return Attr(TOP, Inode(DIR, 0o555, nlink=1, atime=made, mtime=made, ctime=made, btime=made))
 
     def _renumbered(self, attr: Attr, place: HistoryInode) -> Attr:
-        """Renumber attributes from the restore point of `place` for this mount."""
         attr.ino = self.numbers.of(place._replace(ino=attr.ino))
         return attr
 

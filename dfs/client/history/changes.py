@@ -93,7 +93,6 @@ def _page(txn: Txn, old: bytes, after: bytes) -> list[Difference]:
 
 
 async def _names(was: _Side, now: _Side) -> list[PathChange]:
-    """Return the paths that were created, removed, renamed or replaced."""
     found: list[PathChange] = []
     left: dict[int, list[Entry]] = {}  # names that inodes do not have any more
     gone: dict[Names, FoundInode] = {}

@@ -39,7 +39,6 @@ class HistoryInodeNumbers:
         self._look_at = FEW
 
     def __len__(self) -> int:
-        """Return the number of mappings."""
         return len(self._places)
 
     def of(self, place: HistoryInode) -> int:

@@ -43,7 +43,6 @@ class OpenRestorePoint:
     __slots__ = ("fs", "last", "scope", "users")
 
     def __init__(self, fs: FileSystem) -> None:
-        """Start without users."""
         self.fs = fs
         self.scope = trio.CancelScope()
         self.users = 0

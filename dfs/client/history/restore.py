@@ -179,7 +179,6 @@ class Restore:
     # ------------------------------------------------------------------ copying
 
     async def _tree(self, top: int, parent: int, name: bytes) -> None:
-        """Restore an inode and everything below it."""
         pending = [(*await self._add(parent, name, top, b""), b"")]
         while pending:
             old, new, path = pending.pop()
@@ -264,7 +263,6 @@ class Restore:
                         return
 
     async def _commit(self) -> None:
-        """Commit the queued inodes and items in one transaction."""
         batch, self._batch = self._batch, _Batch()
         if not (batch.nodes or batch.links or batch.items):
             return

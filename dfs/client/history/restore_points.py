@@ -85,7 +85,6 @@ class RestorePoints(NamedTuple):
         return known[-1]
 
     def __str__(self) -> str:
-        """Summarize the restore points for an error message."""
         found = self.by_time()
         if not found:
             return "it has no restore points yet"

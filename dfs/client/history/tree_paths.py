@@ -39,7 +39,6 @@ class TreePaths:
     """
 
     def __init__(self, session: FixedSession, root: bytes, hints: dict[int, bytes]) -> None:
-        """Nothing is read yet."""
         self._session = session
         self._root = root
         self._hints = hints

@@ -430,7 +430,6 @@ class Namespace:
         patch_inode(txn, ino, *changes)
 
     def _ancestors(self, txn: Txn, ino: int) -> set[int]:
-        """Return the directory and all of its ancestors."""
         found = {ino}
         while ino != ROOT_INO:
             ino = self.directory(txn, ino).parent
