@@ -42,7 +42,7 @@ class UserAccounts:
         stored here. `hurry` asks the garbage collector to start a cycle soon.
         """
         self._now = now
-        self._room = room
+        self._free_bytes = room
         self._held = held
         self._hurry = hurry
         self._charges: dict[bytes, Charge] = {}  # by chunk
@@ -123,7 +123,7 @@ class UserAccounts:
         return at + len(page), found
 
     def _limit(self) -> int:
-        return max(MIN_LIMIT, self._room())
+        return max(MIN_LIMIT, self._free_bytes())
 
     def _request_gc(self) -> None:
         now = self._now()

@@ -202,7 +202,7 @@ class CatchUp(Worker):
         start = sum(n < self._peers.number for n in numbers)
         endangered = dict(self._copies)
         order = [(only, n) for only in self.stages() for n in numbers[start:] + numbers[:start]]
-        silent: set[int] = set()
+        unresponsive: set[int] = set()
         for only, number in order:
             try:
                 await self._pull_from(number, only)
@@ -211,9 +211,9 @@ class CatchUp(Worker):
                 break
             except DfsError as e:
                 problems.append(f"{self._peers.map().name_of(number)}: {e}")
-                silent.add(number)
-        self._unresponsive = silent
-        self._silence.note(silent, self._env.clock.monotonic())
+                unresponsive.add(number)
+        self._unresponsive = unresponsive
+        self._silence.note(unresponsive, self._env.clock.monotonic())
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
@@ -293,7 +293,7 @@ class CatchUp(Worker):
         return dict(sorted(found.items()))
 
     async def _list(self, number: int, partition: int) -> list[tuple[bytes, int]]:
-        """Ids and stamps of a partition at a peer."""
+        """List the chunk IDs and stamps of a partition at a peer."""
         at = (partition << 4).to_bytes(2, "big") + bytes(30)
         after = b"" if partition == 0 else (int.from_bytes(at, "big") - 1).to_bytes(32, "big")
         found: list[tuple[bytes, int]] = []

@@ -99,11 +99,11 @@ class HandOver(Worker):
         for partition, copies in product(range(PARTITIONS), index.replication_factors()):
             if not left:
                 break
-            homes = self._peers.replicas(partition, copies)
-            if self._peers.number in homes or not self._unavailable.isdisjoint(homes):
+            replicas = self._peers.replicas(partition, copies)
+            if self._peers.number in replicas or not self._unavailable.isdisjoint(replicas):
                 continue
-            old_homes = self._peers.map().old_replicas(CHUNK, partition)
-            if not index.count(partition, copies) or self._leave_to_others(old_homes):
+            old_replicas = self._peers.map().old_replicas(CHUNK, partition)
+            if not index.count(partition, copies) or self._leave_to_others(old_replicas):
                 continue
             entries = index.partition(partition, copies)
             for start in range(0, len(entries), BATCH):
@@ -122,28 +122,28 @@ class HandOver(Worker):
         self._interval = 30.0 if left and not problems else 180.0
         return self.handed_over - before
 
-    def _leave_to_others(self, old_homes: tuple[int, ...]) -> bool:
+    def _leave_to_others(self, old_replicas: tuple[int, ...]) -> bool:
         """Whether the new replicas are still pulling the partition from this server."""
-        return self._peers.number in old_homes
+        return self._peers.number in old_replicas
 
     async def _hand_over(
         self, partition: int, copies: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> None:
         """Make the chunks durable on every replica, then drop them here."""
-        homes = self._peers.replicas(partition, copies)
+        replicas = self._peers.replicas(partition, copies)
         asked = dict(entries)
-        for home in homes:
+        for replica in replicas:
             try:
-                left = await self._push(home, [*asked.items()], queue)
+                left = await self._push(replica, [*asked.items()], queue)
             except REPLICA_UNAVAILABLE:
-                self._unavailable.add(home)
+                self._unavailable.add(replica)
                 raise
             for chunk_id in left:
                 del asked[chunk_id]
 
         def theirs(chunk_id: bytes, now: ChunkEntry | None) -> bool:
             """If the map has changed meanwhile, the wrong servers were asked."""
-            same = self._peers.replicas(partition, copies) == homes
+            same = self._peers.replicas(partition, copies) == replicas
             return same and self.unchanged(asked[chunk_id], now)
 
         done = await self._store.drop(asked, theirs)
@@ -155,7 +155,7 @@ class HandOver(Worker):
         return now is not None and now.stamp == before.stamp
 
     async def _push(
-        self, home: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
+        self, replica: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> list[bytes]:
         """Make the chunks durable on one replica.
 
@@ -165,14 +165,14 @@ class HandOver(Worker):
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
-        (held,), _ = await self._peers.call(home, "chunk.touch", (ids, 0, stamps))
+        (held,), _ = await self._peers.call(replica, "chunk.touch", (ids, 0, stamps))
         for (chunk_id, entry), there in zip(entries, held, strict=True):
             if there:
                 continue
             try:
                 _, buffers = await self._store.read(chunk_id)
                 args = (chunk_id, True, entry.stamp, True)
-                await self._peers.call(home, "chunk.put", args, buffers)
+                await self._peers.call(replica, "chunk.put", args, buffers)
             except (Corrupt, NotFound) as e:
                 self.last_error = str(e)
                 left.append(chunk_id)

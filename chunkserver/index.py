@@ -78,9 +78,9 @@ class ChunkIndex:
         return old
 
     def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
-        """Up to `limit` entries with larger ids, in order; `b""` starts at the beginning.
+        """Return up to `limit` entries with larger IDs, in order. `b""` starts at the beginning.
 
-        Ends with partition `last`, if one is given.
+        The listing ends with partition `last`, if that is given.
         """
         out: list[tuple[bytes, ChunkEntry]] = []
         first = partition_of(chunk_id) if chunk_id else 0

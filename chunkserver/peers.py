@@ -60,8 +60,8 @@ class ChunkPeers:
 
     def others(self, chunk_id: bytes) -> list[int]:
         """Return the servers that may have a chunk: the other replicas, then the fallbacks."""
-        homes, rest = chunk_replicas.preference(self._get_map(), chunk_id)
-        return [n for n in (*homes, *rest) if n != self.number]
+        replicas, rest = chunk_replicas.preference(self._get_map(), chunk_id)
+        return [n for n in (*replicas, *rest) if n != self.number]
 
     def numbers(self) -> list[int]:
         """All other chunkservers."""

@@ -9,7 +9,7 @@ A segment is a header and then records, append-only.  Big endian:
     PUT        extra = plain length
     TOMBSTONE  the chunk is garbage, says the collector; extra = number of the segment of the PUT
     TOUCH      a put without bytes: renews the stamp
-    DROP       this copy is gone (quarantined, or handed to its home), which says nothing about the
+    DROP       this copy is gone (quarantined, or handed to a replica), which says nothing about the
                chunk; extra as in TOMBSTONE; stamp = that of a quarantined copy, for the next one
 
 The CRC covers only the segment's random nonce and the record header. The nonce never leaves the

@@ -93,7 +93,7 @@ class Repair(Worker):
     def missing(self) -> tuple[int, list[int]]:
         """Return (number of chunks that only unresponsive servers may have, those servers)."""
         members = set(self._peers.numbers())
-        found = [silent for who in self._may_have.values() if (silent := members.intersection(who))]
+        found = [down for ids in self._may_have.values() if (down := members.intersection(ids))]
         return len(found), sorted(set().union(*found))
 
     def _note_failure(self, chunk_id: bytes, may_have: tuple[int, ...]) -> None:

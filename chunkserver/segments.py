@@ -465,7 +465,7 @@ class SegmentStore:
                 await self._roll()
 
     async def log_of(self, number: int) -> bytes:
-        """The `records.entry`s of a segment; none if it is gone."""
+        """Return the encoded `records.entry` values of a segment, or none if it was removed."""
         segment = self._segments.get(number)
         if segment is None or segment is self._active:
             return bytes(segment.log) if segment else b""

@@ -51,9 +51,9 @@ class ChunkserverStatus:
             errors.append((self.health.exit_reason, 1))
         if self.repair.lost:
             errors.append(("chunks with no good replica on any chunkserver", len(self.repair.lost)))
-        number, silent = self.repair.missing()
+        number, unresponsive = self.repair.missing()
         if number:
-            names = ", ".join(node_map.node(n).name for n in silent)
+            names = ", ".join(node_map.node(n).name for n in unresponsive)
             text = f"chunks with no good replica, unless {names} has one: bring {names} back"
             errors.append((text, number))
         return {

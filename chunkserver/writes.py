@@ -49,11 +49,11 @@ def _resolve_moved(write: PendingRecord, ledger: SegmentLedger) -> PendingRecord
     number = write.moved_from
     entry = ledger.index.get(write.chunk_id)
     if write.kind == PUT:
-        here = entry is not None and entry.segment == number
-        return write._replace(stamp=entry.stamp) if entry and here else None
+        in_segment = entry is not None and entry.segment == number
+        return write._replace(stamp=entry.stamp) if entry and in_segment else None
     if write.kind == TOUCH:
-        here = entry is not None and entry.touched == number and entry.segment != number
-        return write._replace(stamp=entry.stamp) if entry and here else None
+        in_segment = entry is not None and entry.touched == number and entry.segment != number
+        return write._replace(stamp=entry.stamp) if entry and in_segment else None
     record = SegmentRecord(write.kind, 0, write.chunk_id, 0, write.extra, 0)
     left = [n for n in ledger.answers(record) if n != number and ledger.is_read_at_start(n)]
     if left and entry is None:

@@ -232,15 +232,15 @@ class BlobService:
         (hashes,) = args
         lengths = []
         found: list[Buffer] = []
-        room = REPLY
+        remaining = REPLY
         for blob_hash in hashes:
             _check_hash(blob_hash)
             blob = self.get(blob_hash)
             if blob is None:
                 lengths.append(-1)
                 continue
-            room -= len(blob)
-            if room < 0:  # -1 would say "absent"
+            remaining -= len(blob)
+            if remaining < 0:  # -1 would say "absent"
                 raise InvalidArgument(f"the blobs asked for exceed {REPLY} bytes; ask for fewer")
             lengths.append(len(blob))
             found.append(blob)

@@ -128,9 +128,9 @@ class DiskWatch:
             self._unseen_writes -= 1
             return
         self._check(DiskLevel.FULL, size, "delete data or add capacity")
-        room = self._credit and self._level is DiskLevel.OK
-        self._unseen = UNCHECKED_BYTES if room else 0
-        self._unseen_writes = UNCHECKED_WRITES if room else 0
+        may_skip = self._credit and self._level is DiskLevel.OK
+        self._unseen = UNCHECKED_BYTES if may_skip else 0
+        self._unseen_writes = UNCHECKED_WRITES if may_skip else 0
 
     def check_move(self, size: int = 0) -> None:
         """Raise `DiskFull` if the disk no longer accepts data that another node could store."""

@@ -28,9 +28,9 @@ def local_time(ns: int) -> str:
     """
     from datetime import UTC, datetime  # takes a tenth of a command's start-up
 
-    here = datetime.fromtimestamp(ns // 10**9, UTC).astimezone()
-    again = here.replace(tzinfo=None).timestamp() != ns // 10**9
-    return here.strftime(f"%Y-%m-%d %H:%M:%S{'%z' if again else ''}")
+    local = datetime.fromtimestamp(ns // 10**9, UTC).astimezone()
+    repeated = local.replace(tzinfo=None).timestamp() != ns // 10**9
+    return local.strftime(f"%Y-%m-%d %H:%M:%S{'%z' if repeated else ''}")
 
 
 def printable(text: str) -> str:

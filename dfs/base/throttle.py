@@ -39,7 +39,7 @@ class RateMeter:
         buckets[-1][2] += size
 
     def rates(self, now: float) -> tuple[float, float]:
-        """(items, bytes) per second over the window, or since the first of them if that is less."""
+        """Return (items, bytes) per second over the window, or since the first item if later."""
         if self._since is None:
             return 0.0, 0.0
         recent = [b for b in self._buckets if b[0] > now - WINDOW]

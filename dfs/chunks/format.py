@@ -82,18 +82,18 @@ def make_id(salt: bytes | memoryview, length: int, digests: bytes | memoryview) 
 def _blocks(pieces: Sequence[Buffer]) -> Iterator[list[memoryview]]:
     """Cut a list of buffers in blocks; a block is the list of views that make it up."""
     block: list[memoryview] = []
-    room = BLOCK
+    remaining = BLOCK
     for piece in pieces:
         view = memoryview(piece).cast("B")
         at, size = 0, len(view)
         while at < size:
-            part = view[at : at + room]
+            part = view[at : at + remaining]
             block.append(part)
             at += len(part)
-            room -= len(part)
-            if not room:
+            remaining -= len(part)
+            if not remaining:
                 yield block
-                block, room = [], BLOCK
+                block, remaining = [], BLOCK
     if block:
         yield block
 

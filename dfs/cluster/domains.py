@@ -88,7 +88,7 @@ def avoidable_sharing(m: ClusterMap) -> dict[str, int]:
 
 
 def sharing_warning(sharing: dict[str, int]) -> str:
-    """What to tell an operator about the result of `avoidable_sharing`; "" if all is well."""
+    """Describe the result of `avoidable_sharing` for an operator, or return "" if all is well."""
     roles = " and ".join(f"{number} {role}" for role, number in sharing.items() if number)
     if not roles:
         return ""

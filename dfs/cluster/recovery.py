@@ -53,8 +53,8 @@ def recovered(
 
 def holders(m: ClusterMap, role: str, partition: int, among: Collection[int]) -> Row:
     """The nodes in `among` that hold a partition, excluding new replicas that are incomplete."""
-    homes = (*m.old_replicas(role, partition), *m.read_replicas(role, partition))
-    return tuple(number for number in dict.fromkeys(homes) if number in among)[: m.n]
+    replicas = (*m.old_replicas(role, partition), *m.read_replicas(role, partition))
+    return tuple(number for number in dict.fromkeys(replicas) if number in among)[: m.n]
 
 
 def has_quorum(m: ClusterMap, up: Collection[int]) -> bool:

@@ -103,7 +103,7 @@ class WriteBudget:
         self.refused = 0
         self._peers: dict[int, int] = {}  # bytes under way, > 0
         self._full: dict[int, tuple[float, float]] = {}  # first and last refusal in a row
-        self._room = trio.lowlevel.ParkingLot()
+        self._waiters = trio.lowlevel.ParkingLot()
         self._listeners: list[Callable[[int], None]] = []
 
     def on_ended(self, listener: Callable[[int], None]) -> None:
@@ -134,7 +134,7 @@ class WriteBudget:
         """Charge the process; waits while it is at its limit."""
         await trio.lowlevel.checkpoint()
         while self.used and self.used + size > self.limit:
-            await self._room.park()
+            await self._waiters.park()
         return self.acquire_nowait(size)
 
     def has_room(self, peer: int, size: int, now: float) -> bool:
@@ -170,7 +170,7 @@ class WriteBudget:
                     f" {self.slow_after:g} s"
                 )
             with trio.move_on_after(self._full[peer][0] + self.slow_after - now):
-                await self._room.park()
+                await self._waiters.park()
 
     def _send(self, peer: int, size: int) -> None:
         self._peers[peer] = self._peers.get(peer, 0) + size
@@ -184,13 +184,13 @@ class WriteBudget:
         # Require half the budget to be free, so that a peer that barely progresses stays slow.
         if left * 2 <= self.per_peer:
             self._full.pop(peer, None)
-        self._room.unpark_all()
+        self._waiters.unpark_all()
         for listener in self._listeners:
             listener(peer)
 
     def _release(self, size: int) -> None:
         self.used -= size
-        self._room.unpark_all()
+        self._waiters.unpark_all()
 
     def statistics(self, now: float) -> dict[str, Any]:
         """Bytes under way, slow peers, refusals."""

@@ -59,7 +59,7 @@ class Latencies:
         self._now = now
         self._nodes: dict[str, Latency] = {}
         self._probed_at: dict[str, float] = {}
-        self._silent_since: dict[str, float] = {}  # when the first unanswered ping was sent
+        self._pinged_at: dict[str, float] = {}  # when the first unanswered ping was sent
 
     def of(self, address: str) -> Latency:
         """The estimate for a node."""
@@ -76,7 +76,7 @@ class Latencies:
     def at_least(self, address: str) -> float:
         """The estimate for a node, or more if it has left pings unanswered for longer."""
         now = self._now()
-        return max(self.of(address).seconds, PASSES * (now - self._silent_since.get(address, now)))
+        return max(self.of(address).seconds, PASSES * (now - self._pinged_at.get(address, now)))
 
     def probe(self, rpc: Rpc, address: str, *, every: float) -> None:
         """Measure the queue at a node with a ping, unless one was sent less than `every` s ago."""
@@ -84,12 +84,12 @@ class Latencies:
         if sent < self._probed_at.get(address, -inf) + every:
             return
         self._probed_at[address] = sent
-        self._silent_since.setdefault(address, sent)
+        self._pinged_at.setdefault(address, sent)
 
         def answered(answer: tuple[Any, Any] | DfsError) -> None:
             if isinstance(answer, DeadlineExceeded):
                 return
-            self._silent_since.pop(address, None)
+            self._pinged_at.pop(address, None)
             if not isinstance(answer, Unreachable):
                 self.of(address).note(PASSES * (self._now() - sent))
 

@@ -184,9 +184,9 @@ class MapKeeper:
         )
 
     def _fork(self, epoch: int, other: bytes, source: str) -> None:
-        here = self._digests.get(epoch, b"").hex()[:16] or "none"
+        ours = self._digests.get(epoch, b"").hex()[:16] or "none"
         text = (
-            f"two different cluster maps of epoch {epoch} exist: {here} here, {other.hex()[:16]}"
+            f"two different cluster maps of epoch {epoch} exist: {ours} here, {other.hex()[:16]}"
             f" {'at ' + source if source else 'elsewhere'}. Writes are refused. Find out which map"
             " most voters have (`dfs cluster map --history` shows the agreed digests). Then, on"
             " every node that reports this error: stop the node, remove its file `fork`, also"

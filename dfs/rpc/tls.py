@@ -176,12 +176,12 @@ class TlsChannel(Channel):
         if small := queue.take(_RECORD):  # a copy costs less than a record for each part
             self._write(small)
         else:
-            room = _PIECE
+            space = _PIECE
             for part in queue.batch():
-                room -= self._write(part if len(part) <= room else memoryview(part)[:room])
-                if not room:
+                space -= self._write(part if len(part) <= space else memoryview(part)[:space])
+                if not space:
                     break
-            queue.sent(_PIECE - room)
+            queue.sent(_PIECE - space)
         self._rest = self._outgoing.read()
         return True
 

@@ -10,7 +10,7 @@ from dfs.errors import ConfigError
 
 
 class ForkGuard:
-    """Remembers which process opened something."""
+    """Remembers the process that created an object, to detect its use after a fork."""
 
     __slots__ = ("_pid",)
 

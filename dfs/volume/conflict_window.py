@@ -50,7 +50,7 @@ class ConflictWindow:
         self._held = 0  # bytes of their values
 
     def record(self, seq: int, effects: Iterable[Effect]) -> None:
-        """Note what the effects of entry `seq` write; sequence numbers never decrease."""
+        """Record the writes of entry `seq`. Sequence numbers never decrease."""
         effects = tuple(effects)
         self.seq = seq
         self._entries.append((seq, effects))
@@ -58,8 +58,8 @@ class ConflictWindow:
             return
         self._waiting += len(effects)
         self._held += sum(map(len, map(_operand, effects)))
-        # An effect makes three names at most.  When the limit may be near, `floor` has to be right
-        # after each entry, so each is indexed at once.
+        # An effect adds at most three keys or groups. Near the limit, `floor` must be exact after
+        # each entry, so each entry is indexed at once.
         if (
             self._waiting > WAITING
             or self._held > HELD
@@ -161,7 +161,7 @@ class ConflictWindow:
 
 
 def _newer(table: dict[bytes, int], floor: int) -> dict[bytes, int]:
-    """What a table, in the order of last writing, has from after `floor`."""
+    """Return the part of a table that was written after `floor`. Tables are in write order."""
     kept = []
     for item in reversed(table.items()):
         if item[1] <= floor:

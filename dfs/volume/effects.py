@@ -34,7 +34,7 @@ class EffectTarget(Protocol):
     """A mutable set of items to which effects can be applied."""
 
     def get(self, key: bytes) -> bytes | None:
-        """Current value, with the effects so far; may raise `Missing`."""
+        """Return the value after the effects applied so far. May raise `Missing`."""
         ...
 
     def put(self, key: bytes, value: bytes | None) -> None:
@@ -49,7 +49,7 @@ class EffectTarget(Protocol):
 def apply(target: EffectTarget, effects: Iterable[Effect]) -> None:
     """Apply effects in order.
 
-    Raises what `target.get` raises; the target must then forget what it was given so far.
+    Errors of `target.get` propagate. The caller must then discard the partly changed target.
     """
     put = target.put
     for effect in effects:
@@ -103,7 +103,7 @@ def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:
 
 
 def commutes(patch: Effect) -> bool:
-    """Whether a PATCH writes nothing in the sense of `writes`."""
+    """Whether a PATCH is free of conflicts, because `writes` counts none of its operations."""
     return all(change[1] != SET for change in patch[2])
 
 

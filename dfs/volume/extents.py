@@ -79,7 +79,7 @@ Placed = tuple[int, int, int]  # file offset, length, offset in the chunk
 
 
 def inline(offset: int, data: Buffer) -> Extent:
-    """Extent that holds its bytes itself."""
+    """Return an extent that stores its bytes inline."""
     return Extent(offset, len(data), bytes(data))
 
 
@@ -91,7 +91,7 @@ def in_chunk(
 
 
 def decode(items: Iterable[tuple[bytes, bytes]]) -> list[Extent]:
-    """Extents of EXTENT items, in their order; raises `Corrupt`."""
+    """Decode EXTENT items into extents, in the same order. Raises `Corrupt`."""
     found = []
     for key, value in items:
         fields = decode_extent(value)
@@ -118,7 +118,7 @@ def shared(some: Sequence[Extent], others: Sequence[Extent]) -> int:
 
 
 def beyond(extents: Sequence[Extent], size: int) -> int:
-    """How many bytes extents, in order, cover from `size` on."""
+    """Count the bytes that sorted extents cover at or after offset `size`."""
     total = 0
     for extent in reversed(extents):
         if extent.end <= size:
@@ -128,7 +128,7 @@ def beyond(extents: Sequence[Extent], size: int) -> int:
 
 
 def bounds(ino: int, start: int, end: int) -> tuple[bytes, bytes]:
-    """Keys between which all extents lie that overlap [start, end) of a file."""
+    """Return the key range that contains all extents overlapping [start, end) of a file."""
     return extent_key(ino, max(0, start - MAX_EXTENT + 1)), extent_key(ino, end)
 
 
@@ -138,9 +138,9 @@ def bounds(ino: int, start: int, end: int) -> tuple[bytes, bytes]:
 def plan_read(
     extents: Sequence[Extent], offset: int, length: int, size: int | None = None
 ) -> list[Piece]:
-    """Pieces that make up [offset, offset + length) of a file, in order, without gaps.
+    """Return the consecutive pieces that make up [offset, offset + length) of a file.
 
-    `extents`: at least all that overlap the range, in order.  The answer ends at `size`, if given.
+    `extents` is sorted and includes all that overlap the range. The result ends at `size`, if set.
     """
     end = offset + length if size is None else min(offset + length, size)
     pieces: list[Piece] = []
@@ -168,9 +168,9 @@ def plan_read(
 
 
 def plan_write(ino: int, extents: Sequence[Extent], new: Iterable[Extent]) -> list[Effect]:
-    """Effects that put `new` extents, which do not overlap each other, over the old ones.
+    """Return the effects that overwrite old extents with `new` ones, which must be disjoint.
 
-    `extents`: at least all that overlap a new one.
+    `extents` must include every old extent that overlaps a new one.
     """
     new = sorted(new)
     puts = [extent.put(ino) for extent in new]
@@ -190,9 +190,9 @@ def plan_write(ino: int, extents: Sequence[Extent], new: Iterable[Extent]) -> li
 
 
 def plan_truncate(ino: int, extents: Sequence[Extent], size: int) -> list[Effect]:
-    """Effects that remove a file's content from `size` on; for shrinking, to be patched as well.
+    """Return the effects that remove a file's content from `size` on. The caller patches the inode.
 
-    `extents`: at least the one across `size`, if any; those beyond need not be known.
+    `extents` must include the extent that crosses `size`, if any. Later ones may be omitted.
     """
     across = [e for e in extents if e.offset < size < e.end]
     last = group_end(group(ino, EXTENT))
@@ -203,7 +203,7 @@ def plan_truncate(ino: int, extents: Sequence[Extent], size: int) -> list[Effect
 
 
 def plan_punch(ino: int, extents: Sequence[Extent], start: int, end: int) -> list[Effect]:
-    """Effects that make a hole of [start, end).  `extents`: at least all that overlap it."""
+    """Return the effects that punch a hole in [start, end), given all `extents` that overlap it."""
     if start >= end:
         return []
     inside = sum(start <= e.offset < end for e in extents)
@@ -217,7 +217,7 @@ def plan_punch(ino: int, extents: Sequence[Extent], start: int, end: int) -> lis
 def _cut_out(
     ino: int, extents: Sequence[Extent], holes: Sequence[tuple[int, int]], replaced: set[int]
 ) -> list[Effect]:
-    """Effects that take sorted `holes` out of extents; the keys `replaced` will be put anyway."""
+    """Return the effects that cut sorted `holes` out. The caller rewrites the keys `replaced`."""
     effects: list[Effect] = []
     first, count = 0, len(holes)
     for extent in sorted(extents):
@@ -252,12 +252,12 @@ def _cut_out(
 def plan_pack(
     ranges: Iterable[tuple[int, int]], chunk_size: int = MAX_EXTENT
 ) -> list[list[Placed]]:
-    """How to lay dirty ranges (offset, length) of a file out in chunks of up to `chunk_size`.
+    """Pack a file's dirty (offset, length) ranges into chunks, and return each chunk's pieces.
 
-    Returns the pieces of each chunk, in order.  Ranges are cut where the file offset is a multiple
-    of `chunk_size`, so that rewriting a file makes the same chunks; whole windows are a chunk of
-    their own, the rest share chunks.  A piece smaller than `BLOCK` crosses no block edge, so that
-    reading it reads one block; bytes left out between pieces are zeros.
+    Ranges are split at file offsets that are multiples of `chunk_size`, so rewriting a file yields
+    the same chunks. A full window gets its own chunk, and partial ones share chunks. A piece
+    smaller than `BLOCK` never crosses a block boundary, so it is read from one block. The padding
+    between pieces is zeros.
     """
     chunks: list[list[Placed]] = []
     shared: list[Placed] = []
@@ -285,11 +285,11 @@ def plan_pack(
 def plan_compact(
     extents: Sequence[Extent], window: int = MAX_EXTENT, limit: int = FRAGMENTED
 ) -> list[tuple[int, int]]:
-    """Ranges (offset, length) to rewrite as one extent each, so that the file is less fragmented.
+    """Return the (offset, length) ranges to rewrite as one extent each, to defragment a file.
 
-    Looks at windows of the file, aligned to their size, that hold more than `limit` extents.  In
-    them it joins neighbours and fills gaps up to `SMALL_GAP`; larger holes stay holes.  Rewriting
-    the ranges leaves nothing more to do there unless holes alone exceed the limit.
+    Only aligned windows with more than `limit` extents are considered. Adjacent extents are joined
+    and gaps up to `SMALL_GAP` are filled, but larger holes remain. One rewrite is enough, unless
+    the holes alone exceed the limit.
     """
     runs: list[tuple[int, int]] = []
     parts: dict[int, list[tuple[int, int]]] = {}

@@ -137,7 +137,7 @@ def extent_key(ino: int, offset: int) -> bytes:
 
 
 def orphan_key(ino: int) -> bytes:
-    """Key of the mark of an inode that has no name any more."""
+    """Key of the orphan marker of an inode that has no name left."""
     return _head8.pack(ADMIN_INO, ORPHAN, ino)
 
 
@@ -253,7 +253,7 @@ class Inode:
         )
 
     def encode(self) -> bytes:
-        """The value."""
+        """Encode the INODE value."""
         return pack((VERSION, *self.fields()))
 
     @classmethod
@@ -272,7 +272,7 @@ class Inode:
 
 
 def decode(value: Buffer, size: int) -> tuple[Any, ...]:
-    """Parse a value of `size` fields, the version among them; raises `Corrupt`."""
+    """Parse a value of `size` fields, including the version. Raises `Corrupt`."""
     try:
         fields = unpack(value)
     except DfsError as e:
@@ -329,7 +329,7 @@ def decode_backlinks(value: Buffer) -> tuple[bytes, ...]:
 
 
 def encode_inline(data: Buffer) -> bytes:
-    """EXTENT value that holds its bytes itself."""
+    """Encode an EXTENT value with inline data."""
     return pack((VERSION, len(data), 0, bytes(data)))
 
 
@@ -366,7 +366,7 @@ def decode_usage(value: Buffer) -> tuple[int, int]:
 
 
 def encode_quota(size: int, inodes: int) -> bytes:
-    """QUOTA value: how much USAGE may become, 0 = no limit."""
+    """Encode the QUOTA value, the limits of USAGE. 0 means no limit."""
     return pack((VERSION, size, inodes))
 
 
@@ -410,7 +410,7 @@ def decode_volume(value: Buffer) -> tuple[bytes, str, dict[str, Any]]:
 
 
 def encode_state(time: int, root: bytes, writers: tuple[str, ...]) -> bytes:
-    """STATE value; `time` in ns, `writers`: names of the sessions that wrote since the last one."""
+    """Encode a STATE value. `time` is in ns; `writers` wrote since the previous restore point."""
     return pack((VERSION, time, root, writers))
 
 

@@ -22,7 +22,7 @@ class LocalTxn(Txn):
     __slots__ = ("changes", "ranges", "size")
 
     def __init__(self, view: View) -> None:
-        """On the state as it is now, which must not change until the operation has ended."""
+        """Begin on the view's current state, which must not change until the operation ends."""
         self.view = view
         self.changes: dict[bytes, bytes | None] = {}
         self.ranges: list[tuple[bytes, bytes]] = []
@@ -67,7 +67,7 @@ class LocalTxn(Txn):
         self.size += len(value)
 
     def delete(self, key: bytes) -> None:
-        """Remove an item; fine if it is absent."""
+        """Remove an item if it exists."""
         self.changes[key] = None
 
     def patch(self, key: bytes, changes: Sequence[Change]) -> None:

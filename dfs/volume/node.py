@@ -44,7 +44,7 @@ class TreeNode:
     __slots__ = ("cost", "keys", "level", "values")
 
     def __init__(self, level: int, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """A node of at least one item, keys ascending."""
+        """Create a node from at least one item, with ascending keys."""
         self.level = level
         self.keys = keys
         self.values = values
@@ -60,7 +60,7 @@ def encode(level: int, keys: Sequence[bytes], values: Sequence[bytes]) -> bytes:
 
 
 def decode(data: bytes) -> TreeNode:
-    """Parse a node; raises `Corrupt` when the bytes are none, or of a newer version."""
+    """Parse a node. Raises `Corrupt` if the bytes are malformed or of a newer version."""
     try:
         fields = unpack(data)
     except DfsError as e:
@@ -89,10 +89,10 @@ def _level_key(salt: bytes, level: int) -> bytes:
 
 
 def cutter(salt: bytes, level: int, target: int = TARGET) -> Callable[[bytes, int], bool]:
-    """The rule of one level: `cut(key, len(value))` tells whether a node ends after the item."""
+    """Return a level's boundary test: `cut(key, len(value))` is true if the item ends a node."""
     hash_key = _level_key(salt, level)
-    # Above level 0 long keys must not make most items boundaries: each level is at least about four
-    # times narrower than the one below, so that the tree ends whatever the keys.
+    # Above level 0, long keys must not turn most items into boundaries. Each level is at least
+    # about four times narrower than the one below, so the height is finite for any keys.
     most = target if level == 0 else target >> 2
 
     def cut(key: bytes, size: int) -> bool:

@@ -29,7 +29,7 @@ class NodeCache:
     )  # fmt: skip
 
     def __init__(self, budget: int = 64 << 20, *, pack: bool = True) -> None:
-        """A cache of up to `budget` bytes of memory; without `pack` of decoded nodes only."""
+        """Use up to `budget` bytes of memory. Without `pack`, evicted nodes are not compressed."""
         self.budget = budget
         self.used = 0
         self.packed = 0  # of them for compressed nodes
@@ -39,7 +39,7 @@ class NodeCache:
         self._misses = 0
         self._unpacked = 0
         self._nodes: dict[bytes, TreeNode | bytes] = {}  # bytes until it is looked at
-        # A node that was unpacked stays here too, lest it be compressed again.
+        # A decompressed node also stays in this dict, so that it is never compressed twice.
         self._packed: dict[bytes, bytes] = {}
         self._compress = ZstdCompressor(level=LEVEL).compress if pack else None
         self._decompress = ZstdDecompressor().decompress
@@ -96,7 +96,7 @@ class NodeCache:
         return node
 
     def _unpack(self, name: bytes) -> TreeNode:
-        """A compressed node, which from now on is decoded too; raises `Missing`."""
+        """Decompress a node and cache its decoded form too. Raises `Missing`."""
         data = self._packed.pop(name, None)
         if data is None:
             self._misses += 1
@@ -158,7 +158,7 @@ class NodeCache:
         }
 
     def _evict(self) -> None:
-        """Make room: compress what was used longest ago, and drop what was compressed long ago."""
+        """Compress the least recently used nodes, and drop the oldest compressed ones."""
         goal = self.budget - (self.budget >> 4)
         nodes, packed, compress = self._nodes, self._packed, self._compress
         left, most = self.used, len(nodes) - 1
@@ -173,7 +173,7 @@ class NodeCache:
             left -= node.cost
             if compress is not None and name not in packed:
                 data = compress(encode(node.level, node.keys, node.values))
-                # A copy: what zstd returns keeps the memory that it might have needed, 8 KiB.
+                # Copy the result, because zstd's buffer keeps its worst-case size of 8 KiB.
                 packed[name] = data = bytes(memoryview(data))
                 cost = _cost(data)
                 self.packed += cost
@@ -200,5 +200,5 @@ class NodeCache:
 
 
 def _cost(data: bytes) -> int:
-    """Bytes of memory that an encoded node takes, with its place in the dict."""
+    """Return the memory that an encoded node uses, including its dict slot."""
     return len(data) + 200

@@ -57,8 +57,8 @@ class Overlay:
             return
         if gone := self.keys(start, end):
             self._forget(start[:GROUP_SIZE], gone)
-        # Ranges of a group are kept disjoint and sorted: where two overlap the newer one counts,
-        # since it will be forgotten later.
+        # A group's ranges stay disjoint and sorted. Where two overlap, the newer one wins, because
+        # it is dropped later.
         ranges = self.ranges.setdefault(start[:GROUP_SIZE], [])
         low = bisect_left(ranges, (start,))
         if low and ranges[low - 1][1] > start:
@@ -74,7 +74,7 @@ class Overlay:
         ranges[low:high] = middle
 
     def _forget(self, group: bytes, gone: list[bytes]) -> None:
-        """Drop items that follow each other in a group; `keys` has just sorted it."""
+        """Drop consecutive items of a group, whose index `keys` has just sorted."""
         for key in gone:
             del self.items[key]
         if (keys := self._index.get(group)) is not None:
@@ -83,7 +83,7 @@ class Overlay:
                 del self._index[group]
 
     def absorb(self, other: "Overlay") -> None:
-        """Take over the changes of an overlay that was based on this one, under our `seq`."""
+        """Merge in an overlay that was based on this one. Its changes get this overlay's `seq`."""
         for ranges in other.ranges.values():
             for start, end, _ in ranges:
                 self.delete_range(start, end)
@@ -91,7 +91,7 @@ class Overlay:
             self.put(key, value)
 
     def drop(self, covered: int) -> None:
-        """Forget what changed up to `covered`: the base holds it now."""
+        """Drop the changes up to `covered`, which the base now contains."""
         kept = {key: item for key, item in self.items.items() if item[0] > covered}
         ranges = {
             group: left
@@ -152,7 +152,7 @@ class Overlay:
         return self._index.get(group) or []
 
     def keys(self, start: bytes, end: bytes | None) -> list[bytes]:
-        """Changed keys in [start, end), in order; those removed too."""
+        """Return the changed keys in [start, end) in order, including deleted ones."""
         if len(start) >= GROUP_SIZE:
             group = start[:GROUP_SIZE]
             if end is not None and (end.startswith(group) or end <= group_end(group)):
@@ -165,7 +165,7 @@ class Overlay:
         return sorted(key for key in self.items if key >= start and (end is None or key < end))
 
     def merge(self, base: Iterable[Item], start: bytes, end: bytes | None) -> Iterator[Item]:
-        """Items in [start, end) in order, `base` being the base's items there."""
+        """Merge the base's items in [start, end), given as `base`, with the changes, in order."""
         if self.ranges:
             base = (item for item in base if not self.hides(item[0]))
         keys = self.keys(start, end)

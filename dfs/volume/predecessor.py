@@ -20,9 +20,9 @@ SAMPLE = 1024  # items that `KeyRangeIndex.sample` looks at, at most
 
 
 def last_before(view: View, low: bytes, key: bytes) -> Item | None:
-    """The last item in [low, key), which have suffixes in one group; None if there is none.
+    """Return the last item in [low, key), or None. May raise `Missing`.
 
-    May raise `Missing`.
+    Both keys must have a suffix and belong to one group.
     """
     overlay = view._overlay
     changed = overlay.items
@@ -40,7 +40,7 @@ def last_before(view: View, low: bytes, key: bytes) -> Item | None:
     for _ in range(MAX_SKIPPED):
         found = before(view.nodes.get, view.root, bound)
         if found is None or found[0] <= low:
-            # The overlay's own item, or the tree's at the very beginning of the range.
+            # The result is the overlay's item, or else a tree item exactly at `low`.
             if own is None and found is not None and found[0] == low and _unchanged(view, low):
                 return found
             return own
@@ -99,15 +99,12 @@ class KeyRangeIndex:
             self._values += values
 
     def near(self, ranges: Iterable[tuple[bytes, bytes]]) -> list[Item]:
-        """Items in ranges [low, high), which must ascend, and the last item before each; in order.
-
-        Each item once, however many ranges it is the last one before.
-        """
+        """Return the items in ascending [low, high) ranges and their predecessors, each once."""
         overlay, changed = self._overlay, self._overlay.items
         removed = overlay.ranges
         keys, own, values = self._keys, self._own, self._values
         found: list[Item] = []
-        # What lies before these indexes, in the tree and in the overlay, is found or of no use.
+        # Tree and overlay items before these indexes are already found or irrelevant.
         done = own_done = 0
         for low, high in ranges:
             first, stop = _between(keys, low, high, done)
@@ -171,7 +168,7 @@ class KeyRangeIndex:
 
 
 def _between(keys: Sequence[bytes], low: bytes, high: bytes, start: int) -> tuple[int, int]:
-    """Indexes [i, j), not below `start`, of the keys in [low, high); both are likely to be near."""
+    """Return the indexes [i, j) of the keys in [low, high), searching forward from `start`."""
     count = len(keys)
     near = min(start + AT_HAND, count)
     if near < count and keys[near] < low:

@@ -46,7 +46,7 @@ def plan(
 ) -> RepairPlan:
     """Plan the repair of the items of a volume, given in key order.
 
-    `salt`: of the volume's names; `now`: time of what is made, ns; `mint`: makes inode numbers.
+    `salt` hashes names, `now` (ns) dates new inodes, and `mint` allocates inode numbers.
     """
     repair = _Repair(salt, now, mint)
     for key, value in content:
@@ -89,7 +89,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- reading
 
     def read(self, key: bytes, value: bytes) -> None:
-        """Take an item; what does not decode is dropped, if it may be."""
+        """Load one item. An undecodable item is dropped, unless it is an extent."""
         try:
             ino, kind, suffix = items.split_key(key)
         except Corrupt:
@@ -164,7 +164,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- inodes
 
     def revive(self) -> None:
-        """Bring inodes back of which something else is left."""
+        """Recreate the missing inodes of which other items remain."""
         root = self.inodes.get(ROOT_INO)
         if root is None or root.kind != DIR:
             self._make(ROOT_INO, DIR)
@@ -188,14 +188,14 @@ class _Repair:
         self.note("V1", f"recreated the inode of a {what}, accessible only to root", ino)
 
     def _remove(self, ino: int) -> None:
-        """Drop an inode with all that belongs to it; its items are found missing in the end."""
+        """Drop an inode. Its other items are deleted when the final difference is computed."""
         del self.inodes[ino]
         self.orphans.pop(ino, None)
 
     # ------------------------------------------------------------------------------- names
 
     def check_names(self) -> None:
-        """Drop names that lead nowhere or stand nowhere; note the links that are left."""
+        """Drop names without an inode or a directory, and record the remaining links."""
         for parent in sorted(self.names):
             holder = self.inodes.get(parent)
             records = self.names[parent]
@@ -263,7 +263,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- directories
 
     def check_directories(self) -> None:
-        """One name each, all reachable from the root, parents that are so."""
+        """Give each directory one name, a path from the root, and the correct parent."""
         directories = sorted(ino for ino, inode in self.inodes.items() if inode.kind == DIR)
         for ino in directories:
             if ino in self.orphans:
@@ -294,7 +294,7 @@ class _Repair:
                     inode.parent = above
 
     def _reach(self, reached: set[int], todo: list[int]) -> set[int]:
-        """Add directories, and those below them, to what is reached."""
+        """Mark directories and their descendants as reachable."""
         reached.update(todo)
         while todo:
             for _, ino, kind in self.names.get(todo.pop(), {}).values():
@@ -304,7 +304,7 @@ class _Repair:
         return reached
 
     def _loop(self, ino: int) -> int:
-        """The smallest inode of the loop above a directory."""
+        """Return the smallest inode number in the cycle among a directory's ancestors."""
         seen: dict[int, None] = {}
         while ino not in seen:
             seen[ino] = None
@@ -315,7 +315,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- files
 
     def check_files(self) -> None:
-        """Names, marks and further names of everything but directories."""
+        """Repair the names, orphan markers and backlinks of all inodes but directories."""
         for ino in sorted(self.inodes):
             inode = self.inodes[ino]
             if inode.kind == DIR:
@@ -345,7 +345,7 @@ class _Repair:
             self.note("V2", "dropped the orphan mark of an inode that is gone", ino)
 
     def _choose_primary(self, ino: int, inode: Inode, links: list[Link]) -> None:
-        """One name is the primary one, in the directory that the inode names; others backlinks."""
+        """Choose the primary name, preferably in the inode's parent. The rest become backlinks."""
         extra = self.extra.get(ino, [])
         primary = [link for link in links if link not in extra]
         if (
@@ -355,8 +355,8 @@ class _Repair:
             and all(link in links for link in extra)
         ):
             return
-        here = [link for link in primary or links if link[0] == inode.parent]
-        chosen = (here or primary or links)[0]
+        in_parent = [link for link in primary or links if link[0] == inode.parent]
+        chosen = (in_parent or primary or links)[0]
         self.extra[ino] = [link for link in links if link != chosen]
         self.note("V2", f"recorded {chosen[1]!r} as its first name", ino)
         inode.parent = chosen[0]
@@ -364,7 +364,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- counting
 
     def count(self) -> None:
-        """Directories' link counts and sizes, and the volume's usage."""
+        """Recompute the link counts and sizes of directories, and the volume's usage."""
         total = 0
         for ino in sorted(self.inodes):
             inode = self.inodes[ino]
@@ -391,7 +391,7 @@ class _Repair:
     # ------------------------------------------------------------------------------- the outcome
 
     def difference(self) -> list[Effect]:
-        """Effects from what is stored to what was decided."""
+        """Return the effects that turn the stored items into the repaired ones."""
         after = {items.inode_key(ino): inode.encode() for ino, inode in self.inodes.items()}
         after[items.USAGE_KEY] = self.usage
         buckets: dict[bytes, list[EntryRecord]] = {}
@@ -417,7 +417,7 @@ class _Repair:
         return effects + [(DELETE, key) for key in sorted(gone)]
 
     def show(self, text: str, ino: int) -> str:
-        """A line about an inode, with its path if it has one now."""
+        """Format a message about an inode, with its path if it has one."""
         if not ino:
             return text
         path = self._path(ino)

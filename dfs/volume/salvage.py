@@ -58,7 +58,7 @@ class Span(NamedTuple):
     high: bytes | None
 
     def holds(self, key: bytes) -> bool:
-        """Whether a key is one of them."""
+        """Whether the span contains the key."""
         return self.low < key and (self.high is None or key <= self.high)
 
 
@@ -112,7 +112,7 @@ def read_surviving(
 
 
 def without(span: Span, gaps: Iterable[Gap]) -> list[Span]:
-    """What is left of a span when gaps in it, in order, are taken out."""
+    """Return the parts of a span that lie outside the sorted gaps."""
     left = []
     at = span.low
     for _, (low, high) in gaps:
@@ -127,7 +127,7 @@ def without(span: Span, gaps: Iterable[Gap]) -> list[Span]:
 
 
 def _holds(spans: Sequence[Span], key: bytes) -> bool:
-    """Whether one of some spans, which are in order, holds a key."""
+    """Whether any of the sorted spans contains the key."""
     at = bisect_left(spans, key, key=lambda span: span.low) - 1
     return at >= 0 and spans[at].holds(key)
 
@@ -143,7 +143,7 @@ class Fill:
     sizes: dict[int, int] = field(default_factory=dict)  # of files of which only data is in a span
 
     def size(self, ino: int) -> int:
-        """Bytes that a file had then, 0 if there was none."""
+        """Return a file's size at this restore point, or 0 if it did not exist."""
         inode = _inode(self.content.get(items.inode_key(ino)))
         return self.sizes.get(ino, 0) if inode is None else inode.size
 
@@ -188,7 +188,7 @@ class Salvage:
         journal: JournalEffects,
         covered: int,
     ) -> None:
-        """`found` and `gaps` of the tree that covers the entry `covered`; `fills` of all gaps."""
+        """`found` and `gaps` describe the tree at entry `covered`. `fills` cover all gaps."""
         self.gaps = list(gaps)
         self._content = dict(found)
         # Replaying the journal brings a newer restore point up to date, so only these lose changes.
@@ -213,25 +213,22 @@ class Salvage:
         return sorted(self._content.items())
 
     def prove(self, built: Mapping[bytes, bytes]) -> Nodes:
-        """Lost nodes that are among those built from `checkpoint`, with all below them.
-
-        They are no gaps any more.
-        """
-        mended: Nodes = {}
+        """Close the gaps whose nodes are in `built`; return those nodes and their descendants."""
+        proven: Nodes = {}
         pending = [gap.node for gap in self.gaps if gap.node in built]
         self.gaps = [gap for gap in self.gaps if gap.node not in built]
         while pending:
             name = pending.pop()
-            mended[name] = built[name]
+            proven[name] = built[name]
             node = decode_node(built[name])
             if node.level:
                 pending += node.values
-        return mended
+        return proven
 
     # ------------------------------------------------------------------------- the state of now
 
     def complete(self, salt: bytes, now: int, mint: Callable[[], int]) -> SalvagedVolume:
-        """The volume as it is now, made sound; parameters as of `dfs.volume.repair.plan`."""
+        """Return the current volume, made consistent. See `repair.plan` for the parameters."""
         self._catch_up()
         lost = [gap.span for gap in self.gaps]
         self._origin = {key: fill for key, fill in self._origin.items() if _holds(lost, key)}
@@ -279,14 +276,14 @@ class Salvage:
         self._origin = {key: fill for key, fill in self._origin.items() if key in self._content}
 
     def _drop_deleted(self, lost: Sequence[Span]) -> None:
-        """Forget what was left of files that are known to have been deleted since."""
+        """Drop the leftover items of files that are known to have been deleted since."""
         for key in list(self._origin):
             inode = key[:8] + _INODE
             if key[:8] != _ADMIN and inode not in self._content and not _holds(lost, inode):
                 del self._content[key], self._origin[key]
 
     def _has_all_names(self, lost: Sequence[Span]) -> bool:
-        """Whether no name can have been in a lost span."""
+        """Whether the lost spans cannot have contained a directory entry."""
         for key, value in self._content.items():
             if key[:8] == _ADMIN:
                 continue
@@ -335,7 +332,7 @@ class Salvage:
         return done
 
     def _sizes(self, data: Mapping[int, list[Item]]) -> dict[int, int]:
-        """Sizes of all files; of one without an inode, where its data ends."""
+        """Return the sizes of all files. A file without an inode ends where its data ends."""
         sizes = {}
         for ino, pieces in data.items():
             if items.inode_key(ino) not in self._content:
@@ -348,7 +345,7 @@ class Salvage:
         return sizes
 
     def _cut_older(self, ino: int, pieces: list[Item]) -> list[Item]:
-        """Take out of a file's older extents what newer ones cover, or what it was cut off."""
+        """Remove the parts of a file's older extents that were overwritten or truncated since."""
         key = items.inode_key(ino)
         inode = None if key in self._origin else _inode(self._content.get(key))
         size = items.MAX_OFFSET if inode is None else inode.size
@@ -371,9 +368,9 @@ class Salvage:
     def _mark(
         self, ino: int, span: Span, known: int, size: int, pieces: list[Item]
     ) -> list[tuple[str, str]]:
-        """Mark the bytes of a file that were in a lost span and are in no state.
+        """Mark a file's bytes as lost if they were in a lost span and no restore point has them.
 
-        `known`: so many bytes the file had in the state that the span was taken from.
+        `known` is the file's size in the restore point that filled the span.
         """
         first, last = items.extent_key(ino, 0), items.group_end(items.group(ino, EXTENT))
         if span.high is not None and span.high < first:
@@ -384,17 +381,19 @@ class Salvage:
         if span.high is not None and span.high < last:  # there the last piece of data began
             begun = items.suffix_u64(span.high)
             end = min([size, begun + MAX_EXTENT, *(low for low, _ in taken if low > begun)])
-        room = MARKED
+        budget = MARKED
         for low, high in _uncovered(start, end, taken):
-            for at in range(low, min(high, low + room), MAX_EXTENT):
+            for at in range(low, min(high, low + budget), MAX_EXTENT):
                 length = min(high - at, MAX_EXTENT)
                 _, key, value = in_chunk(at, length, LOST_CHUNK, 0, MAX_EXTENT).put(ino)
                 self._content[key] = value
                 pieces.append((key, value))
-            if high - low > room:
-                text = f"inode {ino}: bytes from {low + room} to {high - 1} are lost, and read as 0"
+            if high - low > budget:
+                text = (
+                    f"inode {ino}: bytes from {low + budget} to {high - 1} are lost, and read as 0"
+                )
                 return [("V3", text)]
-            room -= high - low
+            budget -= high - low
         pieces.sort()
         return []
 
@@ -435,7 +434,7 @@ class Salvage:
 
 
 def _uniform(times: Mapping[int, int], below: Mapping[int, Sequence[int]]) -> set[int]:
-    """Directories that are of one time with all below them; `below`: what is in each."""
+    """Return the directories whose whole subtree has one time. `below` lists their children."""
     above = {ino: parent for parent, inos in below.items() for ino in inos if ino in below}
     differs = [
         parent
@@ -461,7 +460,7 @@ def _ino(key: bytes) -> int:
 
 
 def _inode(value: bytes | None) -> Inode | None:
-    """An inode, if there is one that can be read."""
+    """Decode an inode, or return None if it is absent or corrupt."""
     try:
         return None if value is None else Inode.decode(value)
     except Corrupt:
@@ -469,7 +468,7 @@ def _inode(value: bytes | None) -> Inode | None:
 
 
 def _decoded(pieces: Iterable[Item]) -> Iterator[Extent]:
-    """The extents among some items that can be read."""
+    """Decode the extents among some items, skipping corrupt ones."""
     for item in pieces:
         try:
             yield from decode((item,))
@@ -478,7 +477,7 @@ def _decoded(pieces: Iterable[Item]) -> Iterator[Extent]:
 
 
 def _uncovered(start: int, end: int, taken: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int]]:
-    """Parts of [start, end) that none of the ranges `taken`, which are in order, covers."""
+    """Yield the parts of [start, end) outside the sorted ranges `taken`."""
     for i in range(max(0, bisect_left(taken, (start,)) - 1), len(taken)):
         low, high = taken[i]
         if start >= end:
@@ -500,7 +499,7 @@ def _links(content: Mapping[bytes, bytes]) -> list[tuple[int, bytes, int]]:
 
 
 def _entries(value: bytes) -> tuple[EntryRecord, ...]:
-    """The names in a bucket, none if it cannot be read."""
+    """Decode the names in a bucket. A corrupt bucket has none."""
     try:
         return items.decode_entries(value)
     except Corrupt:

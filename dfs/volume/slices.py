@@ -65,7 +65,7 @@ def slices(
 
 
 def _bounds(samples: list[bytes], parts: int, ranged: dict[bytes, None]) -> list[bytes]:
-    """Places at which parts of about equal size begin, in order; the first one is `b""`."""
+    """Return the ascending start keys of parts of about equal size. The first is `b""`."""
     samples.sort()
     bounds = {b"": None}
     for n in range(1, parts):

@@ -81,9 +81,10 @@ def get(get_node: GetNode, root: bytes, key: bytes) -> bytes | None:
 def _following(
     get_node: GetNode, above: TreeNode | None, at: int, before: int = 1, left: bytes = b""
 ) -> Iterator[bytes]:
-    """What to fetch with the missing child `at` of a node: more, if those `before` it are there.
+    """Yield the siblings to prefetch with the missing child `at` of the node `above`.
 
-    `left` names the left neighbour of that node: its children come before.
+    At least `before` preceding siblings must be cached. The children of `left`, the left neighbour
+    of `above`, count as preceding.
     """
     if above is None:
         return
@@ -102,7 +103,7 @@ def _following(
 
 
 def _run(get_node: GetNode, ids: Sequence[bytes], end: int) -> int:
-    """How many of the nodes before `end` are there, without a gap; looks at no more than matter."""
+    """Count the consecutive cached nodes just before index `end`, up to `FURTHEST`."""
     for run in range(min(end, FURTHEST)):
         try:
             get_node(ids[end - 1 - run])
@@ -118,10 +119,10 @@ def scan(
     end: bytes | None = None,
     ahead: int = AHEAD,
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Items with start <= key < end in order of keys; `end` None means to the end.
+    """Yield the items with start <= key < end in key order. An `end` of None means no limit.
 
-    When a node is missing, `Missing` names it and those of its next `ahead` siblings in the range
-    that are missing too; of a leaf also some beyond it, as for `get`.
+    `Missing` names the uncached node and the uncached ones among its next `ahead` siblings in the
+    range. For a leaf it also names some beyond the range, as in `get`.
     """
     for keys, values in leaves(get_node, root, start, end, ahead):
         yield from zip(keys, values, strict=True)
@@ -134,10 +135,10 @@ def leaves(
     end: bytes | None = None,
     ahead: int = AHEAD,
 ) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
-    """What `scan` finds, as the keys and the values of one leaf at a time."""
+    """Like `scan`, but yield the keys and values of one leaf at a time."""
     if not root:
         return
-    # Children yet to be visited, of which node, and which child of it is the first in the range.
+    # For each level: the unvisited children, their parent, and its first child in the range.
     pending: list[tuple[Iterator[bytes], TreeNode | None, int]] = [(iter((root,)), None, 0)]
     while pending:
         children, above, first = pending[-1]
@@ -208,9 +209,9 @@ def diff(get_node: GetNode, old: bytes, new: bytes) -> list[Difference]:
 
 
 def left_behind(get_node: GetNode, old: bytes, new: bytes) -> list[bytes]:
-    """Ids of the nodes that only the old tree has, reading no leaves and nothing that both have.
+    """Return the IDs of the nodes only in the old tree, without reading leaves or shared nodes.
 
-    What lies below a missing node of the old tree is passed over; `Missing` names the new one's.
+    The subtree of an uncached old node is skipped. An uncached new node raises `Missing`.
     """
     if not old or old == new:
         return []

@@ -111,10 +111,7 @@ def apply(
 
 
 def missing(get_node: GetNode, root: bytes, keys: Sequence[bytes]) -> tuple[bytes, ...]:
-    """Ids of the nodes that are missing on the way to ascending `keys`; empty if all are there.
-
-    Fetching them may uncover more below: ask again.
-    """
+    """Return the uncached nodes on the paths to ascending `keys`. Fetching may reveal more."""
     absent: list[bytes] = []
     frontier = [(root, 0, len(keys))] if root and keys else []
     while frontier:
@@ -283,7 +280,7 @@ def _recut(
 
 
 def _shrink(get_node: GetNode, root: bytes, nodes: Nodes) -> bytes:
-    """The root proper: the node of the first level that has only one."""
+    """Return the true root, which is on the lowest level that has a single node."""
     while True:
         data = nodes.get(root)
         node = decode(data) if data is not None else get_node(root)

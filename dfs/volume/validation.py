@@ -156,7 +156,7 @@ def _integer(value: Any) -> bool:
 
 
 def _integers(values: Sequence[Any]) -> bool:
-    """Whether all of some values, at least one, are integers of 64 bits."""
+    """Whether all values are 64-bit integers. There must be at least one."""
     return {*map(type, values)} == _INT and min(values) >= INT_MIN and max(values) <= INT_MAX
 
 

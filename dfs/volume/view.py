@@ -43,7 +43,7 @@ class View:
     __slots__ = ("_old_roots", "_overlay", "_window", "nodes", "root", "root_seq", "salt", "seq")
 
     def __init__(self, nodes: NodeCache, root: bytes, seq: int, salt: bytes) -> None:
-        """The state that a checkpoint `root` of entry `seq` holds; `b""` is the empty tree."""
+        """Start at the checkpoint `root` of entry `seq`. `b""` is the empty tree."""
         self.nodes = nodes
         self.salt = salt
         self.root = root
@@ -53,7 +53,7 @@ class View:
         self.reset(root, seq)
 
     def reset(self, root: bytes, seq: int) -> None:
-        """Start over from a checkpoint; `tree.diff` of the old root and this tells what changed."""
+        """Restart from a checkpoint. `tree.diff` of the old and new roots yields the changes."""
         self._switch_tree(root, seq)
         self.seq = seq
         self._overlay = Overlay(self._tree_get, seq)
@@ -62,11 +62,11 @@ class View:
     # ----------------------------------------------------------------------- following
 
     def apply_entry(self, seq: int, entry: Buffer) -> list[bytes]:
-        """Apply journal entry `seq`, which must be the next; returns the keys that it changed.
+        """Apply journal entry `seq`, which must be the next, and return the keys that it changed.
 
-        A removed range is given as its group (the 9-byte prefix).  A checkpoint entry moves the
-        view to its tree.  Raises `Missing` (nothing is applied then, and it names all that the
-        entry needs and that is known to be missing), `Corrupt` and, out of order, `ValueError`.
+        A deleted range is reported as its group (the 9-byte prefix). A checkpoint entry moves the
+        view to its tree. `Missing` names all needed nodes known to be uncached, and leaves the view
+        unchanged. Also raises `Corrupt`, and `ValueError` for an entry out of order.
         """
         if seq != self.seq + 1:
             raise ValueError(f"entry {seq} is not the next one after {self.seq}")
@@ -94,19 +94,19 @@ class View:
         return [*staged.items, *staged.ranges]
 
     def mark(self, seq: int) -> None:
-        """Entry `seq`, just applied, is a MARK."""
+        """Record that entry `seq`, which was just applied, is a MARK."""
         self._window.mark(seq)
 
     def missing_for(self, wanted: Sequence[Effect]) -> tuple[bytes, ...]:
-        """Tree nodes that these effects need and that are not cached; a first guess, see `tree`."""
+        """Return the uncached tree nodes that these effects need. Fetching may reveal more."""
         overlay = self._overlay
         keys = {e[1] for e in wanted if e[0] == PATCH and e[1] not in overlay.items}
         return tree.missing(self.nodes.get, self.root, sorted(keys))
 
     def rebase(self, root: bytes, seq: int) -> None:
-        """A checkpoint holds everything up to `seq` in the tree `root`: move over to it.
+        """Switch to the checkpoint tree `root`, which contains all entries up to `seq`.
 
-        Does nothing when the view's tree covers as much.  The state stays as it is.
+        The visible state does not change. Does nothing if the current tree already covers `seq`.
         """
         if seq <= self.root_seq:
             return
@@ -135,7 +135,7 @@ class View:
         self._old_roots.clear()
 
     def changed_until(self, seq: int) -> list[bytes]:
-        """Keys of what `rebase` to a checkpoint of entry `seq` would drop, in order."""
+        """Return the sorted keys that a `rebase` to entry `seq` would drop from the overlay."""
         return sorted(key for key, (at, _) in self._overlay.items.items() if at <= seq)
 
     def changed_since(self, base: int, keys: Collection[bytes], groups: Collection[bytes]) -> bool:
@@ -150,7 +150,7 @@ class View:
         ranges: Iterable[tuple[bytes, bytes]],
         number: int,
     ) -> None:
-        """Apply what a `LocalTxn` did to the view, as part of batch `number`."""
+        """Apply the changes of a `LocalTxn` to the view, as part of batch `number`."""
         overlay = self._overlay
         overlay.seq = LOCAL + number
         for start, end in ranges:
@@ -178,7 +178,7 @@ class View:
         if seq != self.seq + 1:
             raise ValueError(f"entry {seq} is not the next one after {self.seq}")
         self.seq = seq
-        # What was read before is not compared with these entries: it counts as changed.
+        # Earlier reads cannot be checked against these entries, so they count as conflicts.
         self._window.forget(seq)
 
     def confirm_local(
@@ -202,7 +202,7 @@ class View:
     # ----------------------------------------------------------------------- reading
 
     def begin(self) -> "Txn":
-        """A transaction on the state as it is now."""
+        """Begin a transaction on the current state."""
         return Txn(self)
 
     def get(self, key: bytes) -> bytes | None:
@@ -246,13 +246,13 @@ class Txn:
         self.groups: dict[bytes, None] = {}
         self.effects: list[Effect] = []
         self._own: Overlay | None = None
-        # Patches wait until their item is read, since most never are: a patch reads nothing.
+        # Patches are applied only when their item is read, which is rare.
         self._patches: dict[bytes, list[Effect]] = {}
 
     def get(self, key: bytes) -> bytes | None:
-        """Value of an item, or None.
+        """Return the value of an item, or None, and record the read.
 
-        Where items may be removed by range it records the group: a range names no keys.
+        If the item can be deleted by range, its group is recorded, because a range lists no keys.
         """
         self.keys[key] = None
         if key[8] in RANGES:
@@ -287,7 +287,7 @@ class Txn:
         if start < group or end > group_end(group):
             raise ValueError(f"scan leaves its group {group!r}: {start!r} to {end!r}")
         self.groups[group] = None
-        # A leaf holds some 50 items and more: look no further ahead than the limit reaches.
+        # A leaf holds at least about 50 items. Do not prefetch beyond the limit.
         ahead = tree.AHEAD if limit is None else min(limit // 50 + 1, tree.AHEAD)
         found = self.view.scan(start, end, ahead)
         own = self._own
@@ -303,7 +303,7 @@ class Txn:
         self._change(key, value)
 
     def delete(self, key: bytes) -> None:
-        """Remove an item; fine if it is absent."""
+        """Remove an item if it exists."""
         self.effects.append((DELETE, key))
         self._change(key, None)
 

@@ -174,7 +174,7 @@ class GcCycle:
         """Announce the cycle to all daemons, and return those that knew the previous one."""
         ready: set[GcServer] = set()
 
-        async def tell(kind: int, node: ClusterNode) -> None:
+        async def announce_to(kind: int, node: ClusterNode) -> None:
             name = f"{_ROLES[kind]} daemon of {node.name}"
             try:
                 (before, level), _ = await self._call(
@@ -194,9 +194,9 @@ class GcCycle:
         async with trio.open_nursery() as nursery:
             for node in self._cluster.get_map().nodes:
                 if node.metadata_addr:
-                    nursery.start_soon(tell, table.NODE, node)
+                    nursery.start_soon(announce_to, table.NODE, node)
                 if node.chunk_addr:
-                    nursery.start_soon(tell, table.CHUNK, node)
+                    nursery.start_soon(announce_to, table.CHUNK, node)
         return ready
 
     async def _mark_all(
@@ -348,7 +348,7 @@ class GcCycle:
         return GcRoots(roots, heads)
 
     async def _count(self, roots: GcRoots) -> None:
-        """Have the table count these roots and no others."""
+        """Update the reference counts to cover exactly these roots."""
         try:
             await self._recount(roots)
         except Unreadable as e:  # the references of a removed tree are unknown
@@ -502,11 +502,11 @@ class GcCycle:
     def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
         """The nodes that may store an object: current and old replicas, and out nodes."""
         cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
-        homes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
-        homes += cluster.out(role)
+        nodes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
+        nodes += cluster.out(role)
         if kind == table.CHUNK:
-            return tuple(dict.fromkeys((*homes, *chunk_replicas.replicas_of(cluster, name))))
-        return homes
+            return tuple(dict.fromkeys((*nodes, *chunk_replicas.replicas_of(cluster, name))))
+        return nodes
 
     async def _call(
         self, kind: int, number: int, method: str, args: tuple[Any, ...], timeout: float = REQUEST

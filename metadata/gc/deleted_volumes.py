@@ -35,7 +35,7 @@ class Names(Protocol):
     """The part of `dfs.client.registry.Registry` that lists the volumes."""
 
     async def list(self) -> Sequence[VolumeInfo]:
-        """Those that have a name now."""
+        """Return the volumes that currently have a name."""
 
 
 async def forget(cluster: Cluster, names: Names) -> int:
@@ -53,14 +53,14 @@ async def forget(cluster: Cluster, names: Names) -> int:
         answers = await _ask_all(cluster, "vol.ended", dict.fromkeys(nodes, (page,))) or {}
         ended = set().union(*answers.values())
         await _decide_last_entries(cluster, [volume for volume in page if volume not in ended])
-        told = {}
+        requests = {}
         for node in nodes:
             mine = held.get(node, frozenset())
             if found := tuple(
                 v for v in sorted(ended) if v in mine or _is_replica(cluster, node, v)
             ):
-                told[node] = (found,)
-        await _ask_all(cluster, "jrnl.forget", told)
+                requests[node] = (found,)
+        await _ask_all(cluster, "jrnl.forget", requests)
         forgotten += len(ended)
     return forgotten
 
@@ -71,11 +71,11 @@ async def _decide_last_entries(cluster: Cluster, volumes: Collection[bytes]) -> 
 
     async def one(volume: bytes) -> None:
         async with slots:
-            for home in cluster.get_map().volume_replicas(volume):
+            for replica in cluster.get_map().volume_replicas(volume):
                 try:
-                    await _call(cluster, home, "vol.sync", (volume,), SETTLING)
+                    await _call(cluster, replica, "vol.sync", (volume,), SETTLING)
                 except DfsError as e:
-                    log.debug("volume %s at node %d: %s", volume.hex(), home, e)
+                    log.debug("volume %s at node %d: %s", volume.hex(), replica, e)
                 else:
                     return
 
@@ -94,7 +94,7 @@ def _is_replica(cluster: Cluster, node: int, volume: bytes) -> bool:
 async def _ask_all(
     cluster: Cluster, method: str, args: Mapping[int, tuple[Any, ...]]
 ) -> dict[int, frozenset[bytes]] | None:
-    """The volumes that each node answers, if it does; None if one does not know the method."""
+    """Return the volumes in each responding node's reply, or None if a node lacks the method."""
     found: dict[int, frozenset[bytes]] = {}
     older: list[int] = []
 

@@ -18,9 +18,9 @@ def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:
         names.update(dict.fromkeys(state.made_by))
         if state.seq in gone:
             continue
-        told = tuple(names)[:WRITERS]
-        if told != state.made_by:
-            found.append(state._replace(made_by=told))
+        writers = tuple(names)[:WRITERS]
+        if writers != state.made_by:
+            found.append(state._replace(made_by=writers))
         names.clear()
     return found
 

@@ -175,7 +175,7 @@ class QuotaEnforcer:
     async def _notify_nodes(self, closed: Mapping[bytes, str]) -> None:
         current = self._cluster.get_map()
 
-        async def tell(address: str) -> None:
+        async def notify(address: str) -> None:
             try:
                 await self._cluster.rpc.call(
                     address,
@@ -190,7 +190,7 @@ class QuotaEnforcer:
         async with trio.open_nursery() as nursery:
             for node in current.nodes:
                 if node.metadata_addr:
-                    nursery.start_soon(tell, node.address(METADATA))
+                    nursery.start_soon(notify, node.address(METADATA))
 
 
 def _why(info: VolumeInfo) -> str:

@@ -34,7 +34,7 @@ async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes,
 
 
 async def _size(cluster: Cluster, root: bytes) -> int:
-    """What the files of a tree hold."""
+    """Return the total size of the files in a tree."""
     nodes = NodeCache()
     while True:
         try:

@@ -79,7 +79,7 @@ class RefCounts:
             self.reset()
 
     def reset(self) -> None:
-        """Forget everything; no transaction may be open."""
+        """Delete all data. No transaction may be open."""
         db = self._db
         with contextlib.suppress(sqlite3.DatabaseError):
             db.execute("ROLLBACK")
@@ -89,12 +89,12 @@ class RefCounts:
         db.execute(f"PRAGMA user_version = {FORMAT}")
 
     def close(self) -> None:
-        """Close the file; a transaction that is open is undone."""
+        """Close the file, and roll back any open transaction."""
         self._db.close()
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
-        """All changes of the block, or none."""
+        """Apply all changes of the `with` block atomically."""
         self._db.execute("BEGIN IMMEDIATE")
         try:
             yield
@@ -106,7 +106,7 @@ class RefCounts:
 
     @contextlib.contextmanager
     def attempt(self) -> Iterator[None]:
-        """The same inside a transaction, which goes on."""
+        """Like `transaction`, but nested: a failure leaves the outer transaction open."""
         self._db.execute("SAVEPOINT attempt")
         try:
             yield
@@ -139,7 +139,7 @@ class RefCounts:
         return dead
 
     def sizes_of(self, nodes: Iterable[bytes]) -> dict[bytes, tuple[int, ...]]:
-        """What was noted by `put_sizes_of`."""
+        """Return the node sizes that `put_sizes_of` cached."""
         full = {name[:SHORT]: name for name in nodes}
         found: dict[bytes, tuple[int, ...]] = {}
         for part in _pages(full):
@@ -223,7 +223,7 @@ class RefCounts:
         return dict(self._db.execute("SELECT id, family FROM root"))
 
     def put_root(self, root: bytes, family: bytes) -> None:
-        """A root is counted from now on."""
+        """Record that a root is counted."""
         self._db.execute("INSERT INTO root VALUES (?, ?)", (root, family))
 
     def drop_root(self, root: bytes) -> None:
@@ -252,7 +252,7 @@ class RefCounts:
         return dict(self._db.execute("SELECT family, sum(size) FROM chunk GROUP BY family"))
 
     def sizes(self) -> dict[bytes, int]:
-        """What was noted by `put_sizes`."""
+        """Return the tree sizes that `put_sizes` stored."""
         rows = self._db.execute(
             "SELECT substr(name, ?1 + 1), value FROM note WHERE substr(name, 1, ?1) = ?2",
             (len(_SIZE), _SIZE),
@@ -260,7 +260,7 @@ class RefCounts:
         return {bytes.fromhex(root): size for root, size in rows}
 
     def put_sizes(self, sizes: Mapping[bytes, int]) -> None:
-        """Note what the files of some trees hold, given by their roots, and forget all others."""
+        """Replace the stored file sizes of trees, which are identified by their roots."""
         self._db.execute("DELETE FROM note WHERE substr(name, 1, ?) = ?", (len(_SIZE), _SIZE))
         for root, size in sizes.items():
             self.put_note(f"{_SIZE}{root.hex()}", size)
@@ -272,7 +272,7 @@ class RefCounts:
         self._db.executemany("INSERT OR IGNORE INTO waiting VALUES (?, ?, ?, ?, ?, ?)", rows)
 
     def garbage(self, kind: int, after: tuple[bytes, int], limit: int) -> list[Garbage]:
-        """Garbage after a name and place, in their order."""
+        """List the garbage that follows a given name and location, in that order."""
         rows = self._db.execute(
             "SELECT * FROM waiting WHERE kind = ? AND (id, place) > (?, ?)"
             " ORDER BY id, place LIMIT ?",
@@ -310,16 +310,16 @@ class RefCounts:
         self._db.execute("DELETE FROM server")
 
     def note(self, name: str) -> int:
-        """A number that was noted, 0 if none was."""
+        """Return a number that `put_note` stored, or 0."""
         row = self._db.execute("SELECT value FROM note WHERE name = ?", (name,)).fetchone()
         return row[0] if row else 0
 
     def put_note(self, name: str, value: int) -> None:
-        """See `note`."""
+        """Store a number for `note`."""
         self._db.execute("INSERT OR REPLACE INTO note VALUES (?, ?)", (name, value))
 
     def totals(self) -> dict[str, int]:
-        """What is counted: reads the whole table."""
+        """Return the totals of all counted objects. This reads the whole table."""
         nodes, chunks, size = self._db.execute(
             "SELECT (SELECT count(*) FROM node), count(*), coalesce(sum(size), 0) FROM chunk"
         ).fetchone()
@@ -337,7 +337,7 @@ class RefCounts:
 
 @contextlib.contextmanager
 def opened(path: str) -> Iterator[RefCounts]:
-    """The table in the file `path`; raises `DiskFull`, and `Corrupt` if it has to begin anew."""
+    """Open the database at `path`. Raises `DiskFull`, or `Corrupt` if it must be rebuilt."""
     try:
         with contextlib.closing(RefCounts(path)) as counts:
             yield counts

@@ -37,7 +37,7 @@ class Reading(NamedTuple):
     doubted: int = 0  # for how long the two have differed
 
     def advanced(self, wall: int) -> "Reading":
-        """The reading of the next round, in which the wall clock shows `wall`."""
+        """Return the reading for the next GC cycle, at the wall-clock time `wall`."""
         step = min(max(wall - self.wall, 0), STEP)
         if 0 <= wall - self.retention <= STEP:
             return Reading(wall, wall)
@@ -56,7 +56,7 @@ class Reading(NamedTuple):
 
 
 async def tick(cluster: Cluster) -> Reading:
-    """Advance the retention clock for a new round; raises `DfsError` if it cannot be read."""
+    """Advance the retention clock for a new GC cycle. Raises `DfsError` if it is unreadable."""
     registers = KV(cluster, space=CLUSTER_SPACE)
     entry = await registers.get(KEY)
     wall = cluster.clock.time_ns()

@@ -29,15 +29,15 @@ class Size(NamedTuple):
 
 
 async def measure(counts: RefCounts, fetch: Fetch, root: bytes, copies: int) -> Size:
-    """What the tree `root` holds; raises what `fetch` does, and `Corrupt`.
+    """Measure the tree `root`. Raises `Corrupt` and the errors of `fetch`.
 
-    `copies`: as many as the cluster keeps of what asks for no other number.
+    `copies` is the cluster's default replication factor.
     """
     return await _sum(counts, fetch, (root,), copies) if root else Size()
 
 
 async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: int) -> Size:
-    """The same of some nodes of one level."""
+    """Like `measure`, for several nodes of one level."""
     known = counts.sizes_of(names)
     found = [Size(*size) for size in known.values()]
     absent = [name for name in names if name not in known]

@@ -190,7 +190,7 @@ class JournalHandle:
         return seq
 
     def propose_with_callback(
-        self, payload: bytes, timeout: float, then: Callable[[Any], None]
+        self, payload: bytes, timeout: float, then: Callable[[int | DfsError], None]
     ) -> None:
         """Like `propose`, without a task: call `then` once with the seq or the error.
 

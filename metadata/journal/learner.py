@@ -114,7 +114,7 @@ class Learner:
         payloads: tuple[bytes, ...],
         chosen: int,
     ) -> bool:
-        """Take the entries that are new here; whether there were any."""
+        """Learn the entries that this replica lacks, and return whether there were any."""
         state = self.state
         before = state.chosen
         if prev_hash and self.forked(sender, first - 1, prev_hash):
@@ -124,13 +124,13 @@ class Learner:
         if first > state.chosen + 1:
             self.request_entries(sender, chosen)
             return False
-        here = prev_hash
+        entry_hash = prev_hash
         for seq, payload in enumerate(payloads, first):
-            here = chain(here, seq, payload)
+            entry_hash = chain(entry_hash, seq, payload)
             if seq == state.chosen + 1:
-                state.choose(payload, here)
+                state.choose(payload, entry_hash)
             elif seq in (state.chosen, first + len(payloads) - 1) and self.forked(
-                sender, seq, here
+                sender, seq, entry_hash
             ):
                 return False
         if state.chosen >= chosen:

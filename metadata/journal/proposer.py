@@ -136,7 +136,7 @@ class Proposer:
     def propose(self, ticket: Ticket, deadline: float, payload: bytes) -> None:
         """Append an entry; proposals wait in line."""
         if not self.is_leader:
-            self._outcome(ticket, self._not_home("it is not the leader of the journal"))
+            self._outcome(ticket, self._not_leader("it is not the leader of the journal"))
         else:
             self.queue.append((ticket, payload))
             self.deadlines[ticket] = deadline
@@ -146,7 +146,7 @@ class Proposer:
     def confirm(self, ticket: Ticket, deadline: float) -> None:
         """Prove that this replica still leads."""
         if not self.is_leader:
-            self._outcome(ticket, self._not_home("it is not the leader of the journal"))
+            self._outcome(ticket, self._not_leader("it is not the leader of the journal"))
         else:
             self.deadlines[ticket] = deadline
             self.confirmer.wait(ticket)
@@ -212,7 +212,7 @@ class Proposer:
             self.rule_moved()
             self._step_down("it is not a member")
             for ticket in self.acquiring:
-                self._outcome(ticket, self._not_home("it is not a member"))
+                self._outcome(ticket, self._not_leader("it is not a member"))
             self.acquiring.clear()
             return
         self.role = PREPARING
@@ -267,7 +267,7 @@ class Proposer:
         """Stop proposing. Proposals fail, and callers of `acquire` try again after a backoff."""
         self.role = IDLE
         if self.current is not None and self.current[3] is not None:
-            self._outcome(self.current[3], self._not_home(reason))
+            self._outcome(self.current[3], self._not_leader(reason))
         self.current = None
         self._resign(reason)
         self.send_at = self.step.now + self.backoff * (0.5 + self.jitter())
@@ -277,10 +277,10 @@ class Proposer:
         """Fail all queued proposals and confirmations, because leadership is lost."""
         self.is_leader = False
         for ticket, _ in self.queue:
-            self._outcome(ticket, self._not_home(reason))
+            self._outcome(ticket, self._not_leader(reason))
         self.queue.clear()
         for ticket in self.confirmer.dismiss():
-            self._outcome(ticket, self._not_home(reason))
+            self._outcome(ticket, self._not_leader(reason))
 
     # ----------------------------------------------------------------------- getting entries chosen
 
@@ -301,8 +301,8 @@ class Proposer:
     def _accept(self, payload: bytes, ticket: Ticket | None) -> None:
         state, out = self.state, self.step.out
         me, head, seq = state.me, state.head, state.chosen + 1
-        here = chain(head, seq, payload)
-        self.current = (seq, payload, here, ticket)
+        entry_hash = chain(head, seq, payload)
+        self.current = (seq, payload, entry_hash, ticket)
         self.acks = []
         self.message = message = (ACCEPT, self.ballot, seq, head, payload)
         for member in self.thrifty.choose(payload, owned=self.is_leader):
@@ -311,7 +311,7 @@ class Proposer:
         pause = self.round_time.begin(self.step.now, HEDGE if few else RESEND)
         self.send_pause = max(pause, RESEND / 2)
         self.send_at = self.step.now + pause
-        self.acceptor.on_accept(me, self.ballot, seq, head, payload, here=here)
+        self.acceptor.on_accept(me, self.ballot, seq, head, payload, here=entry_hash)
 
     def on_ack(self, sender: int, ballot: Ballot, seq: int) -> None:
         """An acceptor accepted an entry, durably; a majority of them chooses it."""
@@ -322,10 +322,10 @@ class Proposer:
             self.acks.append(sender)
         if not self.quorum.rule_majority(self.acks, self.quorum.rule_voters(current[1])):
             return
-        _, payload, here, ticket = current
+        _, payload, entry_hash, ticket = current
         self.current = None
         self.round_time.end(self.step.now)
-        self.state.choose(payload, here)
+        self.state.choose(payload, entry_hash)
         if ticket is not None:
             self._outcome(ticket, seq)
         self.learner.schedule_announce(self.quorum.asked)
@@ -396,7 +396,7 @@ class Proposer:
         self.deadlines.pop(ticket, None)
         self.step.out.append((OUTCOME, ticket, result))
 
-    def _not_home(self, reason: str) -> NotHome:
+    def _not_leader(self, reason: str) -> NotHome:
         me, members = self.state.me, self.state.members
         text = f"node {me} cannot write the journal: {reason}; members are {members}"
         return NotHome(text, *members)

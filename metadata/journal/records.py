@@ -150,12 +150,12 @@ def replay(records: Iterable[Record]) -> RecoveredState:
             raise Corrupt(f"entries {position} to {seq - 1} are missing")
         if prev_hash != state.head:
             raise Corrupt(f"entry {seq} does not continue the hash chain")
-        here = chain(prev_hash, seq, payload)
+        entry_hash = chain(prev_hash, seq, payload)
         if seq == live[-1] and not chosen:
-            state.pending = AcceptedEntry(ballot, payload, here)
+            state.pending = AcceptedEntry(ballot, payload, entry_hash)
             break
         # An entry that another was accepted on top of is chosen, marked or not.
-        state.chosen, state.head = seq, here
+        state.chosen, state.head = seq, entry_hash
         state.log.append((prev_hash, payload))
         apply_config(state.configs, seq, payload)
         if seq == 1:

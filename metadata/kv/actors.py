@@ -44,7 +44,7 @@ class Actors:
     """
 
     def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
-        """Read the state, or begin with it; `ops` then has what is to be written."""
+        """Load or initialise the state. `take_ops` then returns what must be written."""
         self._node_id = cluster_map.node(number).node_id
         self._number = number
         self._known: dict[int, bytes] = {}  # partition -> actor
@@ -65,12 +65,12 @@ class Actors:
         self.follow(cluster_map)
 
     def take_ops(self) -> list[Op]:
-        """What must be in the next batch."""
+        """Return the store operations that the next batch must include."""
         ops, self._ops = self._ops, []
         return ops
 
     def unsaved(self) -> None:
-        """The last operations may not have happened: they are in the next batch again."""
+        """Queue the last operations again, because their batch may have failed."""
         self._save()
         self._ops.append((CEILING_ROW, pack(">Q", self.ceiling)))
 
@@ -137,10 +137,10 @@ class Actors:
                 return
 
     def tick(self, now_us: int, actor: bytes, seen: Vector) -> int:
-        """A new time for a write of `actor` that has seen `seen`.
+        """Return a new timestamp for a write by `actor` with the context `seen`.
 
-        Raises `InvalidArgument` when the actor's own time is used up, which only a forged context
-        can do.
+        Raises `InvalidArgument` if the actor's timestamps are exhausted, which takes a forged
+        context.
         """
         limit = now_us + MAX_AHEAD
         hlc = max(self.last + 1, now_us)

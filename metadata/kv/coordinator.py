@@ -108,10 +108,7 @@ class KvCoordinator:
         options: QuorumOptions,
         deadline: float,
     ) -> list[Effect]:
-        """Write a register: DONE has (context, siblings, info); see `metadata/kv/README.md`.
-
-        Raises as `start_get` does.
-        """
+        """Write a register; DONE has (context, siblings, info). Raises as `start_get` does."""
         partition = partition_of_row(row)
         request = options.request
         known = self._memory.get(request) if request else None
@@ -146,7 +143,7 @@ class KvCoordinator:
         return self._effects()
 
     def on_reply(self, now: float, ticket: Ticket, answer: Any) -> list[Effect]:
-        """The answer to a request, or the `DfsError` that came instead."""
+        """Handle the reply to a request, or its `DfsError`."""
         operation = ticket[0]
         operation.on_reply(now, ticket, answer)
         if operation.phase == OVER:
@@ -154,7 +151,7 @@ class KvCoordinator:
         return self._effects()
 
     def on_map(self, now: float, cluster_map: ClusterMap) -> list[Effect]:
-        """A newer map: what it changes is planned again."""
+        """Adopt a newer map, and plan the affected operations again."""
         if cluster_map.epoch <= self.map.epoch:
             return []
         self.map = cluster_map
@@ -173,21 +170,21 @@ class KvCoordinator:
         return min(self._wheel) * TICK if self._wheel else inf
 
     def tick(self, now: float) -> list[Effect]:
-        """Deadlines, retries and hedges that are due."""
+        """Process the deadlines, retries and hedges that are due."""
         wheel, operations = self._wheel, self._operations
         slot = int(now / TICK)
         for due in sorted(s for s in wheel if s <= slot):
             for operation in wheel.pop(due):
                 if operation.phase != OVER:
                     operation.tick(now)
-                # most are over, and closed, long before their time comes
+                # Most operations are closed long before their timer fires.
                 if operation.phase == OVER and operation in operations:
                     self._close(operation)
         self._forget(now)
         return self._effects()
 
     def observe(self, node: int, seconds: float) -> None:
-        """A node took this long to answer; the estimate moves towards the median."""
+        """Record a node's latency. The estimate moves towards the median."""
         usual = self.latency.get(node)
         if usual is None:
             self.latency[node] = seconds
@@ -195,7 +192,7 @@ class KvCoordinator:
             self.latency[node] = usual * (1.05 if seconds > usual else 0.95)
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the start, and what is under way."""
+        """Return the counters since the start, and the work in progress."""
         return {
             "gets": self.gets,
             "puts": self.puts,
@@ -256,7 +253,7 @@ class KvCoordinator:
         return found
 
     def hedge_delay(self, nodes: Iterable[int]) -> float:
-        """Seconds after which these nodes are slow: twice what the slowest usually takes."""
+        """Return the seconds to wait before hedging: twice the slowest node's usual latency."""
         latency = self.latency
         usual = 0.0
         for node in nodes:
@@ -280,7 +277,7 @@ class KvCoordinator:
             waiting.append(operation)
 
     def minted(self, now: float, operation: KvOperation) -> None:
-        """The operation has its register now: a resend must send the same."""
+        """Remember the operation's register, because a resent put must write the same one."""
         known = self._memory.get(operation.options.request)
         if known is not None:
             known.register = operation.register
@@ -289,7 +286,7 @@ class KvCoordinator:
                 known.operation = None
 
     def unminted(self, operation: KvOperation) -> None:
-        """The mint of an operation, answered before, failed: the next attempt is the first."""
+        """Record that an answered operation failed to mint, so that a resend starts afresh."""
         self._memory.pop(operation.options.request, None)
 
     # ------------------------------------------------------------------------------------ inside
@@ -320,7 +317,7 @@ class KvCoordinator:
         return operation
 
     def _close(self, operation: KvOperation) -> None:
-        """Forget an operation; timers may still hold it for a while, but not what it carried."""
+        """Drop an operation and release its data, because timers may still reference it."""
         self._operations.pop(operation, None)
         operation.value = None
         operation.register = b""

@@ -140,30 +140,30 @@ class KvOperation:
     def _enough_read(self) -> bool:
         answers, plan = self.answers, self.plan
         others = len(answers) and self._others()
-        for members, total, homes in plan.reads:
+        for members, total, primaries in plan.reads:
             held = 0
             for member in members:
                 if member in answers:
                     held += 1
-            if held < homes or held + others < total:
+            if held < primaries or held + others < total:
                 return False
         return True
 
     def _ask_more(self, now: float, extra: int = 0) -> None:
-        """Ask the next node of every quota that the nodes asked cannot meet; `extra` to hedge."""
+        """Ask another node for each requirement that is still short, plus `extra` as a hedge."""
         core, plan, asked = self.core, self.plan, self.asked
         failed = self.failures
-        for members, total, homes in plan.reads:
+        for members, total, primaries in plan.reads:
             alive = sum(1 for m in members if m in asked and m not in failed)
             others = sum(1 for m in asked if m not in plan.readers and m not in failed)
-            missing = max(total + extra - alive - others, homes + extra - alive)
+            missing = max(total + extra - alive - others, primaries + extra - alive)
             for node in core.order(members):
                 if missing <= 0:
                     break
                 if node not in asked:
                     self._get(node)
                     missing -= 1
-            if homes < total and missing > 0:
+            if primaries < total and missing > 0:
                 for node in plan.fallbacks[: len(plan.readers)]:
                     if missing > 0 and node not in asked and core.is_up(node):
                         self._get(node)
@@ -208,13 +208,13 @@ class KvOperation:
         self.write(now)
 
     def _weak(self) -> bool:
-        """Whether the caller takes an answer that a later read may not confirm."""
+        """Whether the caller accepts a result that a later read may not confirm."""
         return self.options.eventual or self.options.level == "one"
 
     # --------------------------------------------------------------------------------- minting
 
     def mint(self) -> None:
-        """Have the own replica mint a dot and make it durable."""
+        """Ask the local replica to mint a dot and make it durable."""
         self.phase = MINTING
         self.asked = {}
         self.failures = {}
@@ -294,7 +294,7 @@ class KvOperation:
     # --------------------------------------------------------------------------------- replies
 
     def on_reply(self, now: float, ticket: Ticket, answer: Any) -> None:
-        """Take the answer to one request."""
+        """Handle the reply to one request."""
         _, generation, node, kind, target = ticket
         if generation != self.generation or self.phase == OVER:
             return
@@ -471,8 +471,8 @@ class KvOperation:
 
 
 def _needs(quota: Requirement) -> str:
-    members, total, homes = quota
-    strict = "" if homes == total else f" ({homes} on primary replicas)"
+    members, total, primaries = quota
+    strict = "" if primaries == total else f" ({primaries} on primary replicas)"
     return f"{total} of {len(members)}{strict}"
 
 

@@ -3,7 +3,7 @@
 The requests of one pass of the event loop leave in one `reg.batch` per peer. Reads and writes go in
 separate batches, because the reply to a write waits for the peer's disk.
 
-Unanswered writes are charged to the `InFlight` budget. Writes to a peer that has used up its share
+Unanswered writes are charged to the `WriteBudget`. Writes to a peer that has used up its share
 wait here for its replies. If the peer stays full for five seconds, they fail with `Busy`, and the
 coordinator stores hints instead.
 """

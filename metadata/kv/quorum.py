@@ -117,7 +117,7 @@ class QuorumPlan:
 def satisfied(
     quotas: tuple[Requirement, ...], holders: Mapping[int, Any], hinted: Mapping[int, Any]
 ) -> bool:
-    """Whether copies on `holders`, and hints for `hinted`, meet every quota."""
+    """Whether the copies on `holders` and the hints for `hinted` meet every requirement."""
     for members, total, homes in quotas:
         held = 0
         kept = 0

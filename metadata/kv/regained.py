@@ -27,7 +27,7 @@ class RegainedPartitions:
     """The partitions whose rows are current, and those that must be cleared first."""
 
     def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
-        """Read the row; without one (a new node, an older store) all that is here counts."""
+        """Load the row. Without one (a new node or an older store), all local rows are current."""
         self._number = number
         self._changed = False
         raw = table.get(ROW)
@@ -70,14 +70,14 @@ class RegainedPartitions:
             self._changed = True
 
     def take_ops(self) -> list[Op]:
-        """What must be in the next batch."""
+        """Return the store operations that the next batch must include."""
         if not self._changed:
             return []
         self._changed = False
         return [(ROW, bytes([FORMAT]) + bitmap(self._held))]
 
     def abandon(self, partitions: Iterable[int]) -> None:
-        """The batch may not have happened: clear them again."""
+        """Mark the partitions for clearing again, because their batch may have failed."""
         for p in partitions:
             self._held.discard(p)
             self.pending[p] = None

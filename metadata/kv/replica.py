@@ -61,20 +61,20 @@ class DigestUpdater(Protocol):
     """The part of `PartitionDigests` that the replica needs."""
 
     def ops(self, changes: Sequence[Change]) -> list[Op]:
-        """Operations that take the changes into account, for the same batch."""
+        """Return the digest updates for these changes, to be written in the same batch."""
 
     def reload(self, ops: Iterable[Op]) -> None:
-        """These operations may not have happened."""
+        """Reload the digests that these operations touch, because their batch may have failed."""
 
 
 class HintSink(Protocol):
     """Stores registers as hints for other nodes."""
 
     def add(self, row: bytes, register: bytes, target: int, written: int) -> list[Op]:
-        """Operations that keep it; raises `Busy` or `DiskFull` over the limits."""
+        """Return the operations that store a hint. Raises `Busy` or `DiskFull` at a limit."""
 
     def find(self, row: bytes) -> Sequence[bytes]:
-        """Registers that are kept for others under this row; quick when there are none."""
+        """Return the hinted registers for this row. It is fast when there are none."""
 
 
 class NoHints:
@@ -169,9 +169,9 @@ class KvReplica:
     # -------------------------------------------------------------------------------------- reads
 
     def read(self, epoch: int, row: bytes) -> bytes | None:
-        """What a GET answers, at once; None when it must be asked by `apply`.
+        """Answer a GET immediately, or return None if it must go through `apply`.
 
-        Raises `StaleEpoch`, `InvalidArgument`, `Corrupt` (damage hides it; never "absent").
+        Raises `StaleEpoch` or `InvalidArgument`. A damaged row raises `Corrupt`, never "absent".
         """
         partition = partition_of_row(row)
         if row in self._unstored:
@@ -184,7 +184,7 @@ class KvReplica:
 
     @property
     def unstored(self) -> bool:
-        """Whether a batch is under way, so that the store may show what is not durable."""
+        """Whether a batch is in progress, so that the store may show data that is not durable."""
         return bool(self._unstored)
 
     def scan(
@@ -278,7 +278,7 @@ class KvReplica:
         return found
 
     def stored(self) -> None:
-        """The batch of the last `apply` is durable."""
+        """Record that the batch of the last `apply` is durable."""
         self._unstored.clear()
         self._clearing = []
 
@@ -388,8 +388,10 @@ class KvReplica:
             actors.recognise(partition, seen, own[0])
         actor = actors.actor(partition)
         if actor is None:
-            homes = self._map.read_replicas(METADATA, partition)
-            raise NotHome(f"node {self._number} is not a replica of partition {partition}", *homes)
+            replicas = self._map.read_replicas(METADATA, partition)
+            raise NotHome(
+                f"node {self._number} is not a replica of partition {partition}", *replicas
+            )
         hlc = actors.tick(now_us, actor, versions.join(own[0], seen))
         register = versions.put(own, seen, actor, hlc, value)
         if len(register[1]) > self.siblings_max:

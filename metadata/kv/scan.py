@@ -132,7 +132,7 @@ class Scanner:
         options: QuorumOptions,
         deadline: float,
     ) -> tuple[dict[bytes, list[bytes]], bytes]:
-        """Copies of rows of partitions first..last-1 after `row`, and how far they are whole."""
+        """Read partitions [first, last) after `row`; return the copies and where they end."""
         failed: dict[int, DfsError] = {}
         for _ in range(RETRIES):
             cluster = self._get_map()
@@ -206,7 +206,7 @@ class Scanner:
 def _join(
     wanted: dict[int, list[int]], replies: dict[int, tuple[Rows, bytes]], end: bytes
 ) -> tuple[dict[bytes, list[bytes]], bytes]:
-    """Put the nodes' answers side by side, as far as all of them are whole."""
+    """Group the nodes' copies by row, up to the last row that all replies cover."""
     stop = min((upto for _, upto in replies.values() if upto), default=b"")
     sources: dict[int, list[Rows]] = {}
     for node, partitions in wanted.items():

@@ -182,7 +182,7 @@ class KvService:
         ctx: RequestContext,
         args: tuple[Any, ...],
     ) -> Reply:
-        """The caller has a newer map: get it first."""
+        """Fetch the caller's newer map, and then run the handler."""
         assert self._keeper is not None  # noqa: S101 - only a keeper is late
         await self._keeper.catch_up(ctx.epoch)
         made = handler(ctx, args, memoryview(b""))
@@ -193,12 +193,12 @@ class KvService:
         return await made
 
     async def _forward_on(
-        self, ctx: RequestContext, method: str, args: tuple[Any, ...], homes: tuple[int, ...]
+        self, ctx: RequestContext, method: str, args: tuple[Any, ...], replicas: tuple[int, ...]
     ) -> Reply:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
-        for node in core.order(tuple(homes)):
+        for node in core.order(tuple(replicas)):
             left = min(ctx.deadline - clock.monotonic(), LONGEST)
             if left <= 0:
                 break
@@ -234,7 +234,7 @@ class KvService:
         return (items, cursor), b""
 
     async def _read(self, row: bytes, options: QuorumOptions, deadline: float) -> Any:
-        """A get of this node's own: (values, context, info)."""
+        """Run a get for this node itself, and return (values, context, info)."""
         answer = Deferred()
         now = self._env.clock.monotonic()
         self._do(now, self.core.start_get(now, answer, row, options, deadline))
@@ -267,7 +267,7 @@ class KvService:
         return answer
 
     def _read_now(self, epoch: int, requests: tuple[Request, ...]) -> list[Any] | None:
-        """Answers from the store, None if one of the rows is just being written."""
+        """Answer directly from the store, or return None if one of the rows is being written."""
         read = self.registers.read
         replies: list[Any] = []
         for request in requests:
@@ -294,7 +294,7 @@ class KvService:
     # ------------------------------------------------------------------------------------ effects
 
     def _do(self, now: float, effects: list[Effect]) -> None:
-        """Carry out effects, and those that follow from them at once."""
+        """Execute effects, and any effects that they cause immediately."""
         core, me = self.core, self._number
         for effect in effects:  # grows while it is worked off
             kind = effect[0]
@@ -339,7 +339,7 @@ class KvService:
             log.warning("a map that came with a refusal is not usable: %s", e)
 
     def _follow(self, _old: ClusterMap, new: ClusterMap) -> None:
-        """The node has a newer map."""
+        """Adopt a newer cluster map."""
         self.registers.follow(new)
         self.replica.submit(new.epoch, (), lambda replies: None)  # writes the state that changed
         now = self._env.clock.monotonic()
@@ -391,15 +391,15 @@ def _options(given: Any) -> QuorumOptions:
 
 
 def _encoded(replies: list[Any]) -> tuple[Any, ...]:
-    """Replies as they travel; a map travels once in a batch."""
+    """Encode replies for the wire. A batch carries the cluster map at most once."""
     found = []
-    told = False
+    map_sent = False
     for reply in replies:
         if isinstance(reply, DfsError):
             code, text, details = to_wire(reply)
-            if told:
+            if map_sent:
                 details = ()
-            told = told or bool(details)
+            map_sent = map_sent or bool(details)
             found.append((ERROR, code, text, details))
         else:
             found.append(reply)
@@ -407,7 +407,7 @@ def _encoded(replies: list[Any]) -> tuple[Any, ...]:
 
 
 async def _wait(answer: Deferred) -> Reply:
-    """Until a deferred answer is there; for the few callers that are tasks."""
+    """Await a deferred answer, for the few callers that are tasks."""
     done = trio.Event()
     found: list[Reply | Exception] = []
 

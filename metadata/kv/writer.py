@@ -151,7 +151,7 @@ class KvWriter:
             self.submit(registers.map.epoch, (), _nothing)  # goes on clearing
 
     def _refused(self, work: Sequence[tuple[int, Request]], error: DfsError) -> list[Reply]:
-        """Nothing of a pass was stored: reads are answered from what is there."""
+        """Handle a pass that the store refused. Reads are answered from the stored rows."""
         replies: list[Reply] = []
         for epoch, request in work:
             if request[0] != GET:
@@ -164,7 +164,7 @@ class KvWriter:
         return replies
 
     def statistics(self) -> dict[str, int]:
-        """Counters since the start, and what waits."""
+        """Return the counters since the start, and the queued work."""
         registers = self.registers
         return {
             "passes": self.passes,

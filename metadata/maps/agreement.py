@@ -61,7 +61,7 @@ def genesis_of(first: ClusterMap) -> bytes:
 
 
 def encode_entry(stamp: int, note: str, data: bytes) -> bytes:
-    """A map as an entry."""
+    """Encode a map as a journal entry."""
     return pack((_KIND, stamp, note, data))
 
 
@@ -173,7 +173,7 @@ class MapService:
     # ------------------------------------------------------------------------------------ worker
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Follow the journal and keep its members the voters, until cancelled."""
+        """Follow the journal and keep its members equal to the voters, until cancelled."""
         if self._find() is not None:
             await self._journals.sync()
         task_status.started()
@@ -218,7 +218,7 @@ class MapService:
                 await self._configure(journal)
 
     async def _configure(self, journal: JournalHandle) -> None:
-        """Make the voters of the newest map the members."""
+        """Change the journal's members to the voters of the newest map."""
         newest = self.newest
         if newest is None or set(journal.members) == set(newest.voters):
             return
@@ -244,7 +244,7 @@ class MapService:
             journal = self._find()
             if journal is not None and self._number in journal.members:
                 try:
-                    return await self._propose_here(journal, new, note, deadline)
+                    return await self._propose_locally(journal, new, note, deadline)
                 except (NotHome, NoQuorum) as e:
                     error = e
             elif forwarded:
@@ -261,7 +261,7 @@ class MapService:
                 raise error
             await trio.sleep(pause)
 
-    async def _propose_here(
+    async def _propose_locally(
         self, journal: JournalHandle, new: ClusterMap, note: str, deadline: float
     ) -> int:
         clock = self._env.clock

@@ -112,7 +112,7 @@ class BootGuard:
         self._taken = True
 
     def rule_needed(self, metadata_nodes: int) -> int:
-        """How many metadata nodes, this one included, must have noted the number."""
+        """Return how many metadata nodes, including this one, must record the number."""
         return metadata_nodes // 2 + 1
 
     def rule_doubted(self) -> bool:
@@ -128,7 +128,7 @@ class BootGuard:
         return seen[0] >= told[0] and seen[1] not in (told[1], self.nonce)
 
     def rule_outdated(self, theirs: int, here: int) -> bool:
-        """Whether a node counts the majority of a map that is not the newest one any more."""
+        """Whether a node counts its majority by an outdated map."""
         return 0 < theirs < here
 
     async def check(self) -> None:
@@ -144,7 +144,7 @@ class BootGuard:
 
     async def _majority(self, known: set[int]) -> None:
         """Report to the peers until enough of them are in `known`."""
-        told_at = float("-inf")
+        logged_at = float("-inf")
         while True:
             current = self._keeper()
             others = self._others(current)
@@ -156,8 +156,8 @@ class BootGuard:
             if len(noted) + 1 >= needed:
                 return
             now = self._env.clock.monotonic()
-            if now > told_at + TELL:
-                told_at = now
+            if now > logged_at + TELL:
+                logged_at = now
                 why = "; ".join(f"{current.node(n).name}: {e}" for n, e in failures.items())
                 log.warning(
                     "not serving yet: %d of %d metadata nodes must record this node's start (so"
@@ -176,7 +176,7 @@ class BootGuard:
         return min(self.rule_needed(nodes) + self.rule_doubted(), nodes)
 
     def waits_for(self) -> str:
-        """What a node that is not admitted yet waits for, and what the operator can do."""
+        """Describe what delays this node's admission, and what the operator can do."""
         if not self.rule_doubted():
             return (
                 "The node waits for a majority of the metadata nodes: start them, or see"
@@ -201,7 +201,7 @@ class BootGuard:
         failures: dict[int, DfsError] = {}
         refusals: list[ConfigError] = []
 
-        async def tell(number: int) -> None:
+        async def report(number: int) -> None:
             try:
                 if not await self.lineage.exchange(number):
                     return
@@ -224,7 +224,7 @@ class BootGuard:
         async with trio.open_nursery() as nursery:
             for number in others:
                 if number not in self.noted:
-                    nursery.start_soon(tell, number)
+                    nursery.start_soon(report, number)
         if refusals:
             raise refusals[0]
         if banned(self._keeper(), self._node.node_id):
@@ -328,8 +328,8 @@ class BootGuard:
 
     def _gated(self, name: str) -> Handler:
         async def wait(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-            patience = min(WAIT, ctx.deadline - self._env.clock.monotonic())
-            with trio.move_on_after(patience):
+            timeout = min(WAIT, ctx.deadline - self._env.clock.monotonic())
+            with trio.move_on_after(timeout):
                 await self.admitted.wait()
             if not self.admitted.is_set():
                 raise Busy(f"node {self._node.name} is starting. {self.waits_for()}")

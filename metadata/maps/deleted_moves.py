@@ -1,7 +1,7 @@
 """Passes the records of deleted volumes to a partition's new replicas.
 
 If those records were lost in a move, a delayed creation could recreate a deleted volume. Each old
-replica therefore sends them, and reports its journals as complete (`dfs.cluster.joint.Progress`)
+replica therefore sends them, and reports its journals as complete (`MetadataProgress`)
 only when a majority of the new replicas has them.
 """
 

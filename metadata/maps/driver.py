@@ -2,7 +2,7 @@
 
 It runs on every voter, but normally only the leader of the map journal acts. If the epoch does not
 advance for a while, the next voter acts too, and becomes the leader by proposing. Concurrent
-drivers are harmless, because only one map is chosen. `dfs.cluster.joint` decides whether a step is
+drivers are harmless, because only one map is chosen. `TransitionRules` decides whether a step is
 safe. Its thresholds allow for nodes that do not answer.
 """
 
@@ -66,7 +66,7 @@ class MapDriver:
         self.steps = 0
 
     def handlers(self) -> dict[str, Handler]:
-        """`map.progress() -> fields of Progress`, `map.waiting() -> (epoch, phases, reasons)`."""
+        """`map.progress() -> MetadataProgress`, `map.waiting() -> (epoch, phases, reasons)`."""
         return {"map.progress": self._on_progress, "map.waiting": self._on_waiting}
 
     async def _on_progress(
@@ -118,7 +118,7 @@ class MapDriver:
         return self._maps.is_leader or now - self._since[1] > LEADER_TIMEOUT * rank + 1.0
 
     async def _drive(self, current: ClusterMap) -> None:
-        """Take the step that is safe, if one is."""
+        """Propose the next step of the transition, if it is safe."""
         reasons: list[str] = []
         for role in (METADATA, CHUNK):
             if not current.phase(role):

@@ -102,9 +102,9 @@ class JournalMoves:
     async def _move(self, volume: bytes, current: ClusterMap) -> None:
         try:
             target = current.volume_replicas(volume)
-            silent = await self._unready(current, target)
-            if len(target) - len(silent) <= len(target) // 2:
-                self._later(volume, f"new replicas {silent} do not answer with this map yet")
+            unready = await self._unready(current, target)
+            if len(target) - len(unready) <= len(target) // 2:
+                self._later(volume, f"new replicas {unready} do not answer with this map yet")
                 return
             replica = self._volumes.find(volume)
             if replica is None:

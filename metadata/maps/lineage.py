@@ -127,7 +127,7 @@ class DirectoryLineage:
         if reverted_at is None:
             return True
         if self._journals.log.position > reverted_at:
-            # Stopping now would undo nothing.  The peer is the one with something to protect.
+            # Stopping this node would undo nothing. Only the peer has data to protect.
             self._journals.forks.add([Fork(ANY_JOURNAL, self._number, peer)])
         elif not self._refusal:
             name = self._keeper().name_of

@@ -57,7 +57,7 @@ class NodeMembership:
         self.driver = self.driver_class(env, number, keeper, self.maps, self.progress, is_gone)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Everything, until cancelled."""
+        """Run all parts until cancelled."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self.maps.run)
             nursery.start_soon(self.moves.run)

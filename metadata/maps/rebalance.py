@@ -45,7 +45,7 @@ Push = Callable[[Sequence[int], int, Resting], Awaitable[ExchangeResult]]
 
 
 class Rebalance:
-    """The background task that pushes. `pushed` goes into `dfs.cluster.joint.Progress`."""
+    """The background task that pushes. `pushed` goes into `MetadataProgress`."""
 
     def __init__(
         self,

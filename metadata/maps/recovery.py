@@ -43,7 +43,7 @@ class ForcedRecoverySteps:
         self._due = self._era > (read_state(env.disk, FILE, int) or 0)
 
     def forget_forks(self) -> None:
-        """Drop what would keep this directory from running: the operator has chosen its history."""
+        """Clear the records that block this directory, because the operator chose its history."""
         if self._due:
             self._env.disk.unlink(forks.FILE)
             lineage.forget_refusal(self._env.disk)
@@ -68,8 +68,8 @@ class ForcedRecoverySteps:
         surviving = {x.number for x in current.nodes if x.metadata_addr}.intersection(members)
         if me in members:
             return surviving == {me} and len(members) > 1
-        homes = current.read_replicas(METADATA, partition_of(digest(journal.volume)))
-        return not surviving and homes[0] == me
+        replicas = current.read_replicas(METADATA, partition_of(digest(journal.volume)))
+        return not surviving and replicas[0] == me
 
     def rule_keeps_undecided(self) -> bool:
         """The last accepted entry may have been acknowledged, so it is kept."""

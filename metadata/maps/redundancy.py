@@ -1,6 +1,6 @@
 """The `redundancy` worker, which marks nodes out after a long outage and in when they return.
 
-`dfs.cluster.absence` has the rules. The worker runs on every metadata node, but one voter acts: the
+`dfs.cluster.mark_out` has the rules. Every metadata node runs the worker, but one voter acts: the
 leader of the map journal, or else the first voter that is up. If that voter hangs or runs an older
 release, the next one acts too, and only one map is chosen.
 

@@ -16,7 +16,7 @@ from dfs.env import Buffer
 
 BLOCK_BITS = 512
 BLOCK_BYTES = BLOCK_BITS // 8
-BITS_PER_KEY = 12  # unless told otherwise; `filters` divides them among the levels
+BITS_PER_KEY = 12  # the default; `filters` divides them among the levels
 
 DIGEST_BYTES = 12
 
@@ -29,12 +29,12 @@ KeyHash = tuple[int, int]  # (chooses the block, mask within it)
 
 
 def digest(key: bytes) -> bytes:
-    """The 12 bytes that say everything a filter needs to know of a key."""
+    """Return the 12-byte hash from which a filter derives a key's block and bits."""
     return blake2b(key, digest_size=DIGEST_BYTES).digest()
 
 
 def key_hash(key: bytes) -> KeyHash:
-    """The same, ready to test filters with."""
+    """Return a key's hash in the form that tests a filter: (block selector, mask)."""
     a, b, c, d, e, f, g, h, n = _unpack(blake2b(key, digest_size=DIGEST_BYTES).digest())
     low = _LOW
     high = _HIGH

@@ -35,12 +35,12 @@ class BlockCache:
         return entry[1]
 
     def peek(self, key: int) -> Any:
-        """The block, or None; counts and moves nothing."""
+        """Return the block or None, without counting a hit or promoting the block."""
         entry = self._young.get(key) or self._old.get(key)
         return None if entry is None else entry[1]
 
     def put(self, key: int, size: int, block: Any) -> None:
-        """Keep a block of about `size` bytes that was missing; none over half of the budget."""
+        """Cache a block of about `size` bytes after a miss, unless it exceeds half the budget."""
         self.misses += 1
         if size <= self._half:
             self._put(key, (size, block))

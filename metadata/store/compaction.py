@@ -95,9 +95,9 @@ def merge_tables(
 ) -> Result:
     """Merge runs (tables, losses), newest first, from key `start` on, into one table.
 
-    Stops when the table is full and says where to go on.  A key in a lost range of a newer run is
-    left out: its newest value is unknown, an older one would be wrong.  A damaged input raises
-    `Corrupt` whose detail is the table's name.
+    The merge stops when the table is full, and returns the key at which to resume. It omits keys in
+    a lost range of a newer run, because an older value could be wrong. A damaged input raises
+    `Corrupt` with the table's name as its detail.
     """
     disk = disk_at(root)
     cursors = []
@@ -128,7 +128,7 @@ class _Cursor:
                 raise Corrupt(str(e), meta.name) from e
 
     def fill(self) -> bool:
-        """Have at least one item at hand; False at the end of the run."""
+        """Buffer at least one item. Return False at the end of the run."""
         while self.at >= len(self.keys):
             block = next(self._blocks, None)
             if block is None:
@@ -147,10 +147,10 @@ class _Cursor:
 
 
 def _merge(cursors: list[_Cursor]) -> Iterator[tuple[bytes, Value]]:
-    """Items of all cursors in key order; of equal keys the one of the last cursor (the newest).
+    """Merge the cursors' items in key order. For equal keys, the last (newest) cursor wins.
 
-    In rounds: up to the smallest last key at hand everything is known, so that stretch is put in
-    one dict, oldest first, and sorted; a heap would cost three times as much per key.
+    All keys up to the smallest buffered last key are known. Each such stretch is put in one dict,
+    oldest first, and sorted. A heap would cost three times as much per key.
     """
     while True:
         cursors = [c for c in cursors if c.fill()]

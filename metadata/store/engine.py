@@ -77,7 +77,7 @@ class Store:
 
     @property
     def failed(self) -> str:
-        """Why the store takes no more writes; "" if it does."""
+        """The reason why the store refuses writes, or "" if it accepts them."""
         return str(self._state.log.failed or "")
 
     def close(self) -> None:
@@ -124,13 +124,13 @@ class Store:
         await self.batch([(key, value, expiry.after(self._state.env.clock, ttl))])
 
     async def sync(self) -> None:
-        """Return when everything that reads see is durable; free when it is already."""
+        """Wait until everything that reads can see is durable. This is free if it already is."""
         await self._state.log.sync()
 
     async def _append_deletes(self, payload: bytes) -> None:
-        """Append to the log, on a full disk with the space of the reserve.
+        """Append deletes to the log, and release the reserve if the disk is full.
 
-        When merges have that, wait until they give back what they replace.
+        If the reserve is already in use, merge or flush to free space.
         """
         state = self._state
         for _ in range(FREED):
@@ -147,7 +147,7 @@ class Store:
         state.log.append(payload)
 
     async def _retried(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Do it, on a full disk once more with the space of the reserve."""
+        """Run `work`. If the disk is full, release the reserve and run it once more."""
         try:
             await work()
         except DiskFull:
@@ -155,7 +155,7 @@ class Store:
                 raise
         else:
             return
-        # Out here the error is gone, and with its frames the removed tables that they hold open.
+        # Retry outside `except`, because the error's frames keep removed tables open.
         await self._state.reserve.release()
         await work()
 
@@ -185,7 +185,7 @@ class Store:
             return True
 
     async def flush(self) -> None:
-        """Put everything that is in memory into tables."""
+        """Write all memtables to tables."""
         await self._retried(self._flush)
 
     async def _flush(self) -> None:
@@ -206,12 +206,12 @@ class Store:
         return await self._maintenance.verify()
 
     async def verify_step(self) -> bool:
-        """Like `verify` for the table after `verify_cursor`; True when a round is complete."""
+        """Like `verify`, for the table after `verify_cursor`. Return True at the end of a pass."""
         return await self._maintenance.verify_step()
 
     @property
     def verify_cursor(self) -> str:
-        """Where the next `verify_step` goes on; set it to resume a round after a restart."""
+        """The position of `verify_step`. Set it to resume a pass after a restart."""
         return self._maintenance.verify_cursor
 
     @verify_cursor.setter
@@ -238,10 +238,10 @@ class Store:
         end: bytes = b"",
         skip_lost: bool = False,
     ) -> list[Item]:
-        """Up to `limit` items whose keys start with `prefix` and are greater than key `after`.
+        """Return up to `limit` items with the `prefix`, above key `after` and below key `end`.
 
-        They are below key `end` if that is given.  Raises `Corrupt` when damage hides any of the
-        part that was looked at; with `skip_lost` goes around, see `lost`.
+        Raises `Corrupt` if damage hides part of the scanned range. `skip_lost` skips such parts,
+        which `lost` lists.
         """
         start, stop = bounds(prefix, after, end)
         return self._state.reader.scan(start, stop, limit, skip_lost=skip_lost)
@@ -254,14 +254,14 @@ class Store:
         *,
         skip_lost: bool = False,
     ) -> Iterator[Item]:
-        """All such items on a snapshot of now, whatever is written meanwhile; see `scan`.
+        """Like `scan` without a limit, on a snapshot that later writes do not change.
 
-        Holds one block per run in memory, and the snapshot until it is exhausted or dropped.
+        The iterator holds the snapshot, and one block per run, until it is exhausted or dropped.
         """
         return self.snapshot().iterate(prefix, after, end, skip_lost=skip_lost)
 
     def snapshot(self) -> StoreSnapshot:
-        """A consistent view of now; costs a copy of the memtable's dict if there were writes.
+        """Return a consistent view of the store. This copies the memtable's dict if it changed.
 
         Raises `Busy` when open snapshots hold more memory than `snapshot_bytes`.
         """
@@ -276,14 +276,14 @@ class Store:
 
     @property
     def errors(self) -> list[str]:
-        """What went wrong since the store was opened."""
+        """The errors since the store was opened."""
         return list(self._state.errors)
 
     def lost(self, first: bytes = b"", last: bytes | None = None) -> list[Loss]:
-        """What damage hides of the keys in [first, last): (first key, end, table), ascending.
+        """Return the lost ranges in [first, last) as ascending (first key, end, table).
 
-        Keys that were written again since are listed too; they read well.  None is the end of the
-        key space; an empty table name means that the damage is older than the record of names.
+        The ranges may include keys that were rewritten since and are readable. None means the end
+        of the key space. The table name is empty if the loss predates the recording of names.
         """
         return sorted(union(clip((x for r in self._state.runs for x in r.lost), first, last)))
 
@@ -298,7 +298,7 @@ class Store:
     def on_damage(self, listener: OnLoss) -> None:
         """Call `listener(first key, end, table)` for every loss found from now on.
 
-        It runs in the middle of a read, so it must only take note; `lost` has the earlier ones.
+        It runs in the middle of a read, so it may only record the loss. `lost` has earlier ones.
         """
         self._state.listeners.append(listener)
 

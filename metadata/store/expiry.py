@@ -19,7 +19,7 @@ def seconds(clock: Clock) -> int:
 
 
 def after(clock: Clock, ttl: float) -> int:
-    """The second at which something has lived for at least `ttl` seconds; `InvalidArgument`."""
+    """Return the first whole second at least `ttl` seconds ahead. Raises `InvalidArgument`."""
     if not 0 < ttl < 1 << 40:
         raise InvalidArgument(f"a time to live of {ttl!r} seconds; give a positive number")
     return ceil(clock.time_ns() / 1e9 + ttl)

@@ -17,7 +17,7 @@ LN2_SQUARED = log(2) ** 2
 
 
 def allocate(entries: Sequence[int], memory_bits: float) -> list[float]:
-    """Bits per key of runs with so many entries, together about `memory_bits`."""
+    """Return the bits per key for runs of these sizes, for a total of about `memory_bits`."""
     sizes = [max(1, n) for n in entries]
     wanted = min(memory_bits, BITS_PER_KEY * sum(sizes))
     low, high = 0.0, MAX_BITS * LN2_SQUARED + log(max(sizes, default=1))

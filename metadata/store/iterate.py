@@ -80,7 +80,7 @@ class _RunCursor:
 def _blocks(
     run: SortedRun, start: bytes, end: bytes, fetch: Fetch, report: Report
 ) -> Iterator[Block]:
-    """Blocks of a run with keys in [start, end), the first and last cut; bad ones are reported."""
+    """Yield a run's blocks, trimmed to [start, end), and report the damaged ones."""
     for table in run.tables[max(0, bisect_right(run.first_keys, start) - 1) :]:
         if end and table.meta.first >= end:
             return
@@ -110,12 +110,12 @@ def _blocks(
 
 
 def caching(cache: BlockCache) -> Fetch:
-    """Blocks by way of the cache, which keeps them: for short scans."""
+    """Return a block reader that fills the cache, for short scans."""
     return lambda table, i: cache.get(table.base + i) or table.cached_block(i, cache)
 
 
 def passing(cache: BlockCache) -> Fetch:
-    """Blocks from the cache if they are there, else past it: a long walk would empty it."""
+    """Return a block reader that uses the cache but does not fill it, for long scans."""
 
     def fetch(table: SSTable, i: int) -> Block:
         block: Block | None = cache.peek(table.base + i)
@@ -136,20 +136,20 @@ def stretches(
     want: int = CHUNK,
     skip_lost: bool = False,
 ) -> Iterator[list[Item]]:
-    """Items in [start, end) in key order, a stretch at a time; an empty `end` is no end.
+    """Yield the items in [start, end) in key order, in stretches. An empty `end` means no limit.
 
-    Sources are newest first.  `want` is how many items the caller takes at least, `now` the time in
-    seconds that decides what has expired.  Raises `Corrupt` at the first lost range, after
-    everything before it; with `skip_lost` goes around.
+    Sources are newest first. `want` is the least number of items that the caller will take, and
+    `now` is the time for expiry, in seconds. The first lost range raises `Corrupt` after all
+    earlier items, unless `skip_lost` is set.
     """
     errors: list[Corrupt] = []
 
-    def tell(run: SortedRun, table: SSTable, error: Corrupt) -> Corrupt:
+    def on_damage(run: SortedRun, table: SSTable, error: Corrupt) -> Corrupt:
         errors.append(report(run, table, error))
         return errors[-1]
 
     cursors: list[_MemtableCursor | _RunCursor] = [
-        _RunCursor(_blocks(run, start, end, fetch, tell), list(runs[:i]))
+        _RunCursor(_blocks(run, start, end, fetch, on_damage), list(runs[:i]))
         for i, run in enumerate(runs)
     ]
     cursors.reverse()  # oldest first: later updates of a dict win
@@ -158,8 +158,8 @@ def stretches(
     while True:
         cursors = [c for c in cursors if c.fill()]
         bound = min([c.keys[-1] for c in cursors]) if cursors else None
-        told = end if bound is None else bound + b"\0"
-        damaged = any(run.lost and run.is_lost(at, told) for run in runs)
+        stretch_end = end if bound is None else bound + b"\0"
+        damaged = any(run.lost and run.is_lost(at, stretch_end) for run in runs)
         merged: dict[bytes, Value] = {}
         for c in cursors:
             to = bisect_right(c.keys, bound, c.at)  # type: ignore[type-var]  # None: no cursors
@@ -184,11 +184,11 @@ def stretches(
             yield _alive(merged, now)
         if bound is None:
             return
-        at = told
+        at = stretch_end
 
 
 def _alive(merged: dict[bytes, Value], now: int) -> list[Item]:
-    """What is neither deleted nor expired, sorted."""
+    """Return the items that are neither deleted nor expired, sorted."""
     items = [(k, v) for k in sorted(merged) if (v := merged[k]).__class__ is bytes]
     if len(items) < len(merged) and any(v.__class__ is tuple for v in merged.values()):
         for key, value in merged.items():

@@ -31,12 +31,12 @@ def is_own(own: bytes, start: bytes, end: bytes) -> bool:
 
 
 def rows_of(memtable: Memtable, own: bytes) -> list[Pair]:
-    """The own rows of a memtable that has them all; what it deletes no other source can show."""
+    """Return the own rows of a memtable that has them all. Its deletions hide nothing."""
     return [(k, v) for k, v in memtable.data.items() if k[0] in own and v is not None]
 
 
 def gather(memtables: Sequence[Memtable], own: bytes) -> list[Pair] | None:
-    """All own rows, if the memtables (newest first) have them; None: some may be in tables."""
+    """Collect the own rows from memtables, newest first. None means that some may be in tables."""
     found: dict[bytes, Value] = {}
     for memtable in memtables:
         for key, value in memtable.data.items():
@@ -48,7 +48,7 @@ def gather(memtables: Sequence[Memtable], own: bytes) -> list[Pair] | None:
 
 
 def size(rows: Sequence[Pair]) -> int:
-    """Bytes that rows take in a memtable, about."""
+    """Estimate the bytes that rows take in a memtable."""
     memtable = Memtable([])
     memtable.apply(rows)
     return memtable.bytes

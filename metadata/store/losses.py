@@ -32,5 +32,5 @@ def without(losses: Iterable[Loss], start: bytes, end: bytes | None) -> tuple[Lo
 
 
 def union(losses: Iterable[Loss]) -> tuple[Loss, ...]:
-    """Each once, in the order of first appearance."""
+    """Remove duplicate losses, and keep the order of first appearance."""
     return tuple(dict.fromkeys(losses))

@@ -47,7 +47,7 @@ class _Size:
 
 
 def _shares(meta: TableMeta, expired: int) -> Iterator[policy.KeyShare]:
-    """The entries of a table by kind; all are one kind where no more is known."""
+    """Return a table's statistics by kind of key, or as a single kind if it has none."""
     kind = meta.first[0] if meta.first[:1] == meta.last[:1] != b"" else -1
     whole = (kind, meta.entries - meta.tombstones, meta.plain, meta.tombstones)
     yield from (policy.KeyShare(*s) for s in meta.shares or (whole,))
@@ -75,8 +75,8 @@ class Maintenance:
     async def _loop(self, name: str, step: Callable[[], Awaitable[bool]]) -> None:
         pause = 0.0
         while True:
-            # Only the words of an error are kept: its frames hold tables that may have been removed
-            # meanwhile, open, and so the space that a full disk waits for.
+            # Keep only the error's text. Its frames may hold removed tables open, and with them the
+            # space that a full disk needs.
             failure, full, busy = "", False, False
             try:
                 busy = await step()
@@ -103,13 +103,13 @@ class Maintenance:
         return s.reserve.missing or any(t.meta.expiring for r in s.runs for t in r.tables)
 
     def _expired(self) -> int:
-        """What expires at this second or before may be destroyed."""
+        """Return the latest expiry time, in seconds, at which a value may be destroyed."""
         return max(0, self._s.now() - self._s.options.expiry_grace)
 
     def _target(
         self, merged: Sequence[SortedRun], entries: int, *, drop: bool, expired: int
     ) -> TableSpec:
-        """How to write a table of `entries` that takes the place of runs, none for a flush."""
+        """Return the spec for a table of `entries` that replaces some runs (none for a flush)."""
         s = self._s
         others = [sum(t.meta.entries for t in r.tables) for r in s.runs if r not in merged]
         memory = s.options.index_bytes * 8 / FILTER_SHARE
@@ -137,7 +137,7 @@ class Maintenance:
             return True
 
     async def rule_own_durable(self) -> None:
-        """The next segment has all own rows, and is durable before those of a memtable go."""
+        """Sync the next segment, which has all own rows, before older segments are removed."""
         if self._s.own:
             await self._s.log.sync()
 
@@ -158,7 +158,7 @@ class Maintenance:
         except StoreFailed:
             raise
         except DfsError as e:
-            # The segments are damaged, or the process dies on them: what they hold is in memory.
+            # The segments are damaged or crash the worker process, so flush from memory instead.
             s.note(f"flush from the log failed, flushing from memory: {e}")
             try:
                 result, _ = await s.env.disk.run(
@@ -170,20 +170,20 @@ class Maintenance:
         return self._count(result)
 
     def _remove_output(self, name: str) -> None:
-        """Give back what a failed job has written of its table, before its error is passed on.
+        """Remove the partial table of a failed job, before its error propagates.
 
-        Without an await: what waits while an error is handled keeps it, as the context of whatever
-        is raised inside, until the garbage collector comes; and the error keeps tables open.
+        This must not await. An await while an error is handled can keep the error alive, as the
+        context of other exceptions, until Python collects it. The error keeps tables open.
         """
         disk = self._s.env.disk
-        with contextlib.suppress(DfsError):  # the first error is the one to tell
+        with contextlib.suppress(DfsError):  # report the first error instead
             disk.unlink(f"{self._s.prefix}/{name}")
 
     @contextlib.contextmanager
     def _or_remove(self, meta: TableMeta | None) -> Iterator[None]:
-        """Remove a table that finds no room to be named in the manifest.
+        """Remove a new table if the disk is too full for the manifest that lists it.
 
-        After another error it may be named: it stays, and recovery removes it if it is not.
+        After any other error the manifest may list it, so it stays. Recovery removes it otherwise.
         """
         try:
             yield
@@ -267,13 +267,13 @@ class Maintenance:
     async def _merge_step(
         self, inputs: list[SortedRun], merged: list[SortedRun], start: bytes, *, drop: bool
     ) -> tuple[TableMeta | None, bytes | None]:
-        """One table of a merge, from key `start` on; and where the next one begins."""
+        """Write one table of a merge from key `start` on. Also return where to resume."""
         s = self._s
         metas = [t.meta for r in inputs for t in r.tables]
         expired = self._expired() if any(m.expiring for m in metas) else 0
         entries = sum(t.meta.entries for r in merged for t in r.tables)
         target = self._target(merged, entries, drop=drop, expired=expired)
-        room = s.env.disk.usage()[1] // (2 * len(inputs) + 2)
+        affordable = s.env.disk.usage()[1] // (2 * len(inputs) + 2)
         try:
             result, rest = await s.env.processes.run(
                 f"{JOBS}merge_tables",
@@ -281,7 +281,7 @@ class Maintenance:
                 s.prefix,
                 tuple((tuple(tuple(t.meta) for t in r.tables), r.lost) for r in inputs),
                 start,
-                min(s.options.table_bytes, max(MIN_TABLE, room)),
+                min(s.options.table_bytes, max(MIN_TABLE, affordable)),
                 tuple(target),
             )
         except DfsError as e:
@@ -332,7 +332,7 @@ class Maintenance:
         news = [x for x in lost if x not in run.lost]
 
         def change(runs: list[SortedRun]) -> list[SortedRun]:
-            # What the salvage could read after all (a passing read error) is not lost.
+            # Ranges that the salvage could read had a transient error, and are not lost.
             known = [x for x in run.lost if x not in s.damaged[name]]
             new = SortedRun(run.level, tables, union((*known, *lost)))
             return [new if r is run else r for r in runs]
@@ -382,7 +382,7 @@ class Maintenance:
         return True
 
     async def _check(self, table: SSTable) -> list[str]:
-        """Read a table; what is bad counts as lost at once, as when a read had met it."""
+        """Read a whole table, and mark its bad blocks as lost, as a failed read would."""
         s = self._s
         bad = await s.env.processes.run(
             f"{JOBS}check_table", s.env.disk.path(), s.prefix, tuple(table.meta)
@@ -395,7 +395,7 @@ class Maintenance:
         return []
 
     def _mark(self, run: SortedRun, table: SSTable, block: int, why: str) -> bool:
-        """Let the keys of a bad block be lost; whether any of them is in use here."""
+        """Mark the keys of a bad block as lost, and return whether this run uses any of them."""
         try:
             if block >= 0 and table.range_of(block)[1] <= table.meta.first:
                 return False
@@ -421,12 +421,12 @@ def _replace(
     *,
     last: bool,
 ) -> list[SortedRun]:
-    """Put what a merge has left of its inputs, and after it its output, in the inputs' place.
+    """Replace a merge's inputs by their unmerged remainders, followed by its output.
 
-    The order among them means nothing, their keys are disjoint; this one keeps levels ascending.
-    Flushes may have added newer runs meanwhile.  A finished output joins the run after it if that
-    is of its level and disjoint too: the rest of a merge that was interrupted, or data that came in
-    key order and needs no merging.
+    Their keys are disjoint, so any order is correct, but this one keeps the levels ascending.
+    Flushes may have added newer runs meanwhile. A finished output joins the next run if that has
+    the same level and disjoint keys. That happens after an interrupted merge, and for data that was
+    written in key order.
     """
     i = runs.index(merged[0])
     older = runs[i + len(merged) :]

@@ -43,7 +43,7 @@ class Manifest(NamedTuple):
 
 
 def encode(manifest: Manifest) -> bytes:
-    """Bytes of the file; the shares of tables are in these."""
+    """Encode the manifest file."""
     runs = tuple((r.level, tuple(m[:_META] for m in r.tables), r.lost) for r in manifest.runs)
     payload = pack((*manifest[:3], runs, manifest.quarantined))
     return _HEADER.pack(MAGIC, VERSION, crc32(payload)) + payload
@@ -82,9 +82,9 @@ def decode(data: bytes, path: str) -> Manifest:
 
 
 def read(disk: Disk, prefix: str) -> Manifest | None:
-    """The manifest of a store, None where there has never been a store.
+    """Read the manifest, or return None if the store was never created.
 
-    Raises `Corrupt` when it is unreadable, or absent where tables or segments are, or were.
+    Raises `Corrupt` if it is unreadable, or missing although the store has or had data files.
     """
     name = f"{prefix}/MANIFEST"
     if disk.exists(name):
@@ -105,12 +105,12 @@ def read(disk: Disk, prefix: str) -> Manifest | None:
 
 
 def made(prefix: str) -> str:
-    """Name of the file that says, beside a store's directory, that there is a store."""
+    """Return the name of the marker file, beside the directory, that shows a store was created."""
     return f"{prefix}.made"
 
 
 def note_made(disk: Disk, prefix: str) -> None:
-    """Make that file, if it is not there: a store that vanishes later is not begun anew."""
+    """Create the marker file if needed, so that a vanished store is not recreated empty."""
     if not disk.exists(made(prefix)):
         with suppress(DiskFull):  # then the next start makes it
             disk.write_atomic(made(prefix), MAGIC)

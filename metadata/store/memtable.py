@@ -57,7 +57,7 @@ class Memtable:
         return self._sorted
 
     def copy(self) -> "Memtable":
-        """The state of now, for a snapshot."""
+        """Copy the current state, for a snapshot."""
         other = Memtable(self.segments)
         other.data = self.data.copy()
         other.bytes = self.bytes

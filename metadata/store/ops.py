@@ -15,10 +15,7 @@ Op = Put | PutUntil | Delete | tuple[bytes, bytes | None]
 
 
 def measure(ops: Sequence[Op]) -> tuple[Sequence[tuple[bytes, Value]], int, int]:
-    """The operations as the memtable takes them, bytes of keys and values, number of puts.
-
-    Raises `InvalidArgument`.
-    """
+    """Return (memtable operations, total bytes, number of puts). Raises `InvalidArgument`."""
     pairs: Sequence[Any] = ops
     try:
         size, puts = _sizes(ops)

@@ -27,7 +27,7 @@ class LsmOptions:
     )
     expiry_grace: int = 3600  # seconds after its expiry before a merge may destroy a value
     compression: int = 1  # zstd level; 0 stores blocks plain
-    own: bytes = b""  # first bytes of keys that damaged tables must not hide, see `own`
+    own: bytes = b""  # first bytes of keys that damaged tables must not hide (`local_rows`)
     background: bool = True  # False: `run` only flushes and repairs, nothing is merged
 
     def __post_init__(self) -> None:
@@ -38,6 +38,6 @@ class LsmOptions:
 
     @property
     def memory_bytes(self) -> int:
-        """What memtables, snapshots, cache, indexes and filters take together, at most."""
+        """The upper bound on the memory of memtables, snapshots, cache, indexes and filters."""
         memtables = self.memtable_bytes * (self.max_frozen + 2)
         return memtables + self.snapshot_bytes + self.cache_bytes + self.index_bytes

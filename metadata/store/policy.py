@@ -52,7 +52,7 @@ def everything(runs: Sequence[Sized]) -> MergePlan:
 
 
 def add_up(shares: Iterable[KeyShare]) -> list[KeyShare]:
-    """One share of each kind."""
+    """Sum the shares by kind."""
     sums: dict[int, KeyShare] = {}
     for kind, *numbers in shares:
         _, values, size, deletions = sums.get(kind, (kind, 0, 0, 0))
@@ -61,12 +61,12 @@ def add_up(shares: Iterable[KeyShare]) -> list[KeyShare]:
 
 
 def dead_bytes(shares: Iterable[KeyShare]) -> int:
-    """Bytes of entries that the deletions delete, about."""
+    """Estimate the bytes of the entries that deletions hide."""
     return sum(s.bytes * min(s.deletions, s.values) // max(1, s.values) for s in add_up(shares))
 
 
 def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> MergePlan | None:
-    """The next merge, None if there is nothing to do; `need`: the disk is filling up."""
+    """Return the next merge, or None. `need` means that the disk is filling up."""
     shares = add_up(s for r in runs for s in r.shares)
     deletions = sum(s.deletions for s in shares)
     if deletions > FEW and (

@@ -40,13 +40,13 @@ class IndexBudget:
     __slots__ = ("_budget", "_loaded", "bytes")
 
     def __init__(self, budget: int) -> None:
-        """At most `budget` bytes, but always the one in use."""
+        """Keep at most `budget` bytes, but never evict the index that is in use."""
         self._budget = budget
         self._loaded: dict[ref[SSTable], int] = {}
         self.bytes = 0
 
     def loaded(self, table: SSTable, size: int) -> None:
-        """Count the index of a table, and drop others'; it is the table's `on_load`."""
+        """Account for a table's index, and evict others if needed. It is the table's `on_load`."""
         self._loaded[ref(table, self._gone)] = size
         self.bytes += size
         while self.bytes > self._budget and len(self._loaded) > 1:
@@ -122,7 +122,7 @@ class StoreReader:
         return Corrupt(f"{error}; the table is quarantined")
 
     def _alive(self, value: Any) -> bytes | None:
-        """The bytes of a value that expires, None if it has."""
+        """Return the bytes of a value with an expiry time, or None if it has expired."""
         data: bytes
         data, expires = value
         return data if expires > self._now() else None
@@ -153,7 +153,7 @@ class StoreReader:
         skip_lost: bool = False,
         keep: bool = False,
     ) -> Iterator[list[Item]]:
-        """Like `scan` without a limit, piece by piece; `keep`: the blocks go to the cache."""
+        """Like `scan` without a limit, in stretches. With `keep`, the blocks are cached."""
         return iterate.stretches(
             self.memtables,
             () if is_own(self._own, start, end) else self.runs,

@@ -25,7 +25,7 @@ def _noise() -> bytes:
 
 
 def _piece(number: int) -> bytes:
-    """A piece like no other, also for a file system that looks for equal blocks."""
+    """Return a unique piece of the file, which a file system cannot deduplicate."""
     start = number * 977 % PIECE
     return _noise()[start:] + _noise()[:start]
 
@@ -41,7 +41,7 @@ class Reserve:
     __slots__ = ("_bytes", "_disk", "_held", "_path", "_prefix")
 
     def __init__(self, disk: Disk, prefix: str, size: int) -> None:
-        """Of `size` bytes in directory `prefix`; 0: there is none, and none is missing."""
+        """Reserve `size` bytes in the directory `prefix`. A size of 0 disables the reserve."""
         self._disk = disk
         self._prefix = prefix
         self._path = reserve_name(prefix)
@@ -50,7 +50,7 @@ class Reserve:
 
     @property
     def missing(self) -> bool:
-        """Whether the disk was too full to hold it, or still is."""
+        """Whether the reserve is configured but not currently on the disk."""
         return self._bytes > 0 and not self._held
 
     @property
@@ -59,7 +59,7 @@ class Reserve:
         return self._held
 
     async def restore(self) -> None:
-        """Set the space aside if it is not and there is room."""
+        """Recreate a missing reserve if the disk has enough space."""
         if self.missing and self._disk.usage()[1] >= 2 * self._bytes - self._present():
             self._held = await self._disk.run(self._fill)
 
@@ -74,7 +74,7 @@ class Reserve:
             while (left := self._bytes - (size := file.size())) > 0:
                 file.append([_piece(size // PIECE)[:left]])
             file.fdatasync()
-        except (DiskFull, StoreFailed):  # some media say only when they are synced that they are
+        except (DiskFull, StoreFailed):  # some media report a full disk only on sync
             self._disk.unlink(self._path)
             return False
         finally:

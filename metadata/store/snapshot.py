@@ -58,7 +58,7 @@ class StoreSnapshot:
         return _items(self._open(), start, stop, skip_lost)
 
     def close(self) -> None:
-        """Let go of everything; iterators that are under way go on.  Fine to call twice."""
+        """Release the snapshot. Running iterators continue, and a second call does nothing."""
         self._reader = None
 
     def __enter__(self) -> Self:

@@ -69,7 +69,7 @@ class StoreState:
             self.quarantine(name, why)
 
     def now(self) -> int:
-        """Seconds since the epoch, as this node's clock tells them."""
+        """Return this node's wall-clock time in seconds."""
         return expiry.seconds(self.env.clock)
 
     def _reader(self) -> StoreReader:
@@ -77,7 +77,7 @@ class StoreState:
         return StoreReader(memtables, self.runs, self.cache, self.on_damage, self.now, self.own)
 
     def _count(self) -> None:
-        """Let tables count their reads for the level they are in, and their indexes here."""
+        """Connect each table to the read counters of its level and to the index budget."""
         for run in self.runs:
             reads = self.reads.setdefault(run.level, FilterReads())
             for table in run.tables:
@@ -85,12 +85,12 @@ class StoreState:
                 table.on_load = self.indexes.loaded
 
     def refresh(self) -> None:
-        """Read from the present memtables and runs from now on, and look for work."""
+        """Switch reads to the current memtables and runs, and wake the background tasks."""
         self.reader = self._reader()
         self.wake()
 
     def snapshot(self) -> StoreReader:
-        """A reader of the state of now that later writes, merges and the clock do not change.
+        """Return a reader of the current state that writes, merges and expiry do not change.
 
         Raises `Busy` when snapshots hold more than `snapshot_bytes` of memory.
         """
@@ -107,17 +107,17 @@ class StoreState:
     # -- own rows and the memtable
 
     def is_full(self) -> bool:
-        """Whether the memtable is to be frozen, for its own size or that of its log.
+        """Whether the memtable or its log has grown large enough for a freeze.
 
-        What is put and deleted again and again takes no memory, but the log has it all.
+        Repeated writes of one key take no more memory, but the log keeps all of them.
         """
         logged = self.log.written - self.since
         return self.memtable.bytes >= self.limit or logged >= LOG_SHARE * self.limit
 
     def keep_own(self) -> None:
-        """Have all own rows in the memtable from now on; of an older store they are in tables.
+        """Keep all own rows in the memtable. An older store has them in tables, which are read.
 
-        Raises `Corrupt` when those are damaged, and what appending to the log raises.
+        Raises `Corrupt` if those tables are damaged, and the errors of appending to the log.
         """
         own = self.options.own
         found = own_rows.gather((self.memtable, *self.frozen), own)
@@ -140,9 +140,9 @@ class StoreState:
         self.memtable.apply(rows)
 
     async def freeze(self) -> None:
-        """Put the memtable aside for a flush; the next one begins with the own rows.
+        """Freeze the memtable for a flush, and start a new one with the own rows.
 
-        Raises `DiskFull` when there is no room for these; then nothing has changed.
+        Raises `DiskFull`, and changes nothing, if the own rows do not fit on the disk.
         """
         number = await self.log.rotate()  # switches segments just before it returns: no await here
         memtable = self.memtable
@@ -163,7 +163,7 @@ class StoreState:
         self.refresh()
 
     def _copied(self) -> Memtable:
-        """A copy of the memtable, the last one if nothing was written since."""
+        """Return a copy of the memtable. The last copy is reused if nothing was written since."""
         at = self.log.written
         if self._copy is not None and self._copy[1]() is self.memtable and self._copy[2] == at:
             last = self._copy[0]()
@@ -204,7 +204,7 @@ class StoreState:
         self.note(why)
 
     def on_damage(self, run: SortedRun, table: SSTable, block: int | None, error: Corrupt) -> None:
-        """A read met a bad block (None: the whole table): its keys are lost from now on."""
+        """Mark the keys of a bad block as lost. A block of None means the whole table."""
         meta = table.meta
         first, last = (meta.first, meta.last + b"\0") if block is None else table.range_of(block)
         lost = first, last, meta.name
@@ -225,7 +225,7 @@ class StoreState:
     # -- changes of the manifest
 
     def table_name(self) -> str:
-        """A name for a new table, never used before, whatever an interrupted job left."""
+        """Return a table name that is unique, even among the leftovers of interrupted jobs."""
         number = self.next_table
         self.next_table += 1
         return f"{number:08d}-{self.env.random.getrandbits(32):08x}.sst"

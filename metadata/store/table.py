@@ -123,7 +123,7 @@ class SSTable:
         return index
 
     def learn(self) -> None:
-        """Read the shares of kinds of keys, if the table has any; raises `Corrupt`."""
+        """Load the table's statistics by kind of key, if it has any. Raises `Corrupt`."""
         at, _, filter_at, filter_length, _ = self._footer()
         start = filter_at + filter_length
         if start < at:
@@ -200,10 +200,10 @@ class SSTable:
         return max(first_keys[i], self.meta.first), end
 
     def find(self, key: bytes, hashed: list[bloom.KeyHash], cache: BlockCache) -> Any:
-        """The value (None: deleted) or `MISSING`; raises `Corrupt`.
+        """Return the value, None for a deletion, or `MISSING`. Raises `Corrupt`.
 
-        The filter is asked only when it may save reading a block.  `hashed` is empty or has the
-        key's hash, and has it after the first filter was asked.  The key is not below `meta.first`.
+        The filter is tested only if that may save a block read. `hashed` caches the key's hash
+        between tables, and starts empty. The key must not be below `meta.first`.
         """
         index = self.index or self.load()
         i = bisect_right(index.first_keys, key) - 1
@@ -229,7 +229,7 @@ class SSTable:
         return values[at] if at < len(keys) and keys[at] == key else MISSING
 
     def cached_block(self, i: int, cache: BlockCache) -> Block:
-        """Block `i` by way of the cache."""
+        """Return block `i` through the cache."""
         block: Block | None = cache.peek(self.base + i)
         if block is None:
             block, plain = self._block(i)
@@ -237,7 +237,7 @@ class SSTable:
         return block
 
     def scan(self, start: bytes) -> Iterator[Block]:
-        """Keys and values from `start` on, block by block, past the cache; see `block`."""
+        """Yield the keys and values from `start` on, block by block, bypassing the cache."""
         start = max(start, self.meta.first)
         for n in range(self.first_block(start), len(self.load().first_keys)):
             keys, values = self.block(n)

@@ -115,7 +115,7 @@ class WriteAheadLog:
         self._broken.set()
 
     async def wait_failed(self) -> StoreFailed:
-        """Return why the log takes no more writes, once that is so."""
+        """Wait until the log refuses writes, and return the reason."""
         await self._broken.wait()
         return self.failed or StoreFailed()
 
@@ -201,7 +201,7 @@ class UnprovenTail(NamedTuple):
     end: int
 
     def missing(self, proof: int) -> bool:
-        """Whether it is unproven still when the log was durable up to `proof` once."""
+        """Whether this tail is still unproven, given that the log was durable up to `proof`."""
         return proof < self.end or proof <= self.start
 
 
@@ -332,7 +332,7 @@ def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered
 
 
 def _tail(found: Recovered, data: bytes, proven: int) -> UnprovenTail:
-    """What is good of a segment but not proven; all of it if its header is not."""
+    """Return a segment's intact but unproven bytes. With an unproven header, that is all of it."""
     number, base, end = found.number, found.base, found.end
     if found.bad and not found.batches:
         return UnprovenTail(number, 0, b"", base, end)  # `cut` makes it anew
@@ -342,10 +342,10 @@ def _tail(found: Recovered, data: bytes, proven: int) -> UnprovenTail:
 
 
 def cut(disk: Disk, prefix: str, first: int, last: Recovered) -> int:
-    """Make a torn tail as if it had never been written; returns the bytes dropped.
+    """Truncate a torn tail, make all replayed records durable, and return the bytes dropped.
 
-    Everything that was replayed is durable then: a process that was killed leaves records that only
-    the page cache holds, and one whose sync failed leaves records that no later sync would write.
+    A killed process leaves records that exist only in the page cache. A process whose sync failed
+    leaves records that no later sync would write.
     """
     dropped = 0
     for number in reversed(numbers(disk, prefix)):

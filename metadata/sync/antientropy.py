@@ -92,7 +92,7 @@ class AntiEntropy:
         return found.get(peer, [])
 
     def peers(self, cluster: ClusterMap) -> list[int]:
-        """Nodes with which anything is shared."""
+        """Return the nodes that share a partition with this one."""
         self.shared(cluster, self.me)
         return sorted(node for node in self._shared[1] if node != self.me)
 
@@ -136,12 +136,12 @@ class AntiEntropy:
                 f" {epoch}",
                 cluster.encode(),
             )
-        homes = members(cluster, partition)
-        if table == REGISTERS and (self.me not in homes or sender not in homes):
+        replicas = members(cluster, partition)
+        if table == REGISTERS and (self.me not in replicas or sender not in replicas):
             raise NotHome(
                 f"nodes {self.me} and {sender} are not both replicas of partition {partition} in"
                 f" epoch {cluster.epoch}",
-                homes,
+                replicas,
             )
 
     def _totals(
@@ -235,10 +235,10 @@ class AntiEntropy:
     def listing(
         self, table: int, wants: Sequence[Want], after: bytes, until: bytes, now: int | None
     ) -> tuple[list[Key], bytes]:
-        """Keys of some buckets in (after, until], ascending, and where to go on (b"" = complete).
+        """List the keys of some buckets in (after, until], and the next position (b"" at the end).
 
-        An empty `until` is the end.  Looks at a bounded number of rows.  With `now`, fresh
-        registers have an empty digest.
+        An empty `until` means no limit. One call examines a bounded number of rows. With `now`,
+        recently written registers have an empty digest.
         """
         keys: list[Key] = []
         rows_left, bytes_left = SCAN_ROWS, SCAN_BYTES
@@ -276,7 +276,7 @@ class AntiEntropy:
         )
 
     def read(self, table: int, rows: Sequence[bytes], now: int) -> tuple[list[Item], int]:
-        """A batch of items, and how many of `rows` it answers; some may be gone or held back."""
+        """Return a batch of items, and how many `rows` it covers; absent or withheld ones count."""
         items: list[Item] = []
         size = 0
         for taken, row in enumerate(rows):
@@ -303,10 +303,10 @@ class AntiEntropy:
         push: bool = True,
         kind: Callable[..., Exchange] = Exchange,
     ) -> Steps[ExchangeResult]:
-        """Make this node and `peer` equal in the partitions they share (or in some of them).
+        """Synchronise this node and `peer` in all or some of their shared partitions.
 
-        `forced` does not leave out fresh registers; `kind` makes another kind of exchange.  Raises
-        what calls raise; what was done until then stays done.
+        `forced` includes recently written registers, and `kind` selects the `Exchange` class.
+        Errors of calls propagate, and the progress up to then is kept.
         """
         cluster = self.get_map()
         outcome = ExchangeResult()
@@ -321,9 +321,9 @@ class AntiEntropy:
     def differing(
         self, peer: int, table: int, partitions: Sequence[int] | None = None
     ) -> Steps[Sequence[int]]:
-        """Of the shared partitions, or of `partitions`, those with other digests at `peer`.
+        """Return the shared partitions, or those of `partitions`, whose digests differ at `peer`.
 
-        None as long as the digests of this node are not complete.
+        No partition is returned while this node's digests are incomplete.
         """
         if not self.digests.built(table):
             return ()
@@ -387,7 +387,7 @@ class AntiEntropy:
         return outcome
 
     def rule_vouches(self, partition: int) -> bool:
-        """Whether what this node holds of a partition is all that it must push."""
+        """Whether this node's copy of a partition is complete, so that its push counts."""
         return not self.pull_first.waiting(partition)
 
 

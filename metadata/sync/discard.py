@@ -68,7 +68,7 @@ class Discard(Worker):
         return self.sync.me not in members(cluster, partition)
 
     def foreign(self, cluster: ClusterMap) -> Iterator[tuple[int, int]]:
-        """(table, partition) of what is held here and does not belong here."""
+        """Return the (table, partition) pairs that this node stores but is not a replica of."""
         digests = self.sync.digests
         out = self.sync.me in cluster.out(METADATA)
         for table in TABLES:
@@ -79,7 +79,7 @@ class Discard(Worker):
                     yield table, partition
 
     async def run_once(self) -> int:
-        """Discard what may go now; returns how many rows went."""
+        """Discard the rows that are safe to remove, and return their number."""
         sync = self.sync
         cluster = sync.get_map()
         if not self.rule_complete(cluster):

@@ -32,7 +32,7 @@ class ExchangeResult:
     failed: list[int] = field(default_factory=list)  # those partitions
 
     def add(self, other: "ExchangeResult") -> None:
-        """Sum up."""
+        """Add another result to this one."""
         self.partitions += other.partitions
         self.pulled += other.pulled
         self.pushed += other.pushed
@@ -51,16 +51,16 @@ class ExchangeSide(Protocol):
     def listing(
         self, table: int, wants: Sequence[Want], after: bytes, until: bytes, now: int | None
     ) -> tuple[list[Key], bytes]:
-        """Keys of some buckets, and where to go on."""
+        """See `AntiEntropy.listing`."""
 
     def read(self, table: int, rows: Sequence[bytes], now: int) -> tuple[list[Item], int]:
-        """A batch of items, and how many of `rows` it answers."""
+        """See `AntiEntropy.read`."""
 
     def may_send(self, cluster: ClusterMap, table: int, partition: int, node: int) -> bool:
         """Whether rows of `node` may go to others."""
 
     def holds_back(self, table: int, row: bytes, value: bytes, now: int) -> bool:
-        """Whether a row may be the ghost of a purged register: it is neither given nor merged."""
+        """Whether a row may be a purged entry (a *ghost*), and must not be sent or merged."""
 
 
 class Exchange:
@@ -77,7 +77,7 @@ class Exchange:
         pull: bool,
         push: bool,
     ) -> None:
-        """For the node `node`, by its map; the options are those of `AntiEntropy.exchange`."""
+        """Use the map of `node`. The options are those of `AntiEntropy.exchange`."""
         self.node = node
         self.epoch = cluster.epoch
         self.cluster = cluster
@@ -90,7 +90,7 @@ class Exchange:
         self.outcome = ExchangeResult()
 
     def run(self, partitions: Sequence[int]) -> Steps[ExchangeResult]:
-        """Compare and exchange; partitions with damage on either side are named, not compared."""
+        """Compare and exchange rows. Partitions damaged on either side are reported and skipped."""
         try:
             yield from self._compare(partitions)
         except Corrupt as e:
@@ -183,7 +183,7 @@ class Exchange:
             del rows[: max(1, taken)]
 
     def _take(self, items: Sequence[Item]) -> Steps[None]:
-        """Merge what was pulled, but for what meets a register that is old and waits."""
+        """Merge pulled rows, except those that would merge into a possible ghost."""
         node, table = self.node, self.table
         ready = []
         for row, value in items:
@@ -199,7 +199,7 @@ class Exchange:
         """Skip a row that must not be merged yet. `Pull` keeps it for validation."""
 
     def _offer(self, offered: dict[bytes, bytes]) -> Steps[None]:
-        """Push rows whose value is another than the peer's still, after what was pulled."""
+        """Push the rows that still differ from the peer's after the pull."""
         table, view = self.table, self.node.view
         rows = [
             row
@@ -228,7 +228,7 @@ def pack_sums(sums: Sequence[int]) -> bytes:
 
 
 def unpack_sums(packed: bytes) -> list[int]:
-    """What `pack_sums` packed."""
+    """Decode the result of `pack_sums`."""
     sums = [0] * BUCKETS
     for i in range(0, len(packed), 1 + DIGEST):
         sums[packed[i]] = int.from_bytes(packed[i + 1 : i + 1 + DIGEST], "big")

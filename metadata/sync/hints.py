@@ -70,7 +70,7 @@ def encode(written: int, row: bytes, register: bytes) -> bytes:
 
 
 def decode(key: bytes, value: bytes) -> Hint:
-    """Raises `Corrupt` when it is no hint of ours."""
+    """Decode a hint's row. Raises `Corrupt` if it is malformed."""
     if value[:1] != bytes([_FORMAT]):
         raise Corrupt(f"hint {key.hex()} has format {value[:1].hex()}: upgrade dfs or drop hints")
     try:
@@ -81,7 +81,7 @@ def decode(key: bytes, value: bytes) -> Hint:
 
 
 def _prefix(target: int) -> bytes:
-    """Of the rows of a target's hints."""
+    """Return the key prefix of a target's hints."""
     return PREFIX + target.to_bytes(2, "big")
 
 
@@ -161,7 +161,7 @@ class HintStore:
         return [decode(key, value).register for key, value in found if value is not None]
 
     def _reason(self, state: HintTarget, size: int, written: int, now: int) -> str:
-        """Why another hint must not be kept; "" = it may."""
+        """Return why another hint must be refused, or "" if it is accepted."""
         if state.dirty:
             return "the hints were too many or too old; anti-entropy will repair the node"
         if now - written > self.ttl:
@@ -197,7 +197,7 @@ class HintStore:
         return sorted(n for n, t in self.targets.items() if t.dirty)
 
     def cleaned(self, target: int, since: int) -> list[Op]:
-        """A complete exchange with `target` that began at `since` (us) is done."""
+        """Record the end of a complete exchange with `target` that began at `since` (us)."""
         state = self.targets.get(target)
         if state is None or not state.dirty or state.dirty > since:
             return []
@@ -249,17 +249,17 @@ class HintStore:
 
     def _hand_over(self, target: int, hints: Sequence[Hint]) -> Steps[None]:
         cluster = self.get_map()
-        by_home: dict[int, list[tuple[bytes, bytes, int]]] = {}
+        by_replica: dict[int, list[tuple[bytes, bytes, int]]] = {}
         for hint in hints:
-            homes = members(cluster, partition_of_row(REGISTERS, hint.row))
-            for home in (target,) if target in homes else homes:
+            replicas = members(cluster, partition_of_row(REGISTERS, hint.row))
+            for replica in (target,) if target in replicas else replicas:
                 item = hint.row, hint.register, hint.written
-                by_home.setdefault(home, []).append(item)
-        for home, items in by_home.items():
-            if home == self.me:
+                by_replica.setdefault(replica, []).append(item)
+        for replica, items in by_replica.items():
+            if replica == self.me:
                 yield Merge(REGISTERS, [(row, register) for row, register, _ in items])
             else:
-                yield Call(home, "hints.deliver", (tuple(items),), cluster.epoch)
+                yield Call(replica, "hints.deliver", (tuple(items),), cluster.epoch)
 
     def _batch(self, target: int) -> list[Hint]:
         found: list[Hint] = []
@@ -272,7 +272,7 @@ class HintStore:
         return found
 
     def _forget(self, target: int, hints: Iterable[Hint]) -> list[Op]:
-        """Hints that were handed over, or are too old, go; others may have come meanwhile."""
+        """Remove delivered or expired hints. New hints may have arrived meanwhile."""
         state = self.targets[target]
         ops: list[Op] = []
         for hint in hints:

@@ -58,7 +58,7 @@ class Pull(Exchange):
         yield from super()._reconcile(mine, theirs, pull, push)
 
     def set_aside(self, row: bytes, value: bytes) -> None:
-        """See `Exchange.set_aside`: here it is kept."""
+        """Keep the peer's copy for validation; see `Exchange.set_aside`."""
         self.asked.aside.setdefault(row, []).append(value)
 
 
@@ -127,14 +127,14 @@ def pull_partition(
                 f"partition {partition}: KV entries changed while they were being validated"
             )
             return False
-    # The last word, with no step after it: a newer map may have let the partition wait once more.
+    # Check this last, with no yield after it: a newer map may have marked the partition again.
     return node.get_map().last_change(METADATA, partition) == last
 
 
 def enough(cluster: ClusterMap, partition: int, me: int, answered: Sequence[int]) -> bool:
     """Whether every acknowledged write is on one of the other replicas that answered."""
-    for homes in cluster.write_sets(METADATA, partition):
-        others = [x for x in homes if x != me]
+    for replicas in cluster.write_sets(METADATA, partition):
+        others = [x for x in replicas if x != me]
         needed = min(len(others), cluster.n - cluster.w + 1)
         if sum(x in answered for x in others) < needed:
             return False

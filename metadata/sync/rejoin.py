@@ -59,11 +59,11 @@ class PullFirst:
         return bool(self._bits >> partition & 1)
 
     def partitions(self) -> list[int]:
-        """Those that wait; ascending."""
+        """Return the waiting partitions in ascending order."""
         return [p for p in range(PARTITIONS) if self._bits >> p & 1] if self._bits else []
 
     def begin(self, partitions: Iterable[int] = range(PARTITIONS)) -> list[Op]:
-        """Let partitions (all of them) wait, from now on; store the operations before serving."""
+        """Mark partitions (default: all) as waiting. Store the result before serving."""
         self.begins += 1
         for partition in partitions:
             self._bits |= 1 << partition

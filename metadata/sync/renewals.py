@@ -23,9 +23,9 @@ Loss = tuple[bytes, bytes, str]  # [first, last) of keys, and the damaged table
 def renew_once(
     view: OrderedRows, losses: Sequence[Loss], renew: Callable[[], Steps[None]]
 ) -> Steps[bool]:
-    """Run `renew` unless it was run for the tables of these losses; whether it was run now.
+    """Run `renew` unless it has run for the tables of these losses, and return whether it ran.
 
-    A loss without a table's name is always new.  Raises `Corrupt` for a row of another format.
+    A loss without a table name always counts as new. Raises `Corrupt` for an unknown row format.
     """
     known: tuple[str, ...] = ()
     if (raw := view.get(ROW)) is not None:

@@ -35,16 +35,13 @@ _FORMAT = 1
 
 
 def remember(digests: PartitionDigests) -> list[Op]:
-    """Store operations that name the partitions whose digests are to be rebuilt."""
+    """Return the store operations that record which partitions need their digests rebuilt."""
     damaged = tuple(sorted(digests.damaged))
     return [(ROW, codec.pack((_FORMAT, damaged)) if damaged else None)]
 
 
 def recall(view: OrderedRows, digests: PartitionDigests) -> None:
-    """Mark what `remember` named before a restart as damaged.
-
-    Raises `Corrupt` for a row of another format.
-    """
+    """Mark the partitions that `remember` stored as damaged. Raises `Corrupt` for a bad row."""
     if (raw := view.get(ROW)) is None:
         return
     form, damaged = codec.unpack(raw)
@@ -124,16 +121,16 @@ def repair_lost(
     *,
     lost_registers: Callable[[], Steps[None]],
 ) -> Steps[bool]:
-    """Begin the repair of ranges that storage damage hides; returns whether there were any.
+    """Begin the repair of the store's lost ranges, and return whether there were any.
 
-    `lost_registers` makes this node mint under other names from now on; it runs before anything
-    that was lost reads as absent.  Then the partitions are marked as waiting, and their digests as
-    to be rebuilt, durably, and the loss is accepted.  What follows is up to the caller, also after
-    a restart: rebuild what `PartitionDigests.damaged` has, then pull.
+    `lost_registers` switches this node to a new KV actor, before any lost row reads as absent. The
+    partitions are then durably marked as waiting and as needing new digests, and the loss is
+    accepted. The caller must rebuild `PartitionDigests.damaged` and then pull, even after a
+    restart.
 
-    A damaged block hides all keys up to the next block's first one, so a loss may be of kinds that
-    no row has, and of the node's own rows, which the store keeps elsewhere (`OWN`).  Nothing is
-    missing there, and the whole loss is accepted.
+    A damaged block hides all keys up to the first key of the next block. A loss may thus cover
+    unused key prefixes, or the node's own rows, which the store keeps elsewhere (`OWN`). Nothing is
+    missing there, so the whole loss is accepted.
     """
     if not losses:
         return False

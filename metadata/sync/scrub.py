@@ -21,7 +21,7 @@ class StoreScrub(Worker):
         self._store = store
 
     async def run_once(self) -> int:
-        """Every table once; returns how many were read."""
+        """Verify every table once, and return the number of tables read."""
         checked = 0
         before = len(self._store.quarantined)
         tables = int(self._store.statistics()["tables"])

@@ -101,7 +101,7 @@ class Pause:
 
 
 def drain(steps: Steps[T]) -> T:
-    """Run a protocol that asks for nothing; raises `RuntimeError` if it does."""
+    """Run a protocol that yields no effects. Raises `RuntimeError` if it yields one."""
     try:
         effect = next(steps)
     except StopIteration as e:

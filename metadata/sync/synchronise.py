@@ -124,7 +124,7 @@ class Synchroniser:
         )
 
     def load(self) -> None:
-        """Sum up the digests; before anything is written."""
+        """Load the digests. Call it before the first write."""
         self.digests.load()
 
     async def start(self) -> None:
@@ -135,9 +135,9 @@ class Synchroniser:
         await self.settle_marks()
 
     def map_changed(self, old: ClusterMap | None, new: ClusterMap) -> None:
-        """Note which partitions this node must pull first; for `MapKeeper.subscribe`.
+        """Mark the partitions that this node must pull first; for `MapKeeper.subscribe`.
 
-        It takes effect at once.  If the node stops before `settle_marks`, it finds out again.
+        The marks apply at once. If the node stops before `settle_marks`, it recomputes them.
         """
         if self.pull_first.follow(old, new, self.me, self._holds):
             self._marked = True
@@ -153,7 +153,7 @@ class Synchroniser:
                 raise
 
     def statistics(self) -> dict[str, Any]:
-        """Sums over all targets of hints, and what synchronisation counted since the start."""
+        """Return the hint totals of all targets, and the sync counters since the start."""
         hints = self.hints.status(self.now())
         return {
             "hints": sum(t["count"] for t in hints),
@@ -184,10 +184,10 @@ class Synchroniser:
         *,
         attempts: Sequence[float] = (TIMEOUT,),
     ) -> T:
-        """Drive a protocol to its end; raises what it raises.
+        """Drive a protocol to its end, and propagate its errors.
 
-        A call that is not answered within the first of `attempts` (seconds) is made again with the
-        next one; all calls of these protocols may be made twice.
+        `attempts` are the timeouts, in seconds, of the successive tries of each call. All calls of
+        these protocols are idempotent.
         """
         send: Any = None
         error: DfsError | None = None
@@ -299,7 +299,7 @@ class Synchroniser:
         return found
 
     def _serve(self, begin: Callable[..., Steps[tuple[Any, ...]]]) -> Handler:
-        """A handler that drives a protocol; it learns of newer maps first, and counts as work."""
+        """Make a handler that drives a protocol. It fetches newer maps, and counts as work."""
 
         async def answer(ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             try:
@@ -320,7 +320,7 @@ class Synchroniser:
     def _take_push(
         self, epoch: int, sender: int, table: int, items: Sequence[Item], sent: int
     ) -> Steps[tuple[Any, ...]]:
-        """What others push is refused on a disk that fills up, but for deletes: they free space."""
+        """Handle a peer's push. A nearly full disk accepts only deletes, which free space."""
 
         def take(some: Sequence[Item]) -> Steps[tuple[Any, ...]]:
             return self.antientropy.handle(

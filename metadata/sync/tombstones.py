@@ -84,12 +84,12 @@ class Tombstones:
 
     def allowed(self, cluster: ClusterMap, partition: int) -> bool:
         """Whether this node may purge in the partition now."""
-        homes = cluster.replicas(METADATA, partition)
+        replicas = cluster.replicas(METADATA, partition)
         return (
             cluster.phase(METADATA) == 0
-            and homes[0] == self.me
+            and replicas[0] == self.me
             and not self._pull_first.waiting(partition)
-            and all(node == self.me or self._alive(node) for node in homes)
+            and all(node == self.me or self._alive(node) for node in replicas)
         )
 
     def _pending(self) -> int:
@@ -194,9 +194,11 @@ class Tombstones:
                 f"(phase {cluster.phase(METADATA)})",
                 cluster.encode(),
             )
-        homes = cluster.replicas(METADATA, partition)
-        if homes[0] != sender or self.me not in homes:
-            raise NotHome(f"node {sender} does not purge partition {partition} at {self.me}", homes)
+        replicas = cluster.replicas(METADATA, partition)
+        if replicas[0] != sender or self.me not in replicas:
+            raise NotHome(
+                f"node {sender} does not purge partition {partition} at {self.me}", replicas
+            )
         if self._pull_first.waiting(partition):
             raise NotHome(f"node {self.me} is pulling partition {partition} itself")
         for row, _ in items:

@@ -124,7 +124,7 @@ class AntiEntropyWorker(SyncWorker):
             if outcome.fresh:
                 young = True
                 self._urgent[peer] = None
-        # what was left alone because it was young is looked at again when it is not
+        # Rows that were too recent to compare are compared in a later run.
         self._interval = min(AGAIN, self._usual) if young else self._usual
         done = self.total
         self.progress = f"{done.pulled} pulled, {done.pushed} pushed in total"
@@ -193,7 +193,7 @@ class TombstonePurge(SyncWorker):
         super().__init__(env, sync, interval)
 
     async def run_once(self) -> int:
-        """Purge what is prepared, prepare more; returns the rows purged."""
+        """Purge the prepared batches, prepare new ones, and return the number of rows purged."""
         sync = self.sync
         tombstones = sync.tombstones
         purged = await sync.run(tombstones.purge(sync.now()), self._rest)
@@ -246,7 +246,7 @@ class DigestCheck(SyncWorker):
                 raise Corrupt(f"the state of the check of digests has format {form}: upgrade dfs")
 
     async def run_once(self) -> int:
-        """Check what is due; returns the buckets found wrong."""
+        """Check the digests that are due, and return the number of wrong buckets."""
         sync = self.sync
         found = 0
         for table in TABLES:
@@ -308,7 +308,7 @@ class StorageRepair(SyncWorker):
         *,
         interval: float = 60.0,
     ) -> None:
-        """`lost_registers` gives the node another name to mint under."""
+        """`lost_registers` switches the node to a new KV actor."""
         super().__init__(env, sync, interval, first=1.0)
         self._usual = interval
         self._lost_registers = lost_registers
@@ -317,15 +317,15 @@ class StorageRepair(SyncWorker):
         sync.store.on_damage(self._damage)
 
     def _damage(self, _first: bytes, _end: bytes, _table: str) -> None:
-        """A read met damage: until it is repaired this node is a copy less for every reader."""
+        """Start a repair at once, because readers have one replica fewer until it is done."""
         self.wake()
 
     def map_changed(self, _old: ClusterMap, _new: ClusterMap) -> None:
-        """Partitions may wait here since: pull them at once; for `MapKeeper.subscribe`."""
+        """Pull at once, because the new map may have marked partitions as waiting."""
         self.wake()
 
     async def run_once(self) -> int:
-        """Repair, rebuild, pull; returns the partitions that became whole."""
+        """Repair losses, rebuild digests and pull. Return the number of completed partitions."""
         sync = self.sync
         self._interval = min(AFTER_ERROR, self._usual)
         try:
@@ -364,10 +364,10 @@ class StorageRepair(SyncWorker):
             await sync.run(steps)
 
     async def _rebuild(self) -> bool:
-        """Rebuild all damaged digests, also what an error left undone; whether none is left.
+        """Rebuild all damaged digests, including earlier failures. Return whether none is left.
 
-        All partitions may be damaged, if one bad block had their sums, and each needs a snapshot
-        that is younger than its preparation, which copies the memtable: so many share one.
+        One bad block can hold the sums of all partitions. Each rebuild needs a snapshot taken after
+        its preparation. A snapshot copies the memtable, so many rebuilds share one.
         """
         sync = self.sync
         damaged = sorted(sync.digests.damaged)
@@ -388,7 +388,7 @@ class StorageRepair(SyncWorker):
         return not sync.digests.damaged
 
     async def _rebuilt(self, partition: int, work: Awaitable[object]) -> bool:
-        """Whether a part of a rebuild succeeds; others may fare better."""
+        """Run one part of a rebuild, and return whether it succeeded; other parts continue."""
         try:
             await work
         except DfsError as e:
@@ -447,12 +447,12 @@ class StorageRepair(SyncWorker):
         if not waiting or not sync.digests.built(REGISTERS):
             return 0
         cluster = sync.get_map()
-        homes = {p: members(cluster, p) for p in waiting}
+        replicas = {p: members(cluster, p) for p in waiting}
         equal: dict[int, list[int]] = {p: [] for p in waiting}
         # Only replicas are asked for a partition, and a node that regains one starts empty.
-        strange = [p for p in waiting if sync.me not in homes[p]]
-        for peer in sorted({x for row in homes.values() for x in row} - {sync.me} - away):
-            shared = [p for p in waiting if peer in homes[p] and sync.me in homes[p]]
+        strange = [p for p in waiting if sync.me not in replicas[p]]
+        for peer in sorted({x for row in replicas.values() for x in row} - {sync.me} - away):
+            shared = [p for p in waiting if peer in replicas[p] and sync.me in replicas[p]]
             try:
                 found = await sync.run(sync.antientropy.differing(peer, REGISTERS, shared))
             except DfsError as e:
@@ -468,7 +468,7 @@ class StorageRepair(SyncWorker):
         done = strange + [
             p
             for p in waiting
-            if sync.me in homes[p]
+            if sync.me in replicas[p]
             and enough(cluster, p, sync.me, [*equal[p], *gone])
             and changed.last_change(METADATA, p) == cluster.last_change(METADATA, p)
         ]
