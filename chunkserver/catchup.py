@@ -164,7 +164,6 @@ class CatchUp(Worker):
         return number not in self._silence.lost(m, CHUNK, self._env.clock.monotonic())
 
     def _note_alive(self, m: ClusterMap) -> None:
-        """Record which servers are alive during the current transition."""
         if began := _transition_epoch(m):
             alive = (node.number for node in m.nodes if self.peer_status(node.number) == "alive")
             self._present.update(dict.fromkeys(alive, began))
@@ -293,7 +292,6 @@ class CatchUp(Worker):
         return dict(sorted(found.items()))
 
     async def _list(self, number: int, partition: int) -> list[tuple[bytes, int]]:
-        """List the chunk IDs and stamps of a partition at a peer."""
         at = (partition << 4).to_bytes(2, "big") + bytes(30)
         after = b"" if partition == 0 else (int.from_bytes(at, "big") - 1).to_bytes(32, "big")
         found: list[tuple[bytes, int]] = []

@@ -190,7 +190,6 @@ def parts(log: bytes, size: int) -> Iterator[list[SegmentRecord]]:
 
 
 def _batches(written: Iterable[SegmentRecord], size: int) -> Iterator[list[SegmentRecord]]:
-    """Split records into lists of about `size` bytes."""
     batch: list[SegmentRecord] = []
     total = 0
     for record in written:

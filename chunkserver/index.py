@@ -36,14 +36,12 @@ class ChunkIndex:
     """Maps chunk IDs to `ChunkEntry`, in ID order, with a summary for each partition."""
 
     def __init__(self) -> None:
-        """Start empty."""
         self._parts: list[dict[bytes, ChunkEntry]] = [{} for _ in range(PARTITIONS)]
         self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}  # by number of copies
         self._count = 0
         self._bytes = 0
 
     def __len__(self) -> int:
-        """Number of chunks."""
         return self._count
 
     @property

@@ -27,7 +27,6 @@ class ChunkPeers:
     """Placement queries, and background-priority calls to the other chunkservers."""
 
     def __init__(self, env: Env, number: int, get_map: Callable[[], ClusterMap]) -> None:
-        """`number` is this node's number in the map."""
         self._env = env
         self.number = number
         self._get_map = get_map

@@ -304,7 +304,6 @@ def _verify(segment: OpenSegment, chunk_id: bytes, entry: ChunkEntry, found: Sto
 
 
 def _newest_good_copy(chunk_id: bytes, found: StoreRecovery) -> ChunkEntry | None:
-    """The newest good copy of a chunk among its older ones."""
     for entry in reversed(found.older.get(chunk_id, [])):
         segment = found.segments.get(entry.segment)
         if segment is not None:

@@ -33,7 +33,6 @@ class Repair(Worker):
     name = "repair"
 
     def __init__(self, env: Env, store: SegmentStore, peers: ChunkPeers) -> None:
-        """Repair `store` from `peers`."""
         super().__init__(env, 30.0, first=0.5)
         self._store = store
         self._peers = peers

@@ -155,7 +155,6 @@ class ChunkNode:
         measure(page, self._status, self.presence)
 
     async def _queue_repairs(self) -> None:
-        """Log what recovery has found, and queue the damaged chunks for repair."""
         store = self.store
         for text in store.recovery.notes:
             log.info("recovery: %s", text)
@@ -183,7 +182,6 @@ class ChunkNode:
         return boot
 
     def _watch_health(self) -> None:
-        """Register the conditions under which this server is unhealthy."""
         store, health = self.store, self.health
         health.add(lambda: store.failed and f"writes are refused: {store.failed}")
         watch_disk(health, self._env.disk, store.disk_watch)

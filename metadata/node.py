@@ -317,7 +317,6 @@ class MetadataNode:
         return self.redundancy.report() if self.redundancy is not None else {}
 
     def _watch_health(self) -> None:
-        """Register the conditions under which this node is unhealthy."""
         store, journals, keeper, health = self.store, self.journals, self._get_map, self.health
 
         def quarantined() -> str:

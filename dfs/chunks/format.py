@@ -164,7 +164,6 @@ def _encode_sealed(
     compressor: ZstdCompressor | None,
     sealer: "Sealer",
 ) -> tuple[bytes, list[Buffer]]:
-    """Like `encode`, but encrypt each block after compressing it."""
     stored, digests = bytearray(), bytearray()
     out: list[Buffer] = [b""]
     failures = 0

@@ -333,7 +333,6 @@ class _Draft:
 
 
 def _usual(nodes: Sequence[ClusterNode], role: str) -> float:
-    """The mean weight in a role of the nodes that have any; 1 if none has."""
     weights = [w for node in nodes if (w := node.weight(role)) > 0]
     return sum(weights) / len(weights) if weights else 1.0
 

@@ -78,7 +78,6 @@ class ClusterMap(MapContent):
         set_(self, "digest", self._encoded[-DIGEST_SIZE:])
 
     def __eq__(self, other: object) -> bool:
-        """Maps are equal when their bytes are."""
         return isinstance(other, ClusterMap) and self.digest == other.digest
 
     def __hash__(self) -> int:

@@ -143,7 +143,6 @@ class Placer:
         return ()
 
     def _drawn(self, partition: int) -> dict[int, float]:
-        """The draws of one partition."""
         return {i: draws(self.candidates[i].node_id, partition, 1)[0] for i in self._live}
 
     def _rest(self, drawn: dict[int, float], first: Sequence[int]) -> list[int]:
@@ -322,6 +321,5 @@ def balance(candidates: Sequence[Candidate], table: Sequence[Sequence[int]]) -> 
 
 
 def _numbered(names: Sequence[tuple[str, ...]]) -> list[int]:
-    """Replace equal names by equal small numbers."""
     numbers: dict[tuple[str, ...], int] = {}
     return [numbers.setdefault(name, len(numbers)) for name in names]

@@ -265,7 +265,6 @@ class _Daemon:
     async def _serve(
         self, env: Env, disk: RealDisk, keeper: MapKeeper, service: DaemonService
     ) -> None:
-        """Run the service and what belongs to it, until cancelled."""
         service.health.exit_reason = read_exit_reason(disk, env.clock)
         serving = False
         async with trio.open_nursery() as nursery:
@@ -296,7 +295,6 @@ class _Daemon:
 
 
 async def _notify_systemd(service: DaemonService) -> None:
-    """Send the daemon's health and watchdog signals to systemd, until cancelled."""
     if SOCKET not in os.environ:
         return
     said = None

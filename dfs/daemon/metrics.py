@@ -48,7 +48,6 @@ class MetricsPage:
     """The metrics of one scrape.  Names get the prefix `dfs_`, counters the suffix `_total`."""
 
     def __init__(self) -> None:
-        """Start an empty page."""
         self.families: dict[str, MetricFamily] = {}
 
     def gauge(self, name: str, text: str, value: float, **labels: Any) -> None:

@@ -199,7 +199,6 @@ class Swim(Disseminator):
         return out
 
     def _serve(self, claim: MemberClaim, message: Message, now: float) -> None:
-        """Do what the message asks for."""
         _, kind, raw, _, serial, subject, _, _ = message
         if kind == PING:
             if subject == self.me.key:
@@ -526,7 +525,6 @@ class Swim(Disseminator):
         self._send(address, PING, mine, key, to=self.table.members.get(key))
 
     def _declare_dead(self, key: int, now: float) -> None:
-        """Declare a suspect dead after it failed to refute the suspicion in time."""
         member = self.table.members[key]
         self.counts["declared"] += 1
         claim = member.claim._replace(status=DEAD, by=self.me.key)

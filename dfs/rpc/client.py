@@ -253,7 +253,6 @@ class Link:
             self._streams[stream] = pending
 
     def _drain_backlog(self) -> None:
-        """Move requests from the backlog to the send queue while it has space."""
         channel = self._channel
         if channel is None:
             return
@@ -482,7 +481,6 @@ class Link:
         return True
 
     def _reconnect_if_renewed(self) -> None:
-        """Reconnect if the refused credential has since been replaced."""
         credential, channel = self._credential, self._channel
         if credential is not None and isinstance(channel, TlsChannel):
             credential.refresh()

@@ -32,7 +32,6 @@ class LinkPool:
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
     ) -> None:
-        """Empty; the links' tasks run in `nursery`."""
         self._shared: dict[str, Any] = {
             "greet": greet,
             "timers": timers,

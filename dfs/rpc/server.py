@@ -343,7 +343,6 @@ class _ServerConnection:
         return channel.connection.queue.size <= REPLY_LIMIT
 
     async def _receive_more(self) -> list[Event]:
-        """Receive the next part of a large request."""
         with trio.move_on_after(STALL_TIMEOUT):
             return await self._channel.receive()
         raise DeadlineExceeded(
@@ -534,7 +533,6 @@ def _local_identity(sock: socket.socket) -> str:
 
 
 def _refusal(untrusted: str) -> Forbidden:
-    """The error for a local user that is not trusted."""
     return Forbidden(
         f"this daemon accepts only root and its own user, not {untrusted}: use a mount, or start"
         " the daemon with --local-users USER"

@@ -77,7 +77,6 @@ class Timers:
         return heap[0][0] if heap else inf
 
     def __len__(self) -> int:
-        """Number of live timers."""
         return len(self._heap) - self._dead + len(self._ready)
 
     async def run(self) -> None:

@@ -209,7 +209,6 @@ class TlsChannel(Channel):
 
 
 def _explained(error: ssl.SSLError) -> Forbidden:
-    """Convert a TLS error to a `Forbidden` with a readable message."""
     reason = error.reason or str(error)
     if "VERIFY" in reason or "UNKNOWN_CA" in reason:
         return Forbidden(

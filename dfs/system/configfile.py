@@ -199,5 +199,4 @@ def format_value(value: Any) -> str:
 
 
 def _plain(name: str) -> str:
-    """A table's or key's name without the quotes that TOML allows."""
     return re.sub(r"""["']""", "", name)

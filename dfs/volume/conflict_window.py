@@ -154,7 +154,6 @@ class ConflictWindow:
         self.forget(seqs[len(seqs) // 2])
 
     def __len__(self) -> int:
-        """Number of writers remembered."""
         if self._entries:
             self._index()
         return self._indexed()

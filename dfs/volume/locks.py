@@ -219,7 +219,6 @@ class LockTable:
         self._held[target] = left
 
     def _dequeue(self, ticket: Ticket, target: LockTarget) -> None:
-        """Remove a ticket from its queue."""
         queue = self._queues[target]
         owner = queue.pop(ticket).owner
         if not queue:

@@ -193,5 +193,4 @@ class Overlay:
             yield from [(k, v) for k in part if (v := items[k][1]) is not None]
 
     def __len__(self) -> int:
-        """Number of changed items."""
         return len(self.items)

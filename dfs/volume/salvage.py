@@ -127,7 +127,6 @@ def without(span: Span, gaps: Iterable[Gap]) -> list[Span]:
 
 
 def _holds(spans: Sequence[Span], key: bytes) -> bool:
-    """Whether any of the sorted spans contains the key."""
     at = bisect_left(spans, key, key=lambda span: span.low) - 1
     return at >= 0 and spans[at].holds(key)
 
@@ -460,7 +459,6 @@ def _ino(key: bytes) -> int:
 
 
 def _inode(value: bytes | None) -> Inode | None:
-    """Decode an inode, or return None if it is absent or corrupt."""
     try:
         return None if value is None else Inode.decode(value)
     except Corrupt:
@@ -468,7 +466,6 @@ def _inode(value: bytes | None) -> Inode | None:
 
 
 def _decoded(pieces: Iterable[Item]) -> Iterator[Extent]:
-    """Decode the extents among some items, skipping corrupt ones."""
     for item in pieces:
         try:
             yield from decode((item,))
@@ -499,7 +496,6 @@ def _links(content: Mapping[bytes, bytes]) -> list[tuple[int, bytes, int]]:
 
 
 def _entries(value: bytes) -> tuple[EntryRecord, ...]:
-    """Decode the names in a bucket. A corrupt bucket has none."""
     try:
         return items.decode_entries(value)
     except Corrupt:

@@ -116,7 +116,6 @@ class View:
         self._overlay.drop(seq)
 
     def _switch_tree(self, root: bytes, seq: int) -> None:
-        """Switch to another tree."""
         if root != self.root:
             with suppress(Missing):  # the nodes are not cached; try again at the next switch
                 self.evict_old_trees()

@@ -275,7 +275,6 @@ class Connection:
         return kind, stream, priority, epoch, deadline, value, data
 
     def _accept_hello(self, value: Any) -> Greeting:
-        """Check the peer's HELLO and answer it."""
         if not (
             isinstance(value, tuple)
             and len(value) >= 4

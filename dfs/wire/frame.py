@@ -268,7 +268,6 @@ class FrameDecoder:
         return frames
 
     def _header_error(self, header: bytes) -> DfsError:
-        """Record and return the error for an invalid header."""
         magic, version, kind, _, priority, _, _, _, _, _, meta_length, data_length = _HEADER.unpack(
             header
         )

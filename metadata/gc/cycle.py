@@ -348,7 +348,6 @@ class GcCycle:
         return GcRoots(roots, heads)
 
     async def _count(self, roots: GcRoots) -> None:
-        """Update the reference counts to cover exactly these roots."""
         try:
             await self._recount(roots)
         except Unreadable as e:  # the references of a removed tree are unknown
@@ -381,7 +380,6 @@ class GcCycle:
     async def _enforce_user_limits(
         self, volumes: Sequence[VolumeInfo], marks: dict[bytes, ForcedCheckpoint], roots: GcRoots
     ) -> None:
-        """Settle the users' accounts, and enforce the quotas."""
         try:
             users = await writable(self._cluster)
         except DfsError as e:

@@ -84,7 +84,6 @@ class QuotaEnforcer:
         return closed
 
     async def _check_volume(self, info: VolumeInfo, root: bytes) -> None:
-        """Compare a tree's real size with its usage record and its quota."""
         counts, name = self._counts, f"{OVER}{info.volume_id.hex()}"
         looked, tree_now = f"{name} looked", int.from_bytes(root[:7])
         if counts.note(looked) == tree_now:

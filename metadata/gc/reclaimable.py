@@ -34,7 +34,6 @@ async def reclaimable(cluster: Cluster, counts: RefCounts, stays: Mapping[bytes,
 
 
 async def _size(cluster: Cluster, root: bytes) -> int:
-    """Return the total size of the files in a tree."""
     nodes = NodeCache()
     while True:
         try:

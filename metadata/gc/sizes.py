@@ -37,7 +37,6 @@ async def measure(counts: RefCounts, fetch: Fetch, root: bytes, copies: int) -> 
 
 
 async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: int) -> Size:
-    """Like `measure`, for several nodes of one level."""
     known = counts.sizes_of(names)
     found = [Size(*size) for size in known.values()]
     absent = [name for name in names if name not in known]

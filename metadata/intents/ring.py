@@ -183,7 +183,6 @@ class IntentRing:
     # ---------------------------------------------------------------------------------- writing
 
     def _form(self) -> None:
-        """Assemble the next frame from the buffered intents."""
         order, fresh, at = self._order, self._fresh, self._next
         self._fresh = []
         while order and (not order[0].volume or at - order[0].at > self._quarter):

@@ -13,7 +13,6 @@ class JournalSegment:
     __slots__ = ("cramped", "end", "file", "live", "name", "number", "size")
 
     def __init__(self, number: int, name: str, file: DiskFile, end: int) -> None:
-        """A segment whose records end at `end`, as its file does."""
         self.number = number
         self.name = name
         self.file = file

@@ -285,7 +285,6 @@ class Proposer:
     # ----------------------------------------------------------------------- getting entries chosen
 
     def _next(self) -> None:
-        """Send the first proposal in line."""
         while self.queue and not self.current:
             ticket, payload = self.queue.popleft()
             found = config_of(payload)

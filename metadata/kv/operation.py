@@ -443,7 +443,6 @@ class KvOperation:
         self._fail(self._quorum_error())
 
     def _quorum_error(self) -> DfsError:
-        """The error that names the nodes that did and did not answer."""
         core, plan = self.core, self.plan
         name = core.map.name_of
         if self.phase == READING:

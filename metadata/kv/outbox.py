@@ -114,7 +114,6 @@ class Outbox:
             start = end
 
     def _refuse_if_slow(self, node: int) -> None:
-        """Fail the requests that wait for a peer that has been full for too long."""
         now = self._clock.monotonic()
         if not self.inflight.slow(node, now):
             return

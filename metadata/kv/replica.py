@@ -110,7 +110,6 @@ def partition_of_row(row: Any) -> int:
 
 
 def _has_row(request: Request) -> bool:
-    """Whether a request of a batch names a row of a register."""
     return (
         len(request) > 1
         and request[1].__class__ is bytes

@@ -206,7 +206,6 @@ class Scanner:
 def _join(
     wanted: dict[int, list[int]], replies: dict[int, tuple[Rows, bytes]], end: bytes
 ) -> tuple[dict[bytes, list[bytes]], bytes]:
-    """Group the nodes' copies by row, up to the last row that all replies cover."""
     stop = min((upto for _, upto in replies.values() if upto), default=b"")
     sources: dict[int, list[Rows]] = {}
     for node, partitions in wanted.items():

@@ -330,7 +330,6 @@ class KvService:
             self._wake_ticker()
 
     def _offer(self, data: bytes) -> None:
-        """Pass a map from a peer's reply to the keeper."""
         if self._keeper is None:
             return
         try:
@@ -339,7 +338,6 @@ class KvService:
             log.warning("a map that came with a refusal is not usable: %s", e)
 
     def _follow(self, _old: ClusterMap, new: ClusterMap) -> None:
-        """Adopt a newer cluster map."""
         self.registers.follow(new)
         self.replica.submit(new.epoch, (), lambda replies: None)  # writes the state that changed
         now = self._env.clock.monotonic()

@@ -83,7 +83,6 @@ def _follows(seen_a: Vector, seen_b: Vector, in_b: tuple[Sibling, ...]) -> bool:
 def _merged(
     seen_a: Vector, in_a: tuple[Sibling, ...], seen_b: Vector, in_b: tuple[Sibling, ...]
 ) -> Register:
-    """The merge of any two registers."""
     by_a, by_b = dict(seen_a), dict(seen_b)
     dots_a = {(x[0], x[1]) for x in in_a}
     dots_b = {(x[0], x[1]) for x in in_b}

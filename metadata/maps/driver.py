@@ -147,7 +147,6 @@ class MapDriver:
             log.info("the transition is waiting: %s", text)
 
     async def _ask_all(self, current: ClusterMap, role: str) -> Mapping[int, Any]:
-        """The reports of all nodes of the role that answer."""
         found: dict[int, Any] = {}
         async with trio.open_nursery() as nursery:
             for node in current.nodes:
@@ -175,7 +174,6 @@ class MapDriver:
 
 
 def _describe_step(current: ClusterMap, new: ClusterMap, role: str) -> str:
-    """What a step from `current` to `new` means, for the history of maps."""
     if new.transition == current.transition:
         return "voters change before nodes leave"
     if role == CHUNK:

@@ -46,7 +46,6 @@ class NodeMembership:
         is_up: Callable[[int], bool],
         is_gone: Callable[[int], bool],
     ) -> None:
-        """`is_up` goes to `Rebalance`, and `is_gone` to `MapDriver`."""
         self._number = number
         self._journals = journals
         self.keeper = keeper

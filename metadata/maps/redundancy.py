@@ -266,7 +266,6 @@ def _by_role(decision: MarkOutDecision) -> Iterable[tuple[str, frozenset[int]]]:
 
 
 def _describe(current: ClusterMap, decision: MarkOutDecision) -> str:
-    """What a decision changes, for the history of maps."""
     parts = []
     for role, out in _by_role(decision):
         before = frozenset(current.out(role))

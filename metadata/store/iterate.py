@@ -188,7 +188,6 @@ def stretches(
 
 
 def _alive(merged: dict[bytes, Value], now: int) -> list[Item]:
-    """Return the items that are neither deleted nor expired, sorted."""
     items = [(k, v) for k in sorted(merged) if (v := merged[k]).__class__ is bytes]
     if len(items) < len(merged) and any(v.__class__ is tuple for v in merged.values()):
         for key, value in merged.items():

@@ -406,7 +406,6 @@ class Maintenance:
 
 
 def _from(run: SortedRun, start: bytes) -> SortedRun:
-    """The part of a run from key `start` on."""
     tables = [
         t if t.meta.first >= start else t.cut(start) for t in run.tables if t.meta.last >= start
     ]

@@ -124,7 +124,6 @@ class Exchange:
             yield from self._walk(tuple(pulled), self.pull, False)
 
     def _walk(self, wants: tuple[Want, ...], pull: bool, push: bool) -> Steps[None]:
-        """Go through the rows of both sides in step."""
         node, table = self.node, self.table
         now = None if self.forced else self.now
         after = b""
@@ -175,7 +174,6 @@ class Exchange:
             yield from self._offer(offered)
 
     def _fetch(self, rows: list[bytes]) -> Steps[None]:
-        """Pull rows and merge them."""
         while rows:
             items, taken = yield self._call("sync.items", tuple(rows[:BATCH_ITEMS]))
             yield from self._take(items)

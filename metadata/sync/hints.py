@@ -81,7 +81,6 @@ def decode(key: bytes, value: bytes) -> Hint:
 
 
 def _prefix(target: int) -> bytes:
-    """Return the key prefix of a target's hints."""
     return PREFIX + target.to_bytes(2, "big")
 
 
