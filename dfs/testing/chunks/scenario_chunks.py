@@ -49,7 +49,7 @@ SERVERS = 4
 CLIENTS = 2
 COPIES = (0, 2, 4, 1)  # N is 3; the second client asks for one of these
 BUSY = 50.0  # virtual seconds of work under faults
-DELETE_AGE = 30.0  # no request of a writer is under way any more
+DELETE_AGE = 30.0  # seconds after which no request of a writer is still in flight
 
 
 # -------------------------------------------------------------------------------------- mutants
@@ -98,7 +98,7 @@ class _IgnoresBoot(ChunkClient):
 
 class _FewerAcks(ChunkClient):
     def quorum(self, cluster: ClusterMap, chunk_id: bytes = b"") -> int:
-        """One server less than must have it."""
+        """Require one acknowledgement too few."""
         return max(1, super().quorum(cluster, chunk_id) - 1)
 
 
@@ -141,7 +141,6 @@ class _BadCable:
     def request(
         self, to: str, method: str, args: tuple[Any, ...] = (), data: Any = b"", **more: Any
     ) -> None:
-        """See `Rpc.request`."""
         if method == "chunk.put" and self._random.random() < 0.05:
             whole = bytearray(b"".join(data))
             whole[self._random.randrange(len(whole))] ^= 1 << self._random.randrange(8)
@@ -160,11 +159,11 @@ class _Scenario:
         self.damaged: set[tuple[int, bytes]] = set()  # (server, chunk) with a flipped bit
         self.deleted: set[tuple[int, bytes]] = set()  # (server, chunk) deletion acknowledged
         self.condemned: set[bytes] = set()
-        # Data written more than once is never condemned, under none of its ids: clients that ask
-        # for other numbers of copies have others.
+        # Data that was written more than once is never deleted, under any of its IDs. Clients with
+        # different replication factors give it different IDs.
         self.reused: set[bytes] = set()
-        self.compacts = self.random.random() < 0.5  # whether segments are written again at any time
-        self.copies = (0, COPIES[seed % len(COPIES)])  # that each client asks for
+        self.compacts = self.random.random() < 0.5  # whether compaction is among the faults
+        self.copies = (0, COPIES[seed % len(COPIES)])  # each client's replication factor
         self.rotten = 1 + self.random.randrange(SERVERS)  # bits flip on one disk only
 
     async def main(self) -> None:
@@ -208,7 +207,7 @@ class _Scenario:
     async def start(self, number: int) -> None:
         try:
             node = await self.cluster.start(number)
-        except StoreFailed:  # by the fault of `fail_sync`, if nothing was synced before
+        except StoreFailed:  # an injected `fail_sync` hit the first sync of the start
             self.cluster.disks[number].kill()
             self.cluster.disks[number].heal()
             node = await self.cluster.start(number)
@@ -314,7 +313,7 @@ class _Scenario:
                     await self.start(number)
 
     async def blink(self) -> None:
-        """Power loss and immediate restart of one or all."""
+        """Cut the power of one server or of all; `nemesis` restarts them at once."""
         numbers = list(self.cluster.disks)
         if self.random.random() < 0.7:
             numbers = [self.random.choice(numbers)]
@@ -347,9 +346,9 @@ class _Scenario:
         disk.full = False
 
     async def fail_sync(self) -> None:
-        """An fsync fails: the server refuses writes, ends, and the next one finds its cache.
+        """Fail an fsync: the server refuses writes and exits, but its page cache remains.
 
-        All servers at once, if they are in one pool of storage that has no room for a moment.
+        All servers may fail at once, as they do when their shared storage pool is briefly full.
         """
         numbers = list(self.cluster.disks)
         if self.random.random() < 0.5:
@@ -361,18 +360,18 @@ class _Scenario:
             self.cluster.crash(numbers[0])
 
     async def compact(self) -> None:
-        """Write segments again, whether it is worth it or not, while everything goes on."""
+        """Compact random segments during the workload, even if that frees no space."""
         number = self.random.choice(list(self.cluster.disks))
         node = self.cluster.nodes.get(number)
         if node is None:
             return
         segments = [s.number for s in await node.store.space()]
-        with trio.move_on_after(self.random.random() * 2), suppress(DfsError):  # it may be broken
+        with trio.move_on_after(self.random.random() * 2), suppress(DfsError):  # the disk may fail
             for segment in self.random.sample(segments, min(3, len(segments))):
                 await node.compaction.empty(segment)
 
     async def condemn_again(self) -> None:
-        """The collector finds garbage that came back, as it does with all that arrives."""
+        """Delete garbage that came back, as the collector does when it checks new arrivals."""
         rpc = self.cluster.network.endpoint("collector")
         for number in self.cluster.disks:
             address = self.cluster.map.address(CHUNK, number)
@@ -390,7 +389,7 @@ class _Scenario:
     # ----------------------------------------------------------------------------------- checks
 
     async def power_loss(self) -> None:
-        """C1a: crash everything, start it again without neighbours, and count."""
+        """Check C1a: crash all servers, restart them in isolation, and count the replicas."""
         for number in self.cluster.disks:
             self.cluster.crash(number)
             self.cluster.disks[number].heal()
@@ -418,7 +417,7 @@ class _Scenario:
         return good
 
     async def calm(self, client: ChunkClient) -> None:
-        """C1b, C3, C4 after a scrub and a quiet while."""
+        """Check C1b, C3 and C4 after a scrub and a period without faults."""
         for node in self.cluster.nodes.values():
             await node.scrub.run_once()
         if self.compacts:
@@ -429,7 +428,7 @@ class _Scenario:
             homes = set(replicas_of(self.cluster.map, chunk_id))
             missing = homes - await self.good_copies(chunk_id)
             if missing and len(homes) == 1 and any(i == chunk_id for _, i in self.damaged):
-                with suppress(DfsError):  # no other copy can heal it, but it is no wrong one
+                with suppress(DfsError):  # it cannot be repaired, but must not return wrong bytes
                     await self.read(client, chunk_id)
                 continue
             if missing:
@@ -450,14 +449,13 @@ async def _idle() -> int:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """One seeded run; the violations found, empty = all invariants hold."""
     if mutant is not None and mutant not in MUTANTS:
         raise ValueError(f"unknown mutant {mutant!r}; known: {', '.join(MUTANTS)}")
     return _play(seed, mutant).violations
 
 
 def fingerprint(seed: int) -> tuple[int, int]:
-    """What went over the network in a run: equal for equal seeds."""
+    """Return a summary of a run's network traffic, which is equal for equal seeds."""
     scenario = _play(seed, None)
     return scenario.cluster.network.fingerprint, len(scenario.acked)
 

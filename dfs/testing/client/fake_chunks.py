@@ -37,7 +37,6 @@ class FakeChunks:
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Nothing to do in the background."""
         task_status.started()
         await trio.sleep_forever()
 
@@ -48,13 +47,12 @@ class FakeChunks:
             raise DiskFull("chunkservers are full")
 
     async def put(self, data: Buffer | Sequence[Buffer], *, durable: bool = False) -> bytes:
-        """Store a chunk; returns its id."""
         prepared = await self.prepare(data)
         await self.put_prepared(prepared, durable=durable)
         return prepared.chunk_id
 
     async def prepare(self, data: Buffer | Sequence[Buffer]) -> PreparedChunk:
-        """Name a chunk; it can be read by this client until its put has ended."""
+        """Compute a chunk's ID. This client can read the chunk before it is stored."""
         parts = [data] if isinstance(data, (bytes, bytearray, memoryview)) else data
         plain = b"".join(parts)
         if not 0 < len(plain) <= 4 << 20:
@@ -66,7 +64,7 @@ class FakeChunks:
     async def put_prepared(
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
-        """Store a prepared chunk; no round of the collector ever begins here."""
+        """Store a prepared chunk. The GC epoch is always 0, because no GC cycle runs here."""
         await trio.sleep(self.store.delay)
         self._check(writing=True)
         chunk_id = prepared.chunk_id
@@ -80,23 +78,22 @@ class FakeChunks:
         return 0
 
     async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
-        """Touch chunks; -1 for those that are not held durably."""
+        """Touch chunks, and return -1 for each one that is not durable."""
         return [0 if yes else -1 for yes in await self.touch(list(ids))]
 
     async def sync(self) -> None:
-        """Make what this client put durable."""
         await trio.sleep(self.store.delay)
         self._check(writing=True)
         self.store.durable |= self._mine
         self._mine.clear()
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
-        """Only what is not sent yet."""
+        """Read only from chunks that are prepared but not yet stored."""
         prepared = self._prepared.get(chunk_id)
         return None if prepared is None else bytes(prepared.read(offset, length))
 
     async def touch(self, chunk_ids: Sequence[bytes]) -> list[bool]:
-        """Whether each chunk is held durably."""
+        """Refresh the chunks' timestamps, and return whether each one is durable."""
         await trio.sleep(self.store.delay)
         held = [c in self.store.durable for c in chunk_ids]
         self.store.stamps.update(
@@ -107,7 +104,6 @@ class FakeChunks:
         return held
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> bytes:
-        """A range of a chunk; raises `NotFound`."""
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return bytes(prepared.read(offset, length))

@@ -41,8 +41,8 @@ from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.validation import validate
 
 HOMES = (1, 2, 3)
-ON_THE_WAY = 60 * 10**9  # ns that a commit may be old when it arrives
-RECALL_WAIT = 0.5  # seconds that a request waits for the return of a delegation
+ON_THE_WAY = 60 * 10**9  # maximum age of a commit on arrival, in ns
+RECALL_WAIT = 0.5  # seconds that a request waits for the return of the write lease
 
 
 class FakeNode(NamedTuple):
@@ -52,7 +52,6 @@ class FakeNode(NamedTuple):
 
     @property
     def name(self) -> str:
-        """For messages."""
         return f"node{self.number}"
 
 
@@ -63,23 +62,18 @@ class FakeMap:
     nodes: tuple[Any, ...] = ()
 
     def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
-        """The same three nodes for every volume."""
         return HOMES
 
     def old_replicas(self, role: str, partition: int) -> tuple[int, ...]:
-        """Nothing moves."""
         return ()
 
     def node(self, number: int) -> FakeNode:
-        """A node."""
         return FakeNode(number)
 
     def name_of(self, number: int) -> str:
-        """Name of a node."""
         return FakeNode(number).name
 
     def address(self, role: str, number: int) -> str:
-        """Address of a node."""
         return f"fake:{role}:{number}"
 
 
@@ -91,13 +85,11 @@ class FakeBlobs:
         self.gets = 0
 
     async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10) -> list[bytes]:
-        """Store; returns the ids."""
         await trio.lowlevel.checkpoint()
         self.stored.update((digest(b), b) for b in blobs)
         return [digest(b) for b in blobs]
 
     async def get_many(self, hashes: Iterable[bytes], *, timeout: float = 10) -> dict[bytes, bytes]:
-        """Blobs by id; raises `NotFound`."""
         await trio.lowlevel.checkpoint()
         self.gets += 1
         wanted = list(hashes)
@@ -119,11 +111,11 @@ class FakeLeader:
     delegates = False
     delegate_wait = 1.0
     revoke_after = float("inf")
-    older = False  # homes that know nothing of orphans that others have open
-    heard_ago: float | None = 0.0  # seconds; what is said of sessions that keep another one out
+    older = False  # act as an old release, which does not track open orphans
+    heard_ago: float | None = 0.0  # idle seconds reported for a conflicting session
 
     def __init__(self, *, latency: float = 0.0005) -> None:
-        """`latency`: seconds that each request takes on the virtual clock."""
+        """Each request takes `latency` virtual seconds."""
         self.latency = latency
         self.volumes: dict[bytes, FakeVolume] = {}
         self.blobs = FakeBlobs()
@@ -139,7 +131,6 @@ class FakeLeader:
         self.genesis(volume, entries.encode(entries.GENESIS, 1, params, 1, HOMES))
 
     def genesis(self, volume: bytes, entry: bytes) -> int:
-        """`jrnl.genesis`: idempotent."""
         if volume not in self.volumes:
             self.volumes[volume] = FakeVolume(
                 entries.decode(entry).body[0], entry, system=volume == ids.SYSTEM_VOLUME
@@ -147,17 +138,16 @@ class FakeLeader:
         return 1
 
     def client(self, *, seed: int = 0, clock: Clock | None = None, name: str = "client") -> Cluster:
-        """A `Cluster` as `connect` gives; its `rpc` is a `FakeRpc` with knobs."""
+        """Return a `Cluster` whose `rpc` is a `FakeRpc`."""
         rpc = FakeRpc(self, name)
         get_map: Callable[[], Any] = lambda: self.map  # noqa: E731 - needs the type
         return Cluster(rpc, get_map, self.blobs, clock or SystemClock(), Random(seed))
 
     def chunk_client(self) -> "FakeChunks":
-        """What stands for `dfs.client.chunks.client.ChunkClient`."""
         return FakeChunks(self.chunks)
 
     def checkpoint(self, volume: bytes, upto: int | None = None) -> None:
-        """Fold the journal up to `upto` into a tree and record that in the journal."""
+        """Apply the journal up to `upto` to the tree, and append a checkpoint entry."""
         v = self.volumes[volume]
         upto = v.seq if upto is None else upto
         state = _Folding(self.blobs.stored, v.root)
@@ -173,27 +163,25 @@ class FakeLeader:
         v.window.forget(upto)
 
     def fence(self, volume: bytes, sid: int) -> None:
-        """End a session from the home's side."""
+        """Close a session from the leader's side."""
         self.volumes[volume].close(sid)
 
     def recall(self, volume: bytes) -> None:
-        """Want the delegation back, as if another session had asked for something."""
+        """Recall the write lease, as a request of another session would."""
         self.volumes[volume].want()
 
     def revoke(self, volume: bytes) -> None:
-        """Take the delegation away and end its holder's session."""
+        """Revoke the write lease and close its holder's session."""
         v = self.volumes[volume]
         if v.holder:
             v.sessions.pop(v.holder)
             v.delegate(0, v.holder)
 
     def status(self, number: int) -> tuple[dict[str, Any]]:
-        """`node.status` of a node."""
         self.calls["node.status"] = self.calls.get("node.status", 0) + 1
         return ({"journals_full": number in self.full, "disk_path": f"/disk{number}"},)
 
     async def handle(self, method: str, args: tuple[Any, ...]) -> Any:
-        """Serve one request."""
         self.calls[method] = self.calls.get(method, 0) + 1
         if method == "jrnl.genesis":
             return (self.genesis(*args),)
@@ -206,7 +194,7 @@ class FakeLeader:
         return await handler(volume, *args[1:])
 
     async def _admit(self, v: FakeVolume, sid: int) -> None:
-        """Wait until no other session has the delegation."""
+        """Wait until no other session holds the write lease."""
         give_up = trio.current_time() + RECALL_WAIT
         while v.holder not in (0, sid):
             v.want()
@@ -221,7 +209,7 @@ class FakeLeader:
                     await v.news.wait()
 
     def _check_disks(self) -> None:
-        """An entry is about to be written."""
+        """Raise `DiskFull` if a majority cannot store an entry."""
         if len(self.full) > len(HOMES) // 2:
             raise DiskFull(f"the disks of nodes {sorted(self.full)} are full")
 
@@ -329,7 +317,7 @@ class FakeLeader:
         return no, seq, verdicts, news, 1, v.delegation
 
     def _check_chunks(self, v: FakeVolume, named: set[bytes], oldest: int) -> None:
-        """A commit tells how old the chunks are that it names first, or they could be collected."""
+        """Check that a commit reports the age of its new chunks, which protects them from GC."""
         now = self.chunks.clock.elapsed_ns()
         for chunk_id in named - v.named:
             age = now - self.chunks.stamps.get(chunk_id, now)
@@ -377,7 +365,7 @@ class FakeLeader:
 
     @staticmethod
     def _untold(v: FakeVolume, sid: int) -> bool:
-        """Whether this session has the delegation, and no watch told it yet to return it."""
+        """Whether the session holds a recalled lease and no watch has reported the recall yet."""
         return v.holder == sid and v.wanted_at is not None and v.told != v.delegation
 
     async def _sync(self, v: FakeVolume) -> Any:
@@ -443,7 +431,6 @@ class FakeRpc:
         priority: int = Priority.NORMAL,
         epoch: int = 0,
     ) -> tuple[Any, Buffer]:
-        """See `dfs.env.Rpc.call`."""
         with trio.move_on_after(timeout):
             await trio.sleep(self.home.latency + self.delay)
             self._maybe_break(to, self.lose_request)
@@ -470,7 +457,6 @@ class FakeRpc:
         priority: int = Priority.NORMAL,
         epoch: int = 0,
     ) -> None:
-        """See `dfs.env.Rpc.request`."""
 
         async def ask() -> None:
             try:
@@ -484,9 +470,8 @@ class FakeRpc:
         trio.lowlevel.spawn_system_task(ask)
 
     def cast(self, *_args: Any, **_kw: Any) -> None:
-        """Not used by clients' sessions."""
         raise NotImplementedError
 
     def later(self, _fn: Callable[[], None]) -> bool:
-        """A client handles no messages."""
+        """Decline, because a client serves no requests."""
         return False

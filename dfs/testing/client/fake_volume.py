@@ -12,7 +12,6 @@ from dfs.volume.conflict_window import ConflictWindow
 
 
 def chunks_named(effects: Iterable[fx.Effect]) -> set[bytes]:
-    """Ids of the chunks that extents among the effects name."""
     extents = [
         items.decode_extent(effect[2])
         for effect in effects
@@ -31,10 +30,10 @@ class FakeVolume:
         self.covered = 0
         self.root = b""
         self.sessions: dict[int, list[Any]] = {}  # sid -> [no, answer, mode, nonce]
-        self.epoch = 0  # of the delegation
+        self.epoch = 0  # of the write lease
         self.holder = 0
-        self.wanted_at: float | None = None  # when the delegation was recalled
-        self.told: tuple[int, int, bool] | None = None  # what its holder's last watch said
+        self.wanted_at: float | None = None  # when the write lease was recalled
+        self.told: tuple[int, int, bool] | None = None  # lease state in the holder's last watch
         self.window = ConflictWindow(0, 1 << 40)
         self.named: set[bytes] = set()  # chunks that some commit named
         self.deleted = False
@@ -43,38 +42,36 @@ class FakeVolume:
 
     @property
     def seq(self) -> int:
-        """Number of the last entry."""
         return len(self.log)
 
     def append(self, kind: int, *body: Any) -> int:
-        """Add an entry to the journal; its number."""
+        """Append an entry to the journal and return its number."""
         self.log.append(entries.encode(kind, 1_000_000_000 + self.seq, *body))
         self.wake()
         return self.seq
 
     def wake(self) -> None:
-        """Let whoever waits for news or for the delegation look again."""
+        """Wake the tasks that wait for new entries or for the write lease."""
         self.news.set()
         self.news = trio.Event()
 
     @property
     def delegation(self) -> tuple[int, int, bool]:
-        """(epoch, holder, wanted), as answers have it."""
+        """The lease state as replies carry it: (epoch, holder, recalled)."""
         return self.epoch, self.holder, self.wanted_at is not None
 
     def delegate(self, holder: int, *closed: int) -> int:
-        """Give the delegation to a session, or to nobody, and end a session with it."""
+        """Grant the write lease to `holder` (0: none); the entry also closes `closed`."""
         self.epoch, self.holder, self.wanted_at = self.epoch + 1, holder, None
         return self.append(entries.DELEGATION, self.epoch, holder, *closed)
 
     def want(self) -> None:
-        """Recall the delegation."""
+        """Recall the write lease."""
         if self.holder and self.wanted_at is None:
             self.wanted_at = trio.current_time()
             self.wake()
 
     def close(self, sid: int) -> None:
-        """End a session."""
         if self.sessions.pop(sid, None) is not None:
             if sid == self.holder:
                 self.epoch, self.holder, self.wanted_at = self.epoch + 1, 0, None
@@ -85,5 +82,5 @@ class FakeVolume:
         return tuple((i + 1, self.log[i]) for i in range(seq, self.seq))
 
     def opened(self, nonce: bytes) -> int:
-        """The session that was opened with this nonce; 0 for none."""
+        """Return the session that was opened with this nonce, or 0."""
         return next((sid for sid, session in self.sessions.items() if session[3] == nonce), 0)

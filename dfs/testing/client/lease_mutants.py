@@ -24,7 +24,7 @@ HOLDERS = {
     "data_kept": "data written before a loss is committed afterwards",
     "late_values": "a batch takes values of operations after it",
 }
-SEEDED = ("newest_first", "early_sync")  # what whole clusters meet often enough
+SEEDED = ("newest_first", "early_sync")  # the mutants that runs of whole clusters detect
 
 Patch = tuple[Any, str, Callable[..., Any]]
 
@@ -115,7 +115,7 @@ _MUTANTS: dict[str, Callable[[], list[Patch]]] = {
 
 @contextlib.contextmanager
 def broken(mutant: str | None) -> Iterator[None]:
-    """Break the rule for the length of the block; nothing if it is not one of these."""
+    """Apply the mutant inside the block; do nothing if this module does not define it."""
     patches = _MUTANTS[mutant]() if mutant in _MUTANTS else []
     kept = [(owner, name, getattr(owner, name)) for owner, name, _ in patches]
     for owner, name, function in patches:

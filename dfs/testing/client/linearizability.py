@@ -51,12 +51,12 @@ class RecordedCall:
 
     @property
     def names(self) -> tuple[bytes, ...]:
-        """What it depends on."""
+        """The names that the call depends on."""
         return self.what[1:3] if self.what[0] == "rename" else self.what[1:2]
 
     @property
     def until(self) -> float:
-        """When it must have taken effect."""
+        """The time by which the call must have taken effect."""
         return math.inf if self.result is UNKNOWN else self.returned
 
     def __str__(self) -> str:
@@ -73,12 +73,12 @@ class LinearizabilityResult:
     """The violations in words, and how much the search examined."""
 
     violations: tuple[str, ...]
-    undecided: int  # partitions whose search was given up
+    undecided: int  # partitions whose search reached the limit
     partitions: int
 
 
 def apply(state: State, what: What) -> tuple[State, Any]:
-    """What an operation does to the names and returns; directories hold nothing."""
+    """Return the state after an operation, and its result. Directories are always empty."""
     kind, name = what[:2]
     have = dict(state)
     old = have.get(name)
@@ -129,12 +129,12 @@ def _sorted(have: dict[bytes, tuple[int, int]]) -> State:
 
 
 def result_of(error: int | None) -> str:
-    """`RecordedCall.result` of an errno, or of none."""
+    """Convert an errno, or None for success, to a `RecordedCall.result`."""
     return OK if error is None else errno.errorcode.get(error, str(error))
 
 
 def check(history: Iterable[RecordedCall], *, limit: int = LIMIT) -> LinearizabilityResult:
-    """Whether a history, which begins without names, is linearizable; `limit` bounds the search."""
+    """Check a history that starts from an empty namespace; `limit` bounds the search."""
     violations: list[str] = []
     undecided = 0
     parts = partitions(history)
@@ -149,7 +149,7 @@ def check(history: Iterable[RecordedCall], *, limit: int = LIMIT) -> Linearizabi
 
 
 def partitions(history: Iterable[RecordedCall]) -> list[list[RecordedCall]]:
-    """Operations by the names that renames connect, each part in order of the calls."""
+    """Group the operations by the names that renames connect, each group in call order."""
     above: dict[bytes, bytes] = {}
 
     def top(name: bytes) -> bytes:
@@ -185,13 +185,13 @@ class _Search:
         self.best: tuple[int, int, State] = (-1, 0, ())  # (how many are in order, left, state)
 
     def run(self) -> bool | None:
-        """Whether there is an order; None when the limit was reached."""
+        """Return whether a valid order exists, or None if the search reached its limit."""
         seen: set[tuple[int, State]] = set()
         todo: list[tuple[int, State]] = [((1 << len(self.part)) - 1, ())]
         while todo:
             left, state = self._settle(*todo.pop())
             if not left & self.certain:
-                return True  # what is unknown and left never took effect
+                return True  # the remaining operations with unknown outcomes never took effect
             if (left, state) in seen:
                 continue
             if len(seen) >= self.limit:
@@ -205,7 +205,7 @@ class _Search:
         return False
 
     def _possible(self, left: int) -> list[int]:
-        """Operations that may come next: called before any other that is left has returned."""
+        """Return the operations that were called before any remaining one returned."""
         found: list[int] = []
         until = math.inf
         rest = left
@@ -220,7 +220,7 @@ class _Search:
         return [i for i in found if self.part[i].called <= until]
 
     def _settle(self, left: int, state: State) -> tuple[int, State]:
-        """Take what fits and changes nothing: no order is lost by having it come first."""
+        """Apply the possible operations that change nothing; doing so first excludes no order."""
         again = True
         while again:
             again = False
@@ -241,7 +241,7 @@ class _Search:
         return found
 
     def _losses(self, left: int, state: State) -> list[tuple[int, State]]:
-        """The end of a session: all that is left of it is lost."""
+        """Return the states in which one session has lost all its remaining operations."""
         return [
             (left & ~mine, state)
             for session, mine in self.sessions.items()
@@ -251,7 +251,7 @@ class _Search:
         ]
 
     def _alone(self, lost: int, others: int, state: State) -> bool:
-        """Whether a session can have done what it lost before anybody else did anything."""
+        """Whether a session can have run its lost operations before any other session acted."""
         last = max(op.called for op in self._these(lost))
         if any(op.returned < last for op in self._these(others)):
             return False
@@ -265,7 +265,7 @@ class _Search:
         return [op for i, op in enumerate(self.part) if some >> i & 1]
 
     def explain(self) -> str:
-        """How far an order came, and what then did not fit."""
+        """Describe the longest valid order, and the operations that could not follow it."""
         _, left, state = self.best
         names = {name.decode(errors="replace"): thing for name, thing in state}
         stuck = "; ".join(str(self.part[i]) for i in self._possible(left))

@@ -33,7 +33,6 @@ class ModelInode:
 
     @property
     def nlink(self) -> int:
-        """Link count as `stat` shows it."""
         if self.kind == DIR:
             return 2 + sum(n.kind == DIR for n in self.entries.values())
         return self.names
@@ -66,7 +65,6 @@ class PosixModel:
             raise _fail(errno.ENOTDIR)
 
     def lookup(self, parent: ModelInode, name: bytes) -> ModelInode:
-        """The node of a name."""
         self._name(name)
         self._dir(parent)
         if name not in parent.entries:
@@ -76,7 +74,7 @@ class PosixModel:
     def make(
         self, parent: ModelInode, name: bytes, kind: int, mode: int, uid: int = 0, gid: int = 0
     ) -> ModelInode:
-        """create, mkdir, symlink, mknod."""
+        """Create an inode, as create, mkdir, symlink and mknod do."""
         self._name(name)
         self._dir(parent)
         if name in parent.entries:
@@ -101,7 +99,6 @@ class PosixModel:
         return node
 
     def link(self, node: ModelInode, parent: ModelInode, name: bytes) -> ModelInode:
-        """One more name."""
         self._name(name)
         self._dir(parent)
         if name in parent.entries:
@@ -114,13 +111,11 @@ class PosixModel:
         return node
 
     def unlink(self, parent: ModelInode, name: bytes) -> None:
-        """One name less."""
         if self.lookup(parent, name).kind == DIR:
             raise _fail(errno.EISDIR)
         self._detach(parent, name)
 
     def rmdir(self, parent: ModelInode, name: bytes) -> None:
-        """Remove an empty directory."""
         node = self.lookup(parent, name)
         if node.kind != DIR:
             raise _fail(errno.ENOTDIR)
@@ -143,7 +138,6 @@ class PosixModel:
         new_name: bytes,
         flags: int = 0,
     ) -> None:
-        """renameat2(2)."""
         self._name(name)
         self._name(new_name)
         self._dir(parent)
@@ -179,7 +173,6 @@ class PosixModel:
 
     @staticmethod
     def write(node: ModelInode, offset: int, data: bytes) -> int:
-        """pwrite(2)."""
         if data:
             if len(node.data) < offset:
                 node.data += bytes(offset - len(node.data))
@@ -191,12 +184,10 @@ class PosixModel:
 
     @staticmethod
     def read(node: ModelInode, offset: int, length: int) -> bytes:
-        """pread(2)."""
         return bytes(node.data[offset : offset + length])
 
     @staticmethod
     def truncate(node: ModelInode, size: int) -> None:
-        """truncate(2)."""
         if node.kind == DIR:
             raise _fail(errno.EISDIR)
         if node.kind != REG:
@@ -209,7 +200,6 @@ class PosixModel:
 
     @staticmethod
     def chown(node: ModelInode, uid: int, gid: int) -> None:
-        """chown(2)."""
         node.uid, node.gid = uid, gid
         if node.kind != DIR:
             if node.mode & 0o010:

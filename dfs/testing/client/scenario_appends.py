@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 NAME = "appends"
 VOLUME = "v"
 SECONDS = 30.0  # virtual, with faults
-PATIENCE = 2.0  # virtual, after which a session gives a commit up
+PATIENCE = 2.0  # virtual seconds after which a commit times out
 SETTLE = 20.0
 
 MUTANTS = {
@@ -48,7 +48,7 @@ class _Log:
         self.lost = 0  # sessions
 
     def judge(self, content: bytes) -> None:
-        """A1 to A3."""
+        """Check A1 to A3."""
         found = content.splitlines(keepends=True)
         counts, wrong = Counter(found), self.violations
         known = {line for lines in self.lines.values() for line in lines}
@@ -63,12 +63,11 @@ class _Log:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 
 def trace(seed: int, *, mutant: str | None = None) -> _Log:
-    """Run one seed; returns what was written and found."""
+    """Run one seed and return its trace."""
     log = _Log()
     with _broken(mutant):
         run_seeded(_main, seed, log, seed=seed)
@@ -139,7 +138,6 @@ async def _client(world: WholeCluster, name: str, log: _Log) -> None:
 async def _write(
     fs: FileSystem, handle: int, random: Random, lines: list[bytes], log: _Log, name: str
 ) -> None:
-    """Append a few lines and sync them."""
     session, new = fs.session.generation, []
     with suppress(FsError):
         for _ in range(random.randint(1, 3)):

@@ -39,8 +39,8 @@ CLIENTS, PROGRAMS = 3, 2
 VOLUME = "v"
 SIZE = 12  # bytes of a record
 RECORDS = ((b"whole", True, 0), (b"parts", False, 0), (b"parts", False, SIZE))
-# Clients that stay, and are cut off while they have locks; that come and go, while machines die;
-# and that are often alone, so that they have the delegation.
+# Three kinds of runs: clients stay and are partitioned while they hold locks; clients come and go
+# while machines die; clients are often alone and so hold the write lease.
 LIVES = (((60, 60, 5), (60,), 5.0), ((5, 20, 60), (5, 20, 60), 10.0), ((60,), (2, 8), 25.0))
 
 MUTANTS = {
@@ -59,11 +59,11 @@ class LockedRecord:
 
     values: set[bytes] = field(default_factory=lambda: {b"0" * SIZE})
     owners: list[tuple[str, FileSystem, bool]] = field(default_factory=list)
-    # What was there before holders of the delegation wrote, by client and its session.
+    # The values from before a lease holder's writes, by client and session generation.
     before: dict[tuple[FileSystem, int], set[bytes]] = field(default_factory=dict)
 
     def possible(self, fs: FileSystem, dead: set[FileSystem]) -> set[bytes]:
-        """What `fs` may read: what a holder did last dies with it, or with its session."""
+        """Return the values that `fs` may read; a lost session loses its last writes."""
         lost = [
             values
             for (holder, generation), values in self.before.items()
@@ -89,7 +89,7 @@ class LockTrace:
     dead: set[FileSystem] = field(default_factory=set)
 
     def new(self) -> bytes:
-        """Something that nobody has written."""
+        """Return a value that has never been written."""
         self.token += 1
         return b"%0*d" % (SIZE, self.token)
 
@@ -107,7 +107,7 @@ class LockingProgram:
         self.history = history
 
     async def run(self) -> None:
-        """Until cancelled, or until the file system does not work."""
+        """Lock random records until cancelled."""
         while True:
             await trio.sleep(self.random.choice((0, 0.01, 0.1, 1.0)) * self.random.random())
             try:
@@ -117,7 +117,7 @@ class LockingProgram:
                 self.history.counts["refused" if busy else "errors"] += 1
 
     async def turn(self, place: tuple[bytes, bool, int]) -> None:
-        """One lock of a record."""
+        """Lock a record once, use it, and release it."""
         name, flock, at = place
         fs, random, record = self.fs, self.random, self.history.records[place]
         attr = await fs.lookup(ROOT_INO, name)
@@ -138,7 +138,7 @@ class LockingProgram:
     async def use(
         self, record: LockedRecord, handle: int, claim: LockClaim, *, shared: bool
     ) -> None:
-        """Look at a record that is locked, and change it."""
+        """Check a locked record, change it if the lock is exclusive, and unlock it."""
         fs, random, history = self.fs, self.random, self.history
         for _, other, theirs in record.owners:
             if other.session.fresh and fs.session.fresh and not (shared and theirs):
@@ -155,7 +155,7 @@ class LockingProgram:
                 )
             record.values = {found}
             if any(holder is not fs for holder, _ in record.before):
-                record.before = {}  # it is in the journal, or will never be
+                record.before = {}  # those writes are in the journal, or never will be
             if not shared:
                 new = history.new()
                 record.values.add(new)
@@ -174,7 +174,7 @@ class LockingProgram:
 async def _client(world: WholeCluster, number: int, history: LockTrace, seed: int) -> None:
     """Open the volume, work, die or leave, and come back."""
     random = Random(world.random.random())
-    # Seconds until it dies, until it leaves, and at most until it is back.
+    # Seconds until the client dies, until it leaves, and at most until it returns.
     lives, stays, pause = LIVES[seed % len(LIVES)]
     name = f"client{number}"
     while True:
@@ -184,7 +184,7 @@ async def _client(world: WholeCluster, number: int, history: LockTrace, seed: in
                 async with world.filesystem(world.connect(name), VOLUME) as fs:
                     opened.append(fs)
                     fs.session.on_fenced(lambda _held, _inos: _count(history, "lost"))
-                    with trio.move_on_after(random.choice(stays)):  # then it ends in order
+                    with trio.move_on_after(random.choice(stays)):  # then it closes cleanly
                         async with trio.open_nursery() as nursery:
                             for i in range(PROGRAMS):
                                 program = LockingProgram(
@@ -205,7 +205,7 @@ def _count(history: LockTrace, what: str) -> None:
 
 
 async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
-    """Faults; which are frequent depends on the seed, see `LIVES`."""
+    """Inject faults, with a mix that depends on the seed; see `LIVES`."""
     random, network, kind = world.random, world.network, seed % len(LIVES)
     while True:
         await trio.sleep(random.uniform(0.5, 20 if kind == 2 else 4))
@@ -220,7 +220,7 @@ async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
             machine.crash()
             await trio.sleep(random.uniform(0.1, 3))
             await machine.start()
-        else:  # a home that does not know yet that others have taken over, and clients that ask it
+        else:  # clients can still reach a leader that does not know that it was deposed
             cut = random.choice(world.machines)
             others = [name for m in world.machines if m is not cut for name in m.names()]
             network.partition([cut.names(), others])
@@ -248,7 +248,7 @@ async def _main(seed: int, history: LockTrace) -> None:
 
 
 def trace(seed: int, *, mutant: str | None = None) -> LockTrace:
-    """Run one seed; returns all that was done."""
+    """Run one seed and return its trace."""
     history = LockTrace()
     with _broken(mutant):
         run_seeded(_main, seed, history, seed=seed)
@@ -256,7 +256,6 @@ def trace(seed: int, *, mutant: str | None = None) -> LockTrace:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 

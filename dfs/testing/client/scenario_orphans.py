@@ -52,12 +52,11 @@ class _Found:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 
 def trace(seed: int, *, mutant: str | None = None) -> _Found:
-    """Run one seed; returns what it found."""
+    """Run one seed and return its trace."""
     found = _Found()
     with _hurried(), _broken(mutant):
         run_seeded(_main, seed, found, seed=seed)
@@ -96,7 +95,7 @@ async def _weather(world: WholeCluster) -> None:
 
 
 async def _client(world: WholeCluster, name: str, mode: str, found: _Found) -> None:
-    """Work, die with files open, begin again."""
+    """Run the workload, die with open files, and start again."""
     random = Random(world.random.random())
     while True:
         with trio.move_on_after(random.uniform(10, 40)), suppress(DfsError):
@@ -131,7 +130,7 @@ async def _change(fs: FileSystem, random: Random) -> None:
 
 
 async def _read(fs: FileSystem, who: str, random: Random, found: _Found) -> None:
-    """Open a file, and look at it again and again until it is closed."""
+    """Open a file and check its content repeatedly until it is closed."""
     while True:
         await trio.sleep(random.uniform(0, 1))
         try:

@@ -66,12 +66,11 @@ class OverloadTrace:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, OverloadShape(), mutant=mutant).violations
 
 
 def trace(seed: int, load: OverloadShape, *, mutant: str | None = None) -> OverloadTrace:
-    """Run one seed under a load."""
+    """Run one seed and return its trace."""
     log = OverloadTrace()
     with _broken(mutant):
         run_seeded(_main, seed, load, log, seed=seed)
@@ -156,7 +155,7 @@ async def _client(
 
 
 async def _check(fs: FileSystem, file: bytes, log: OverloadTrace) -> None:
-    """O3: each file holds its own name."""
+    """Check O3: the file exists and contains its own name."""
     attr = await fs.find(ROOT_INO, file)
     if attr is None:
         log.violations.append(f"O3: {file!r} is not found")

@@ -51,7 +51,7 @@ SETTLE = 90.0  # virtual, without: longer than every retry and catch-up
 CLIENTS = 3
 RIVALS = 2  # clients that take turns
 VOLUME = "v"
-STRIKE = 0.02  # of all fsyncs are followed at once by a loss of power everywhere
+STRIKE = 0.02  # share of fsyncs that are followed at once by a power loss everywhere
 SIZES = (0, 10, 3000, 5000, 70_000, 200_000)
 
 MUTANTS = {
@@ -71,7 +71,7 @@ class _File:
     gone: bool = False  # an unlink was attempted
 
     def may_hold(self, content: bytes) -> bool:
-        """Whether this content is one that the file can have: some version, or a prefix of work."""
+        """Whether `content` is the last synced version or a later attempt."""
         return content == (self.synced or b"") or any(content == v for v in self.later)
 
 
@@ -88,17 +88,16 @@ class _History:
     there: dict[str, FileSystem] = field(default_factory=dict)  # by client, where they take turns
     done: int = 0
     failed: int = 0
-    wanted: trio.Event = field(default_factory=trio.Event)  # set: whoever is away, come now
-    strike: trio.Event = field(default_factory=trio.Event)  # set: lose all power now
+    wanted: trio.Event = field(default_factory=trio.Event)  # asks absent clients to connect now
+    strike: trio.Event = field(default_factory=trio.Event)  # cuts the power of all machines
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 
 def trace(seed: int, *, mutant: str | None = None) -> _History:
-    """Run one seed; returns all that was done."""
+    """Run one seed and return its trace."""
     history = _History()
     with _small_checkpoints(), broken(mutant):
         run_seeded(_main, seed, mutant, history, seed=seed)
@@ -155,9 +154,9 @@ async def _main(seed: int, mutant: str | None, history: _History) -> None:
 
 
 async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
-    """Machines die one at a time; sometimes all at once; the network is cut now and then.
+    """Crash one machine or all, partition the network, and flip bits.
 
-    Lightning strikes when a client says so: all machines die while a promise is youngest.
+    A client sets `history.strike` to crash all machines right after an fsync has returned.
     """
     random, network = world.random, world.network
     while True:
@@ -165,14 +164,14 @@ async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
         with trio.move_on_after(random.uniform(0.5, 5)):
             await history.strike.wait()
         fault = random.random()
-        if turns and random.random() < 0.6:  # rare enough that some get the delegation
+        if turns and random.random() < 0.6:  # rare enough that clients still get the lease
             holder = next(
                 (n for n, fs in sorted(history.there.items()) if fs.session.commits_locally), None
             )
             network.isolate(holder or f"client{random.randrange(RIVALS)}")
             seconds = random.choice((random.uniform(0.1, 3), random.uniform(16, 45)))
             if seconds > 3:
-                history.wanted.set()  # somebody who finds that the holder is silent
+                history.wanted.set()  # another client must notice that the holder is unresponsive
                 history.wanted = trio.Event()
             await trio.sleep(seconds)
             network.heal()
@@ -203,7 +202,7 @@ async def _weather(world: WholeCluster, history: _History, turns: bool) -> None:
 
 
 def _flip_bits(world: WholeCluster) -> None:
-    """Damage a segment file; always of the same machine, so that a good copy is left."""
+    """Damage a segment file, always on the same machine, so that a good replica remains."""
     machine = world.random.choice(world.machines)
     for disk in machine.disks.values():
         for folder in disk.listdir():
@@ -221,7 +220,7 @@ def _flip_bits(world: WholeCluster) -> None:
 
 
 async def _client(world: WholeCluster, name: str, history: _History, mutant: str | None) -> None:
-    """Mount, work, die, mount again."""
+    """Open the volume, work, die, and open it again."""
     random = Random(world.random.random())
     life = 0
     while True:
@@ -242,7 +241,7 @@ async def _client(world: WholeCluster, name: str, history: _History, mutant: str
 
 
 async def _turns(world: WholeCluster, name: str, history: _History, mutant: str | None) -> None:
-    """Work now and then; end with a close, or with a crash."""
+    """Work intermittently, and end each turn with a close or a crash."""
     random = Random(world.random.random())
     life = 0
     while True:
@@ -288,7 +287,7 @@ class _Worker:
         self.rival = VolumeWorkload(fs, f"{name}-{life}", random, history.arena, history.diaries)
 
     async def step(self) -> None:
-        """One operation; an error is an outcome, not an end."""
+        """Run one random operation; errors are only counted."""
         await trio.sleep(self.random.uniform(0, 0.2))
         syncing: tuple[Callable[[], Any], ...] = (
             self.write_new,
@@ -315,7 +314,6 @@ class _Worker:
             self.history.failed += 1
 
     async def write_new(self) -> None:
-        """Create a file of our own and write it."""
         self.count += 1
         path = self.prefix + str(self.count).encode()
         record = self.history.files[path] = _File()
@@ -324,7 +322,7 @@ class _Worker:
         await self._fill(handle, record)
 
     async def rewrite(self) -> None:
-        """Write a file anew: longer than before, so that no part of the old version is left."""
+        """Overwrite a file completely, so that no part of the old version remains."""
         if not self.mine:
             return
         path = self.random.choice(self.mine)
@@ -347,7 +345,7 @@ class _Worker:
             await self.fs.release(handle)
 
     async def read_back(self) -> None:
-        """Read any file: what comes must have been written by somebody."""
+        """Read a random file and check its content."""
         entries = await self.fs.list(ROOT_INO)
         names = [n for n, _, _ in entries if n in self.history.files]
         if not names:
@@ -358,7 +356,7 @@ class _Worker:
         self.check_content(path, content)
 
     def check_content(self, path: bytes, content: bytes) -> None:
-        """C3, and V4 for what only grows newer."""
+        """Check C3 and V4 for a file of this client."""
         record = self.history.files[path]
         if content and not record.may_hold(content) and path in self.mine:
             self.history.violations.append(
@@ -366,7 +364,6 @@ class _Worker:
             )
 
     async def remove(self) -> None:
-        """Unlink one of our files."""
         if len(self.mine) < 4:
             return
         path = self.mine.pop(self.random.randrange(len(self.mine)))
@@ -374,10 +371,10 @@ class _Worker:
         await self.fs.unlink(ROOT_INO, path)
 
     async def fight(self) -> None:
-        """Create a name that the others want too; only one may succeed."""
+        """Create a name for which all clients compete; only one may succeed."""
         name = f"prize{self.random.randrange(60)}".encode()
         _, handle = await self.fs.create(ROOT_INO, name, 0o644)
-        await self.fs.fsync(handle)  # before that the next crash may give the name to another
+        await self.fs.fsync(handle)  # until then, a crash may free the name again
         winners = self.history.winners.setdefault(name, [])
         winners.append(self.name)
         if len(winners) > 1:
@@ -385,7 +382,7 @@ class _Worker:
         await self.fs.release(handle)
 
     async def make_directory(self) -> None:
-        """A directory with a directory in it."""
+        """Create a directory with a subdirectory."""
         self.count += 1
         name = self.prefix + b"d" + str(self.count).encode()
         attr = await self.fs.mkdir(ROOT_INO, name, 0o755)
@@ -393,7 +390,6 @@ class _Worker:
         self.directories.append(name)
 
     async def remove_directory(self) -> None:
-        """Take one down again."""
         if not self.directories:
             return
         name = self.directories.pop()
@@ -402,7 +398,6 @@ class _Worker:
         await self.fs.rmdir(ROOT_INO, name)
 
     async def rename(self) -> None:
-        """Move a directory into another one of ours."""
         if len(self.directories) < 2:
             return
         name, into = self.directories.pop(), self.directories[0]
@@ -427,7 +422,7 @@ async def _read_all(fs: FileSystem, ino: int) -> bytes:
         await fs.release(handle)
 
 
-# --------------------------------------------------------------------------------------- judgement
+# ------------------------------------------------------------------------------------------ checks
 
 
 async def _judge(world: WholeCluster, history: _History) -> None:

@@ -20,7 +20,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.errors import FsError
 from dfs.testing.client.linearizability import OK, UNKNOWN, RecordedCall, check, result_of
 
-ANSWERS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENOTEMPTY")  # results; else: not known
+ANSWERS = ("ENOENT", "EEXIST", "ENOTDIR", "EISDIR", "ENOTEMPTY")  # other errors: unknown outcome
 
 Listing = Mapping[bytes, tuple[int, int]]  # name -> (token, size)
 
@@ -35,8 +35,8 @@ class DiaryObservation:
     """The state that a client found in a diary."""
 
     who: str
-    acknowledged: int  # operations, before the look began
-    attempted: int  # at its end
+    acknowledged: int  # number of operations when the observation began
+    attempted: int  # number of operations when it ended
     found: Listing | None  # None: the diary was not there
 
 
@@ -45,7 +45,7 @@ class Diary:
     """One session's directory, with the operations attempted, acknowledged and made durable."""
 
     name: bytes
-    session: tuple[str, int]  # (client and life, generation)
+    session: tuple[str, int]  # (client and incarnation, generation)
     ops: list[tuple[Any, ...]] = field(default_factory=list)
     acknowledged: int = 0
     durable: int = 0
@@ -62,7 +62,7 @@ class Diary:
     async def run(
         self, fs: FileSystem, op: tuple[Any, ...], do: Callable[[], Awaitable[Any]]
     ) -> None:
-        """Do the next operation; an error ends the diary, since nothing is known any more."""
+        """Run the next operation. An error ends the diary, because the state is then unknown."""
         self.ops.append(op)
         try:
             await do()
@@ -72,35 +72,34 @@ class Diary:
         self.note(fs)
 
     def note(self, fs: FileSystem) -> None:
-        """The last operation returned."""
+        """Record that the last operation has returned."""
         if fs.session.generation != self.session[1]:
-            self.over = True  # it cannot be told which session has it
+            self.over = True  # either session may have run the operation
             return
         self.acknowledged = len(self.ops)
         if settled(fs):
             self.durable = self.acknowledged
 
     async def sync(self, fs: FileSystem, do: Callable[[], Awaitable[Any]]) -> None:
-        """Make what was acknowledged durable."""
         count = self.acknowledged
         await do()
         if fs.session.generation == self.session[1]:
             self.durable = max(self.durable, count)
 
     def judge(self, final: Listing | None) -> list[str]:
-        """What nobody may have found; `final` is what is there at the end."""
+        """Return the violations; `final` is the diary's content at the end."""
         looks = [*self.looks, DiaryObservation("the judge", self.durable, len(self.ops), final)]
         states = self.states()
         oldest, found = 0, []
         for look in looks:
-            # What was acknowledged and turned out to be durable had happened when the look began.
+            # Operations that were acknowledged and proved durable preceded the observation.
             oldest = max(oldest, min(look.acknowledged, self.durable))
             if look.found is None:
                 found.append(f"V4: {look.who} did not find {self.name!r}, which was fsynced before")
                 continue
             fits = [n for n in range(oldest, look.attempted + 1) if states[n] == look.found]
             if fits:
-                # Who writes sees what he has not committed yet, others do not have to.
+                # The writer sees its uncommitted changes, but other clients need not.
                 own = look.who == self.session[0]
                 oldest = max(oldest, min(fits[0], self.acknowledged) if own else fits[0])
             elif not self._rerun(states, look):
@@ -111,7 +110,7 @@ class Diary:
         return found
 
     def _rerun(self, states: list[Listing], look: DiaryObservation) -> bool:
-        """Whether the last operation was done by the next session, after a loss."""
+        """Whether the observation fits a loss after which the next session ran the last op."""
         if self.acknowledged == len(self.ops):
             return False
         return any(
@@ -125,7 +124,7 @@ def _after(state: Listing, op: tuple[Any, ...]) -> Listing:
     if kind == "create":
         have[name] = (op[2], 0)
     elif name not in have:
-        return state  # only where what came before was lost
+        return state  # an earlier operation was lost
     elif kind == "unlink":
         del have[name]
     elif kind == "rename":
@@ -138,7 +137,7 @@ def _after(state: Listing, op: tuple[Any, ...]) -> Listing:
 @dataclass
 class _Lineage:
     ops: list[int] = field(default_factory=list)  # indexes into the history
-    durable: int = 0  # of them
+    durable: int = 0  # number of `ops` that are durable
 
 
 class Arena:
@@ -150,18 +149,18 @@ class Arena:
         self._lineages: dict[tuple[str, int], _Lineage] = {}
 
     def token(self) -> int:
-        """A number for what is made next."""
+        """Return a unique number that identifies the next file or directory."""
         self.tokens += 1
         return self.tokens
 
     def names(self) -> list[bytes]:
-        """All names that were fought for."""
+        """Return all names that occur in the history."""
         return sorted({name for op in self._history for name in op.names})
 
     async def run(
         self, fs: FileSystem, client: str, what: tuple[Any, ...], do: Callable[[], Awaitable[Any]]
     ) -> None:
-        """Do one operation and note how it went; what is not a result is raised."""
+        """Run and record one operation; errors outside `ANSWERS` are raised again."""
         called, result = trio.current_time(), UNKNOWN
         try:
             got = await do()
@@ -186,7 +185,6 @@ class Arena:
             lineage.durable = len(lineage.ops)
 
     async def sync(self, fs: FileSystem, client: str, do: Callable[[], Awaitable[Any]]) -> None:
-        """Make what a client has done durable."""
         session = (client, fs.session.generation)
         lineage = self._lineages.setdefault(session, _Lineage())
         count = len(lineage.ops)
@@ -195,7 +193,7 @@ class Arena:
             lineage.durable = max(lineage.durable, count)
 
     def history(self) -> list[RecordedCall]:
-        """All operations, those that can be lost marked so."""
+        """Return all operations, with those that can be lost marked as volatile."""
         found = list(self._history)
         for lineage in self._lineages.values():
             for i in lineage.ops[lineage.durable :]:
@@ -203,7 +201,7 @@ class Arena:
         return found
 
     def judge(self) -> list[str]:
-        """What cannot have happened."""
+        """Return the violations of linearizability."""
         verdict = check(self.history())
         found = [f"J3: {text}" for text in verdict.violations]
         if verdict.undecided:

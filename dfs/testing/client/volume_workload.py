@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
 ARENA = b"arena"
-ROUND = 3.0  # seconds after which the names of the arena are others
+ROUND = 3.0  # seconds after which the arena moves on to new names
 NAMES = (b"a", b"b", b"c")
 FULL = 100  # operations after which another diary is begun
 
@@ -31,18 +31,18 @@ class VolumeWorkload:
         self.fs = fs
         self.client = client
         self.random = random
-        self.lazy = random.random() < 0.5  # it does not sync: much can be lost
+        self.lazy = random.random() < 0.5  # a lazy client never syncs, so it can lose more
         self.arena = arena
         self.diaries = diaries
         self.diary: Diary | None = None
         self.ino = 0  # of the diary's directory
-        self.names: list[bytes] = []  # in it
+        self.names: list[bytes] = []  # in the diary's directory
         self.count = 0
 
-    # ------------------------------------------------------------------ the own diary
+    # ---------------------------------------------------------------------- own diary
 
     async def write_diary(self) -> None:
-        """The next operation in the own diary; a new one after a loss."""
+        """Run a few operations in this client's diary; start a new one after a loss."""
         diary = self.diary
         if diary is None or diary.over or len(diary.ops) >= FULL:
             diary = await self._begin()
@@ -115,7 +115,7 @@ class VolumeWorkload:
     # ------------------------------------------------------------------ others' diaries
 
     async def look(self) -> None:
-        """Read somebody's diary: whatever was done before must be there."""
+        """Read another diary and record the observation."""
         others = [d for d in self.diaries[-8:] if d is not self.diary]
         if not others:
             return
@@ -127,7 +127,7 @@ class VolumeWorkload:
     # ------------------------------------------------------------------ the arena
 
     async def fight(self) -> None:
-        """An operation on one of the few names of the moment."""
+        """Run an operation on one of the arena's current names."""
         random, fs = self.random, self.fs
         arena = (await fs.lookup(ROOT_INO, ARENA)).ino
         moment = b"%d" % (trio.current_time() // ROUND)
@@ -167,13 +167,13 @@ class VolumeWorkload:
 
 
 async def token_of(fs: FileSystem, parent: int, name: bytes) -> int:
-    """Whose name it is, now and not a second ago."""
+    """Look up a name's token on a refreshed view."""
     await fs.session.refresh()
     return (await fs.lookup(parent, name)).uid
 
 
 async def listing(fs: FileSystem, diary: Diary) -> Listing | None:
-    """What stands in a diary now; None if it is gone."""
+    """Return a diary's current content, or None if it does not exist."""
     await fs.session.refresh()
     try:
         ino = (await fs.lookup(ROOT_INO, diary.name)).ino
@@ -186,7 +186,7 @@ async def listing(fs: FileSystem, diary: Diary) -> Listing | None:
 
 
 async def judge(fs: FileSystem, arena: Arena, diaries: list[Diary]) -> list[str]:
-    """Look at everything once more when all is calm; what was wrong."""
+    """Read all diaries and the arena after the faults, and return the violations."""
     found = []
     for diary in diaries:
         found += diary.judge(await listing(fs, diary))

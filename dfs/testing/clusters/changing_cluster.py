@@ -30,11 +30,10 @@ if TYPE_CHECKING:
 
 CLUSTER_ID = b"maps that change"
 SALT = b"salt of volumes."
-RING = 256 << 10  # bytes; small, so that intent logs are written round
+RING = 256 << 10  # bytes; small, so that the intent rings wrap
 
 
 def member(number: int) -> ClusterNode:
-    """The metadata node of that number."""
     return ClusterNode(
         number=number,
         node_id=number.to_bytes(16, "big"),
@@ -55,13 +54,12 @@ def _chunks(number: int) -> ClusterNode:
 
 @cache
 def first_map(count: int) -> ClusterMap:
-    """The map of metadata nodes 1 to `count`."""
     nodes = [member(n) for n in range(1, count + 1)]
     return ClusterMap.create(CLUSTER_ID, [*nodes, *(_chunks(n) for n in (101, 102, 103))])
 
 
 async def _collects_nothing(_urgent: bool, _dry: bool) -> dict[str, Any]:
-    """There are no chunkservers; `dfs.testing.gc.scenario_collect` has collectors."""
+    """Collect nothing: no chunkservers run here. `scenario_collect` tests the collector."""
     return GcReport().as_dict()
 
 
@@ -96,7 +94,7 @@ class MapClusterHost(SimHost):
         self.error: BaseException | None = None
 
     async def start(self) -> None:
-        """Start on whatever the disk holds; returns when it listens, or has refused to."""
+        """Start from the disk's contents; return when the node listens or has refused to."""
         cluster = self.cluster
         file = self.disk.open("map")
         initial = ClusterMap.decode(file.pread(file.size(), 0))
@@ -167,18 +165,17 @@ class MapCluster:
         self.nursery = nursery
         self.clock: Clock = SystemClock()
         self.maps: dict[int, ClusterMap] = {}
-        self.on_map: Callable[[ClusterMap], None] = lambda _new: None  # a map is seen first
+        self.on_map: Callable[[ClusterMap], None] = lambda _new: None  # called for each new map
         self.entries: dict[bytes, dict[int, bytes]] = {}
         initial = first_map(nodes)
         self.machines = {n: self.machine_class(self, n, initial) for n in range(1, nodes + 1)}
 
     async def start(self) -> None:
-        """Start all machines."""
         for machine in self.machines.values():
             await machine.start()
 
     async def add_machine(self, number: int) -> MapClusterHost:
-        """Format and start a machine of the newest map, which must have it."""
+        """Format and start a machine, which must be a member of the newest map."""
         machine = self.machines[number] = self.machine_class(self, number, self.newest)
         await machine.start()
         return machine
@@ -189,7 +186,7 @@ class MapCluster:
         return self.maps[max(self.maps)]
 
     def observe_map(self, new: ClusterMap, number: int) -> None:
-        """A machine has this map now; raises `Violation` if another has one of that epoch."""
+        """Record a machine's map; raise `Violation` if its epoch has another map."""
         if new.epoch not in self.maps:
             self.on_map(new)
         known = self.maps.setdefault(new.epoch, new)
@@ -197,16 +194,15 @@ class MapCluster:
             raise Violation(f"node {number} has another map of epoch {new.epoch}")
 
     def observe_entry(self, volume: bytes, seq: int, payload: bytes) -> None:
-        """An entry was chosen; raises `Violation` if another was."""
+        """Record a chosen entry; raise `Violation` if its position has another entry."""
         if self.entries.setdefault(volume, {}).setdefault(seq, payload) != payload:
             raise Violation(f"two entries {seq} of volume {volume!r} were chosen")
 
     def live(self) -> list[MapClusterHost]:
-        """Machines that run."""
         return [m for m in self.machines.values() if m.up]
 
     async def create(self, volume: bytes, client: SimEndpoint) -> None:
-        """Make a volume at all its homes."""
+        """Create a volume on all its replicas."""
         current = self.newest
         params = {"salt": SALT, "name": "test"}
         entry = entries.encode(entries.GENESIS, 1, params, 1, current.volume_replicas(volume))
@@ -217,7 +213,7 @@ class MapCluster:
             )
 
     async def propose(self, client: SimEndpoint, new: ClusterMap, *, within: float = 60.0) -> bool:
-        """Have a map chosen; False if another one was first."""
+        """Propose a map; return False if a competing map was chosen first."""
         deadline = self.clock.monotonic() + within
         while True:
             machines = self.live()

@@ -26,20 +26,18 @@ class SimClock:
     """The virtual clock, with a wall clock that follows it."""
 
     def monotonic(self) -> float:
-        """Virtual seconds."""
         return trio.current_time()
 
     def elapsed_ns(self) -> int:
-        """The same in nanoseconds; nothing is ever suspended."""
+        """Virtual nanoseconds; a simulated machine is never suspended."""
         return 1 + int(trio.current_time() * 1e9)
 
     def time_ns(self) -> int:
-        """Virtual nanoseconds since 2020, roughly."""
         return 1_600_000_000_000_000_000 + int(trio.current_time() * 1e9)
 
 
 async def inline(fn: Callable[..., Any], *args: Any) -> Any:
-    """An `offload` without threads."""
+    """Run `fn` directly, as an `offload` without threads."""
     return fn(*args)
 
 
@@ -99,11 +97,11 @@ class ChunkCluster:
         self._scopes: dict[int, trio.CancelScope] = {}
 
     def map_source(self, number: int, env: Env) -> MapKeeper:
-        """Where a node has its map from."""
+        """Return the map keeper of a node; subclasses may replace it."""
         return FixedMapKeeper(lambda: self.map)
 
     async def start(self, number: int) -> ChunkNode:
-        """Start (or restart) a node on its disk; returns when it serves."""
+        """Start or restart a node on its disk, and return when it serves."""
         env = Env(
             clock=self.clock,
             disk=self.disks[number],
@@ -127,19 +125,17 @@ class ChunkCluster:
             except BaseExceptionGroup as group:
                 if number not in self.nodes or not ended_by_disk(group):
                     raise
-                self.kill(number)  # it ends by itself so that somebody starts it again
+                self.kill(number)  # the process exits so that its supervisor restarts it
 
     async def start_all(self) -> None:
-        """Start every node."""
         for number in self.disks:
             await self.start(number)
 
     def crash(self, number: int) -> None:
-        """Power loss: connections, memory and un-synced bytes are gone."""
         self._end(number, self.disks[number].crash)
 
     def kill(self, number: int) -> None:
-        """The process ends, the machine does not."""
+        """Kill the process; the machine keeps its page cache."""
         self._end(number, self.disks[number].kill)
 
     def _end(self, number: int, forget: Callable[[], None]) -> None:
@@ -150,7 +146,6 @@ class ChunkCluster:
         self._scopes.pop(number).cancel()
 
     async def stop(self, number: int) -> None:
-        """Stop cleanly."""
         self.nodes.pop(number)
         self._scopes.pop(number).cancel()
         await trio.sleep(1)
@@ -162,7 +157,7 @@ class ChunkCluster:
         client_class: type[ChunkClient] = ChunkClient,
         copies: int = 0,
     ) -> ChunkClient:
-        """A client with an endpoint of its own, which asks for so many copies."""
+        """Return a client with its own endpoint and the replication factor `copies`."""
         return client_class(
             self.network.endpoint(name),
             lambda: self.map,

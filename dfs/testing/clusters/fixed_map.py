@@ -17,7 +17,6 @@ class FixedMapKeeper(MapKeeper):
         self._get_map = get_map
 
     def __call__(self) -> ClusterMap:
-        """Return the test's current map."""
         return self._get_map()
 
     @property
@@ -26,5 +25,4 @@ class FixedMapKeeper(MapKeeper):
         return self().epoch
 
     def guard(self, handler: Handler, *_args: Any, **_options: Any) -> Handler:
-        """Return the handler unchanged."""
         return handler

@@ -25,7 +25,7 @@ Hook = Callable[["SimMetadataNode"], None]
 
 @cache
 def _map_of(nodes: int) -> ClusterMap:
-    """The map of nodes 1, 2, ...; placing all partitions takes a while, so it is made once."""
+    """Return the map of nodes 1, 2, ...; it is cached because placement is slow."""
     return ClusterMap.create(
         CLUSTER_ID,
         [
@@ -50,11 +50,11 @@ class SimMetadataNode(SimHost):
     def __init__(self, cluster: "MetadataCluster", number: int) -> None:
         super().__init__(cluster, number)
         self.cluster = cluster
-        self.served: MetadataNode | None = None  # the last run that was complete
-        self.failures: list[Exception] = []  # that ended runs, as the disk had failed
+        self.served: MetadataNode | None = None  # the last node that finished starting
+        self.failures: list[Exception] = []  # disk failures that ended the process
 
     async def start(self) -> None:
-        """Start on whatever the disk holds; once more if it fails a sync of the start."""
+        """Start from the disk's contents, and retry once if a sync fails during the start."""
         try:
             await self._start()
         except Exception as e:
@@ -88,7 +88,7 @@ class SimMetadataNode(SimHost):
                 if self.served is not node or not ended_by_disk(e):
                     raise
                 self.failures.append(e)
-                self.kill()  # it ends by itself so that somebody starts it again
+                self.kill()  # the process exits so that its supervisor restarts it
 
 
 class MetadataCluster:
@@ -115,28 +115,25 @@ class MetadataCluster:
         self._map = _map_of(nodes)
 
     def map(self) -> ClusterMap:
-        """The cluster map."""
         return self._map
 
     async def start(self) -> None:
-        """Start all nodes."""
         for node in self.nodes.values():
             await node.start()
 
     def genesis(self, volume: bytes) -> bytes:
-        """Genesis entry of a volume."""
         params = {"salt": SALT, "name": "test"}
         return entries.encode(entries.GENESIS, 1, params, 1, self._map.volume_replicas(volume))
 
     async def create(self, volume: bytes) -> None:
-        """Make a volume at a majority of its homes."""
+        """Create a volume on a majority of its replicas."""
         for node in self.nodes.values():
             if node.node is not None:
                 await node.node.journals.create(volume, self.genesis(volume), timeout=5)
                 return
 
     def owners(self, volume: bytes) -> list[int]:
-        """Nodes that believe that they own the volume's journal."""
+        """Return the nodes that believe that they lead the volume."""
         found = []
         for node in self.nodes.values():
             journal = node.node.journals.get(volume) if node.node is not None else None
@@ -156,14 +153,13 @@ class RawVolumeClient:
     async def call(
         self, number: int, method: str, *args: Any, timeout: float = 2.0
     ) -> tuple[Any, ...]:
-        """Ask one node."""
         address = self.cluster.map().address(METADATA, number)
         result: tuple[Any, ...]
         result, _ = await self.endpoint.call(address, method, args, timeout=timeout)
         return result
 
     async def ask(self, method: str, volume: bytes, *args: Any, within: float = 30.0) -> Any:
-        """Ask the homes, one after the other and again, until one answers with an outcome."""
+        """Try the replicas in turn until one returns a result or a permanent error."""
         clock, homes = self.cluster.clock, self.cluster.map().volume_replicas(volume)
         deadline = clock.monotonic() + within
         turn = 0

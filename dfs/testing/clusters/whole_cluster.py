@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from dfs.metadata.leader.checkpoint import TreeBuilder
 
 SEGMENT_SIZE = 1 << 20  # bytes; small, so that segments are sealed while a scenario runs
-RING = 512 << 10  # likewise, so that intent logs are written round
+RING = 512 << 10  # also small, so that the intent rings wrap
 
 
 whole_map = cache(cluster_map)
@@ -52,7 +52,7 @@ class WholeClusterMachine:
         self.number = number
         self.disks = {role: SimDisk(Random(world.random.random())) for role in (METADATA, CHUNK)}
         self.up = False
-        self.services: dict[str, Any] = {}  # role -> its present run
+        self.services: dict[str, Any] = {}  # role -> its running daemon
         self._scopes: list[trio.CancelScope] = []
         self._endpoints: list[SimEndpoint] = []
 
@@ -61,7 +61,6 @@ class WholeClusterMachine:
         return f"m{self.number}", f"c{self.number}"
 
     async def start(self) -> None:
-        """Start both processes on whatever their disks hold."""
         world = self.world
         self.up = True
         self._scopes, self._endpoints = [], []
@@ -87,7 +86,6 @@ class WholeClusterMachine:
             await world.nursery.start(_run, service, world.map.address(role, self.number), scope)
 
     def crash(self) -> None:
-        """Lose power: memory, connections and un-synced bytes are gone."""
         if not self.up:
             return
         self.up = False
@@ -128,7 +126,6 @@ class WholeCluster:
         self.machines = [WholeClusterMachine(self, i) for i in range(1, machines + 1)]
 
     def get_map(self) -> ClusterMap:
-        """The one map."""
         return self.map
 
     async def start(self) -> None:
@@ -144,13 +141,12 @@ class WholeCluster:
             await operator.call(address, "jrnl.genesis", (SYSTEM_VOLUME, genesis), timeout=30)
 
     def nodes(self, role: str) -> list[Any]:
-        """The daemons of a role that run now."""
         return [machine.services[role] for machine in self.machines if machine.up]
 
     def connect(self, name: str) -> Cluster:
-        """A client's connection; a second one of the same name replaces the first.
+        """Connect a client; a second connection with the same name replaces the first.
 
-        Each name is on one of the machines, as far as the client can tell.
+        The name determines which machine the client considers local.
         """
         endpoint = self.network.endpoint(name)
         blobs = BlobClient(endpoint, self.get_map, self.clock)
@@ -163,14 +159,13 @@ class WholeCluster:
         return Cluster(endpoint, self.get_map, blobs, self.clock, random, is_here=is_here)
 
     async def create_volume(self, name: str) -> None:
-        """Make a volume."""
         await create_volume(self.connect("operator"), name)
 
     @contextlib.asynccontextmanager
     async def filesystem(
         self, cluster: Cluster, volume: str, *, mode: str = "rw"
     ) -> AsyncIterator[FileSystem]:
-        """A mounted file system without the mount."""
+        """Open a `FileSystem` on a volume, without FUSE."""
         info = await open_volume_by_name(cluster, volume)
 
         def chunks(session: Session) -> ChunkClient:
@@ -191,7 +186,7 @@ class WholeCluster:
 async def make_whole_cluster(
     random: Random, *, machines: int = 3, **network_options: Any
 ) -> AsyncIterator[WholeCluster]:
-    """A started world for the length of the block."""
+    """Start a cluster that runs until the block ends."""
     async with (
         SimNetwork(random, SimClock(), **network_options) as network,
         trio.open_nursery() as nursery,

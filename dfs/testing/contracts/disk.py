@@ -13,7 +13,6 @@ class DiskContract:
     """Tests that the real and the simulated disk both pass."""
 
     def test_append_returns_where_it_starts(self, disk: Disk) -> None:
-        """Appends land one after the other, whatever buffers they are made of."""
         file = disk.open("a", create=True)
         assert file.append([b"one", memoryview(b"two")]) == 0
         assert file.append([bytearray(b"three")]) == 6
@@ -25,7 +24,7 @@ class DiskContract:
         assert file.pread(5, 4000) == b""
 
     def test_append_without_caching_writes_the_same(self, disk: Disk) -> None:
-        """Whether the kernel is to remember the bytes changes nothing in the file."""
+        """Bypassing the page cache does not change the file's content."""
         file = disk.open("a", create=True)
         assert file.append([b"x" * 5000]) == 0
         assert file.append([b"head", memoryview(b"y" * 200_000)], cached=False) == 5000
@@ -38,7 +37,7 @@ class DiskContract:
         )
 
     def test_pages_are_appended_at_a_multiple_of_a_page(self, disk: Disk) -> None:
-        """What is between reads as zeros; ordinary appends go on behind them."""
+        """The gap reads as zeros, and ordinary appends continue after the pages."""
         file = disk.open("a", create=True)
         pages = allocate_aligned(3 * PAGE)
         pages[:] = b"p" * len(pages)
@@ -56,7 +55,7 @@ class DiskContract:
         assert disk.open("a").pread(5, 4 * PAGE - 2) == b"\0\0qqq"
 
     def test_pages_are_written_over_what_was_read(self, disk: Disk) -> None:
-        """Whatever a cache had of them; what is around them stays."""
+        """The write replaces cached pages and leaves its neighbours unchanged."""
         file = disk.open("a", create=True)
         file.append([b"o" * 3 * PAGE])
         assert file.pread(2, PAGE - 1) == b"oo"
@@ -66,7 +65,6 @@ class DiskContract:
         assert file.pread(4 * PAGE, 0) == b"o" * PAGE + b"n" * PAGE + b"o" * PAGE
 
     def test_append_sees_other_handles(self, disk: Disk) -> None:
-        """Two handles of one file append after each other's bytes."""
         one, two = disk.open("a", create=True), disk.open("a")
         one.append([b"1"])
         assert two.append([b"2"]) == 1
@@ -82,7 +80,7 @@ class DiskContract:
         assert file.pread(20, 0) == b"abXYef\0\0!"
 
     def test_truncate(self, disk: Disk) -> None:
-        """Cutting and extending; appends follow the new end."""
+        """A truncate shrinks or extends the file, and appends follow the new end."""
         file = disk.open("a", create=True)
         file.append([b"abcdef"])
         file.truncate(2)
@@ -91,7 +89,7 @@ class DiskContract:
         assert file.pread(9, 0) == b"abZ\0\0"
 
     def test_written_again_the_file_is_the_same(self, disk: Disk) -> None:
-        """Wherever the bytes begin and end, and what is appended after them lands behind them."""
+        """`write_again` changes neither the content nor the position of the next append."""
         file = disk.open("a", create=True)
         content = bytes(range(256)) * 50 + b"end"
         file.append([content])
@@ -104,7 +102,6 @@ class DiskContract:
         assert file.pread(1 << 20, 0) == content + b"more"
 
     def test_punch_reads_as_zeros_and_keeps_the_size(self, disk: Disk) -> None:
-        """A hole is zeros, the rest is untouched."""
         file = disk.open("a", create=True)
         file.append([b"x" * 20000])
         file.punch(1000, 12000)
@@ -114,7 +111,7 @@ class DiskContract:
         assert file.size() == 20000
 
     def test_allocated_is_what_holes_leave(self, disk: Disk) -> None:
-        """Whole blocks are given back, written ones are taken again."""
+        """A punch frees whole blocks, and a write allocates them again."""
         file = disk.open("a", create=True)
         file.append([b"x" * 20 * PAGE])
         file.fdatasync()
@@ -133,13 +130,12 @@ class DiskContract:
             disk.open("no/such", create=True)
 
     def test_open_truncate_and_create_keep(self, disk: Disk) -> None:
-        """`create` keeps what is there, `truncate` does not."""
         disk.open("a", create=True).append([b"abc"])
         assert disk.open("a", create=True).size() == 3
         assert disk.open("a", create=True, truncate=True).size() == 0
 
     def test_names(self, disk: Disk) -> None:
-        """Directories, renames over files, removals."""
+        """Directories can be listed, a rename replaces its target, and unlink is idempotent."""
         disk.mkdir("d/e")
         disk.mkdir("d")
         for name in ("d/2", "d/1", "d/e/3"):
@@ -161,7 +157,6 @@ class DiskContract:
             disk.rename("d/1", "d/9")
 
     def test_removed_file_stays_readable(self, disk: Disk) -> None:
-        """An open file outlives its name."""
         file = disk.open("a", create=True)
         file.append([b"abc"])
         disk.unlink("a")
@@ -171,7 +166,7 @@ class DiskContract:
         file.close()
 
     def test_write_atomic(self, disk: Disk) -> None:
-        """Replaces, and leaves no temporary."""
+        """The file is replaced, and no temporary file remains."""
         disk.mkdir("d")
         disk.write_atomic("d/f", b"long content")
         disk.write_atomic("d/f", b"new")
@@ -179,12 +174,11 @@ class DiskContract:
         assert disk.listdir("d") == ["f"]
 
     def test_usage(self, disk: Disk) -> None:
-        """Free is at most the total."""
         total, free = disk.usage()
         assert 0 <= free <= total
 
     def test_path_names_the_file(self, disk: Disk) -> None:
-        """Paths are for people and for `dfs.disk.real.disk_at`."""
+        """Paths serve messages and `dfs.disk.real.disk_at`."""
         assert disk.path("d/f") == f"{disk.path()}/d/f"
 
     async def test_run(self, disk: Disk) -> None:
@@ -199,7 +193,6 @@ class DiskContract:
         assert done == [1]
 
     async def test_run_many(self, disk: Disk) -> None:
-        """Many at once."""
         results = []
 
         async def one(i: int) -> None:
@@ -211,7 +204,7 @@ class DiskContract:
         assert sorted(results) == [i * i for i in range(50)]
 
     async def test_group_sync(self, disk: Disk) -> None:
-        """Everybody's bytes are durable after fewer syncs than callers."""
+        """Concurrent callers share syncs."""
         file = disk.open("a", create=True)
         group = GroupSync(disk, file)
 
@@ -231,7 +224,7 @@ class FullDiskContract:
     """Tests of a full disk.  A subclass supplies the fixture `small_disk`, of at most 1 MiB."""
 
     def test_full_append_is_cut_back(self, small_disk: Disk) -> None:
-        """`DiskFull` names the path and leaves the file as it was; what is free can be used."""
+        """`DiskFull` names the path, and the file stays unchanged and usable."""
         file = small_disk.open("a", create=True)
         file.append([b"start"])
         with pytest.raises(DiskFull, match="a: No space left"):

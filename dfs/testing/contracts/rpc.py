@@ -31,7 +31,7 @@ class EndpointPair:
     client: Endpoint
     server: Endpoint
     address: str  # where the server may serve; a port of 0 is fine
-    nowhere: str  # an address at which nobody serves
+    nowhere: str  # an address without a server
 
 
 def _echo(context: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
@@ -67,7 +67,7 @@ def _deferred(context: RequestContext, args: tuple[Any, ...], data: memoryview) 
         soon(answer.answer, Corrupt("bad bytes", b"id", 7))
     answer.answer(((), b"")) if args[0] == "now" else soon(
         answer.answer, ((), b"")
-    )  # not the first
+    )  # the second answer is ignored
     return answer
 
 
@@ -85,7 +85,7 @@ class RpcContract:
     """The tests of an endpoint."""
 
     def world(self) -> AbstractAsyncContextManager[EndpointPair]:
-        """Two fresh endpoints, started."""
+        """Return a context manager that yields two new, started endpoints."""
         raise NotImplementedError
 
     async def start(
@@ -132,7 +132,6 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_bulk_data(self) -> None:
-        """Megabytes pass unharmed, many at once."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
 
@@ -150,7 +149,6 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_answers_find_their_callers(self) -> None:
-        """Many calls at once, answered out of order."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
 
@@ -192,7 +190,7 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_deferred_answers(self) -> None:
-        """The first answer that somebody gives reaches the caller, errors too."""
+        """The first answer to a `Deferred` reaches the caller, even if it is an error."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
             for when in ("now", "later"):
@@ -204,7 +202,7 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_unencodable_values_are_the_callers_fault(self) -> None:
-        """They raise at once, for every kind of request, and break nothing."""
+        """Every kind of request raises at once, and the endpoint stays usable."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
             bad = (object(),)
@@ -251,7 +249,7 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_request_calls_back_once_and_later(self) -> None:
-        """Never from inside `request`, exactly once, whatever happens."""
+        """The callback runs exactly once, and never inside `request`."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
             got: dict[str, list[tuple[Any, Buffer] | DfsError]] = {}
@@ -300,7 +298,6 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_address_in_use(self) -> None:
-        """Two services cannot share an address."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
             with pytest.raises(ConfigError):

@@ -18,8 +18,8 @@ from itertools import count
 from types import ModuleType, SimpleNamespace, TracebackType
 from typing import Any, Self
 
-Wait = Callable[["Task"], None]  # arranges that the task goes on
-_current: "Loop"  # the one that runs
+Wait = Callable[["Task"], None]  # arranges for the task to resume
+_current: "Loop"  # the running loop
 
 
 class Cancelled(BaseException):
@@ -37,13 +37,13 @@ class Task:
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         self._coroutine = coroutine
-        self.turn = 0  # one more at each step: who wakes it for an earlier one comes too late
+        self.turn = 0  # counts steps, so that stale wake-ups are ignored
         self.over = False
         self.error: BaseException | None = None
         self.waiting = Event()
 
     def step(self, turn: int, error: BaseException | None = None) -> None:
-        """Run until the next wait, unless it has gone on since `turn`."""
+        """Run until the next wait, unless the task has resumed since `turn`."""
         if turn != self.turn or self.over:
             return
         self.turn += 1
@@ -64,12 +64,12 @@ class Task:
             loop.task = before
 
     def wake(self) -> None:
-        """Go on from the present wait, soon."""
+        """Schedule the task to resume from its current wait."""
         turn = self.turn
         _current.at(0, lambda: self.step(turn))
 
     def kill(self) -> None:
-        """The program ends without a word."""
+        """End the task without an error."""
         if not self.over:
             self._coroutine.close()
             self._end()
@@ -92,17 +92,16 @@ class Loop:
         self._number = count()
 
     def at(self, delay: float, what: Callable[[], None]) -> None:
-        """Do something later; what is for the same moment is done in order."""
+        """Call `what` after `delay`; calls for the same time run in order."""
         heapq.heappush(self._heap, (self.now + delay, next(self._number), what))
 
     def start(self, coroutine: Coroutine[Any, Any, Any]) -> Task:
-        """Run a coroutine from the next step on."""
         task = Task(coroutine)
         self.at(0, lambda: task.step(0))
         return task
 
     def run(self, main: Coroutine[Any, Any, Any]) -> None:
-        """Go on until `main` has ended; raises what it raised."""
+        """Run until `main` has ended, and raise its error."""
         task = self.start(main)
         heap = self._heap
         while not task.over:
@@ -115,7 +114,7 @@ class Loop:
 
 
 def at_once(coroutine: Coroutine[Any, Any, Any]) -> Any:
-    """The result of a coroutine that has nothing to wait for."""
+    """Return the result of a coroutine that never waits."""
     try:
         coroutine.send(None)
     except StopIteration as e:
@@ -135,7 +134,6 @@ class _Wait:
 
 
 async def sleep(seconds: float) -> None:
-    """See `trio.sleep`."""
 
     def wait(task: Task) -> None:
         turn = task.turn
@@ -145,7 +143,6 @@ async def sleep(seconds: float) -> None:
 
 
 def current_time() -> float:
-    """See `trio.current_time`."""
     return _current.now
 
 
@@ -159,18 +156,15 @@ class Event:
         self._tasks: list[Task] = []
 
     def is_set(self) -> bool:
-        """Whether it is."""
         return self._set
 
     def set(self) -> None:
-        """Wake who waits."""
         self._set = True
         for task in self._tasks:
             task.wake()
         self._tasks = []
 
     async def wait(self) -> None:
-        """Until it is set."""
         while not self._set:
             await _Wait(self._tasks.append)
 
@@ -182,11 +176,9 @@ class ParkingLot:
         self._tasks: deque[Task] = deque()
 
     async def park(self) -> None:
-        """Until somebody unparks."""
         await _Wait(self._tasks.append)
 
     def unpark_all(self) -> None:
-        """Wake everybody."""
         while self._tasks:
             self._tasks.popleft().wake()
 
@@ -199,28 +191,24 @@ class Semaphore:
         self._lot = ParkingLot()
 
     def acquire_nowait(self) -> None:
-        """Enter, or raise `WouldBlock`."""
         if not self._free:
             raise WouldBlock
         self._free -= 1
 
     async def acquire(self) -> None:
-        """Enter when there is room; that takes no step if there is."""
+        """Acquire; unlike trio, do not yield if a slot is free."""
         while not self._free:
             await self._lot.park()
         self._free -= 1
 
     def release(self) -> None:
-        """Leave."""
         self._free += 1
         self._lot.unpark_all()
 
     async def __aenter__(self) -> None:
-        """See `acquire`."""
         await self.acquire()
 
     async def __aexit__(self, *_: object) -> None:
-        """See `release`."""
         self.release()
 
 
@@ -231,7 +219,6 @@ class Lock(Semaphore):
         super().__init__(1)
 
     def locked(self) -> bool:
-        """Whether somebody has."""
         return not self._free
 
 
@@ -280,7 +267,7 @@ class NurseryScope:
 
     @property
     def deadline(self) -> float:
-        """When that is, by `current_time`."""
+        """The time at which the tasks are cancelled, by `current_time`."""
         return self._deadline
 
     @deadline.setter
@@ -289,7 +276,6 @@ class NurseryScope:
         _current.at(max(0.0, when - _current.now), self.cancel)
 
     def cancel(self) -> None:
-        """Now."""
         for task in self._tasks:
             task.kill()
 
@@ -302,15 +288,13 @@ class Nursery:
         self.cancel_scope = NurseryScope(self._tasks)
 
     def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> None:
-        """Run it beside its parent."""
         self._tasks.append(_current.start(function(*args)))
 
     async def __aenter__(self) -> Self:
-        """Nobody is there yet."""
         return self
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _at: object) -> None:
-        """All have ended."""
+        """Wait for all tasks, or kill them if the block raised."""
         for task in self._tasks:
             if error is not None:
                 task.kill()
@@ -323,7 +307,7 @@ open_nursery = Nursery
 
 
 async def _checkpoint() -> None:
-    """It is nobody else's turn."""
+    """Return without yielding to other tasks."""
 
 
 lowlevel = SimpleNamespace(checkpoint=_checkpoint, ParkingLot=ParkingLot)
@@ -331,7 +315,7 @@ lowlevel = SimpleNamespace(checkpoint=_checkpoint, ParkingLot=ParkingLot)
 
 @contextmanager
 def replacing(modules: Iterable[ModuleType]) -> Iterator[None]:
-    """Have modules find this one where they look for trio."""
+    """Make the modules use this module in place of trio inside the block."""
     import sys
 
     here = sys.modules[__name__]

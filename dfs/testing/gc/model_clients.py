@@ -20,7 +20,6 @@ class SweepBlobs:
         self._rpc = SweepNetwork(cluster)
 
     async def get_many(self, hashes: Iterable[bytes], *, timeout: float = 10) -> dict[bytes, bytes]:
-        """See `BlobClient.get_many`."""
         del timeout
         cluster = self._cluster
         await sleep(cluster.random.random() * WAY)
@@ -37,7 +36,6 @@ class SweepBlobs:
         return found
 
     async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10) -> list[bytes]:
-        """See `BlobClient.put_many`."""
         cluster = self._cluster
         names = [digest(blob) for blob in blobs]
         todo = dict(zip(names, blobs, strict=True))
@@ -49,7 +47,7 @@ class SweepBlobs:
         return names
 
     async def _put(self, blobs: dict[bytes, bytes], timeout: float) -> dict[bytes, bytes]:
-        """Send to all homes; those that too few have confirmed."""
+        """Send the blobs to all replicas, and return those that lack a quorum."""
         current = self._cluster.map
         sets = {name: current.write_sets(METADATA, partition_of(name)) for name in blobs}
         held: dict[bytes, set[int]] = {name: set() for name in blobs}
@@ -90,7 +88,6 @@ class SweepReader(ChunkReader):
     """Reads a chunk from any server that has it, without hedging."""
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
-        """See `ChunkReader.read`."""
         failed: DfsError | None = None
         cluster = self._get_map()
         for node in cluster.preference(CHUNK, partition_of(chunk_id)):

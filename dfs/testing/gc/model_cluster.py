@@ -31,15 +31,15 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 CHUNK_METHODS = [f"chunk.{name}" for name in ("put", "touch", "sync", "get", "delete", "arrived")]
 NODES = 4
-ACTS = 10  # that may come between two rounds, however long they take
+ACTS = 10  # maximum number of actions between two GC cycles
 WAY = 0.01  # seconds that a message takes, at most
-LATE = 3600.0  # the same for one that is late, in some runs
+LATE = 3600.0  # the same for a late message, in some runs
 Answer = tuple[Any, Buffer] | DfsError
 
 
 @cache
 def maps() -> tuple[ClusterMap, ...]:
-    """A cluster's history: one of its nodes is empty, after each change another one."""
+    """Return a chain of maps in which each change leaves a different node empty."""
     found = [ClusterMap.create(bytes(16), _members(4))]
     for empty in (3, 1, 4):
         found.append(found[-1].begin(_members(empty)))
@@ -74,7 +74,7 @@ class SweepServer:
         self.start()
 
     def start(self) -> None:
-        """Run on what the disk has."""
+        """Start from the disk's contents."""
         self.up = True
         cluster = self.cluster
         if self.role == CHUNK:
@@ -97,24 +97,22 @@ class SweepServer:
         self.handlers |= self.rounds.handlers()
 
     def crash(self) -> None:
-        """The machine is off."""
         self.up = False
         self.disk.crash()
 
     def lose_disk(self) -> None:
-        """Somebody puts an empty disk in its place, and starts it again."""
+        """Replace the disk with an empty one and restart."""
         self.disk = QuickDisk(self.cluster.random)
         self.rows = BlobRows()
         self.start()
 
     def names(self) -> Iterable[bytes]:
-        """What is stored here."""
+        """Return the IDs of the stored chunks or blobs."""
         if self.role == CHUNK:
             return iter(self.chunks.store.index)
         return (row[1:] for row in self.rows.rows)
 
     def holds(self, name: bytes) -> bool:
-        """Whether that is stored here."""
         if self.role == CHUNK:
             return self.chunks.store.has(name)
         return PREFIX + name in self.rows.rows
@@ -125,7 +123,7 @@ class SweepNetwork:
 
     def __init__(self, cluster: "SweepCluster") -> None:
         self._cluster = cluster
-        self.sleepy = 0.0  # of its calls come after it has slept for some rounds
+        self.sleepy = 0.0  # share of calls that first sleep for some GC cycles
 
     def request(
         self,
@@ -139,12 +137,11 @@ class SweepNetwork:
         priority: int = 0,
         epoch: int = 0,
     ) -> None:
-        """See `Rpc.request`."""
         if not method.startswith("vol."):
             self._send(to, method, args, data, timeout, on_reply, epoch)
             return
 
-        async def ask() -> None:  # homes are asked so by tasks that wait, and may sleep before
+        async def ask() -> None:  # the caller waits for the leader, and may sleep first
             try:
                 on_reply(await self.call(to, method, args, data, timeout=timeout, epoch=epoch))
             except DfsError as e:
@@ -171,7 +168,7 @@ class SweepNetwork:
             way = cluster.hearing
         if luck < cluster.loss:
             at(timeout, lambda: on_reply(DeadlineExceeded(f"{method}: no answer")))
-            if luck < 0.7 * cluster.loss:  # it is done all the same, some day
+            if luck < 0.7 * cluster.loss:  # the request still runs, possibly much later
                 late = draw() < 0.5
                 at(draw() * (cluster.latest if late else WAY), lambda: serve(_nobody))
             return
@@ -195,12 +192,11 @@ class SweepNetwork:
         priority: int = 0,
         epoch: int = 0,
     ) -> tuple[Any, Buffer]:
-        """See `Rpc.call`."""
         del priority
         if method in (
             "chunk.accounts",
             "kv.scan",
-        ):  # there are no users, so it is not worth the time
+        ):  # the model has no users, so skip the round trip
             return ((), b""), b""
         if self._cluster.random.random() < self.sleepy:
             await self._cluster.pause(6)
@@ -218,11 +214,11 @@ class SweepNetwork:
         return answer
 
     def cast(self, *_: Any, **__: Any) -> None:
-        """See `Rpc.cast`: nobody listens."""
+        """Drop the message: no server here handles casts."""
 
 
 def _nobody(_answer: Answer) -> None:
-    """Who asked has given up."""
+    """Discard an answer whose caller has timed out."""
 
 
 class SweepCluster:
@@ -231,21 +227,21 @@ class SweepCluster:
     def __init__(self, random: Random, loop: Loop) -> None:
         self.random = random
         self.loop = loop
-        self.step = 0  # of `maps`
-        self.loss = 0.0  # of messages
+        self.step = 0  # index into `maps()`
+        self.loss = 0.0  # share of messages that are lost
         self.level = 0  # how full the disks are, as `dfs.base.disk_limits.DiskLevel`
-        self.hurried = 0  # how often somebody wanted room
-        self.every = 20.0  # seconds between rounds; who is busy does something as often
-        self.quiet = 0.0  # until then nobody does anything
-        self.acts = 0  # what was done since a round began last
-        self.begun = 0  # rounds
-        self.bell = Event()  # that the next one begins
-        self.deaf = ""  # the address of a server that hears of no rounds
-        self.hearing = WAY  # seconds that it takes the others to, at most
+        self.hurried = 0  # number of GC cycles that were urgent or short of space
+        self.every = 20.0  # seconds between GC cycles; it also paces the workload
+        self.quiet = 0.0  # the workload pauses until this time
+        self.acts = 0  # actions since the last GC cycle began
+        self.begun = 0  # number of GC cycles
+        self.bell = Event()  # set when the next GC cycle begins
+        self.deaf = ""  # address of a server that misses announcements of GC cycles
+        self.hearing = WAY  # maximum seconds until the other servers receive them
         self.latest = LATE
         self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
-        self.made: dict[bytes, bytes] = {}  # every blob that somebody stored, by its name
-        self.others: dict[str, Handler] = {}  # what else metadata nodes answer
+        self.made: dict[bytes, bytes] = {}  # every blob ever stored, by its hash
+        self.others: dict[str, Handler] = {}  # further methods of metadata nodes
         self.chunkservers = [SweepServer(self, CHUNK, i + 1) for i in range(NODES)]
         self.metadata = [SweepServer(self, METADATA, i + 1) for i in range(NODES)]
         self._at = {
@@ -254,34 +250,32 @@ class SweepCluster:
 
     @property
     def servers(self) -> list[SweepServer]:
-        """Of both kinds."""
         return self.chunkservers + self.metadata
 
     @property
     def map(self) -> ClusterMap:
-        """The newest one."""
         return maps()[self.step]
 
     def clock(self) -> WrongClock:
-        """That of some machine."""
+        """Return a clock with a random offset."""
         return WrongClock(self.loop, self.random.choice((0, 0, -3600, 3600, 40)))
 
     async def rest(self, rounds: float) -> None:
-        """Until the next thing to do: up to as long as so many rounds take."""
+        """Wait before the next action, for up to the duration of `rounds` GC cycles."""
         await sleep(self.random.random() * rounds * self.every)
         while self.loop.now < self.quiet or self.acts > ACTS:
             await sleep(max(self.quiet - self.loop.now, self.every))
         self.acts += 1
 
     def begin(self) -> None:
-        """A round begins: who waits for that does something at the same time."""
+        """Record the start of a GC cycle, and wake the tasks that race with it."""
         self.begun += 1
         self.acts = 0
         bell, self.bell = self.bell, Event()
         bell.set()
 
     async def pause(self, rounds: float) -> None:
-        """While up to so many rounds begin, or should."""
+        """Wait for up to `rounds` GC cycles, with a timeout in case none begins."""
         until, wait = self.begun + self.random.random() * rounds, 3 * rounds * self.every
         give_up = self.loop.now + wait
         while self.begun + 1 <= until and self.loop.now < give_up:
@@ -289,7 +283,6 @@ class SweepCluster:
         await sleep(self.random.random() * min(1.0, rounds) * self.every)
 
     def env(self, disk: QuickDisk) -> Env:
-        """What a daemon needs."""
         rpc = cast("Endpoint", SweepNetwork(self))
         return Env(self.clock(), disk, rpc, cast("Processes", None), self.random)
 
@@ -302,7 +295,7 @@ class SweepCluster:
         epoch: int,
         reply: Callable[[Answer], None],
     ) -> None:
-        """A request has arrived."""
+        """Handle a request that has arrived."""
         server = self._at[to]
         if not server.up:
             reply(Unreachable(f"{to} is down"))
@@ -332,7 +325,7 @@ class SweepCluster:
             reply(found)
 
     def _check(self, epoch: int, names: Iterable[bytes]) -> None:
-        """Refuse who does not know where blobs belong now, as `MapKeeper.guard` does."""
+        """Reject a request whose map is stale for these blobs, as `MapKeeper.guard` does."""
         changed = max((self.map.last_change(METADATA, partition_of(n)) for n in names), default=0)
         if 0 < epoch < changed:
             raise stale_epoch_error(self.map, epoch, changed)
@@ -340,10 +333,7 @@ class SweepCluster:
     # ------------------------------------------------------------------------------- catching up
 
     async def catch_up(self) -> None:
-        """Every server gets what it should have of the others that are up, as the product does.
-
-        What is not where it belongs is handed over then.
-        """
+        """Copy missing data between the live servers, then hand over misplaced data."""
         for server in self.chunkservers:
             await self._pull(server)
         for server in self.chunkservers:
@@ -371,7 +361,7 @@ class SweepCluster:
         return server.number not in self.homes(server.role, name)
 
     def whole(self) -> bool:
-        """Whether everybody is up, and has all that it should have."""
+        """Whether all servers are up and have all their data."""
         return all(server.up for server in self.servers) and not any(
             self._lacks(servers[number - 1], name, source)
             for servers in (self.chunkservers, self.metadata)
@@ -381,7 +371,7 @@ class SweepCluster:
         )
 
     def homes(self, role: str, name: bytes) -> Collection[int]:
-        """Who should have something."""
+        """Return the nodes that should store a chunk or blob."""
         key = self.step, role, name
         found = self._homes.get(key)
         if found is None:
@@ -390,7 +380,7 @@ class SweepCluster:
         return found
 
     def repairs(self, role: str, name: bytes) -> bool:
-        """Whether the homes of a chunk copy it from somebody, unless they have it."""
+        """Whether each replica of a chunk either has it or will copy it."""
         if role != CHUNK:
             return False
         source = next(server for server in self.chunkservers if server.holds(name))
@@ -398,7 +388,7 @@ class SweepCluster:
         return all(home.holds(name) or self._lacks(home, name, source) for home in homes)
 
     def _lacks(self, server: SweepServer, name: bytes, source: SweepServer) -> bool:
-        """Whether it should copy something that the source has."""
+        """Whether `server` should copy the object from `source`."""
         if server.holds(name):
             return False
         entry = source.chunks.store.index.get(name) if server.role == CHUNK else None

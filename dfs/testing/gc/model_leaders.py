@@ -42,7 +42,7 @@ from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
 NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
-ASK = 3.0  # seconds that a home is given to answer
+ASK = 3.0  # seconds that the leader has to reply
 
 
 class SweepVolume:
@@ -67,40 +67,35 @@ class SweepVolume:
 
     @property
     def term(self) -> "SweepVolume":
-        """There always is one."""
+        """The model always has a leader."""
         return self
 
     @property
     def journal(self) -> "SweepVolume":
-        """See `entries`."""
         return self
 
     @property
     def tail(self) -> "SweepVolume":
-        """See `uncovered`."""
         return self
 
     @property
     def uncovered(self) -> int:
-        """Entries after the last checkpoint."""
         return self.core.seq - self.core.covered
 
     uncovered_bytes = 0
 
     def entries(self, after: int, _size: int) -> list[tuple[int, bytes]]:
-        """Numbered."""
+        """Return the entries that follow `after`, with their numbers."""
         return list(enumerate(self.log[after:], after + 1))
 
     def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> None:
-        """Run it in the background."""
         self.homes.loop.start(function(*args))
 
     async def execute(self, request: Request) -> Answer:
-        """See `decide`."""
         return self.decide(request)
 
     async def fold(self, root: bytes, salt: bytes, data: Sequence[bytes]) -> tuple[bytes, int]:
-        """A `TreeBuilder`, which may be slow."""
+        """Act as a `TreeBuilder` that is sometimes slow."""
         cluster, nodes = self.homes.cluster, NodeCache()
         wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
         while True:
@@ -119,7 +114,7 @@ class SweepVolume:
     # ------------------------------------------------------------------------------ the journal
 
     def decide(self, request: Request) -> Answer:
-        """What a request comes to; raises the `DfsError` if it is one."""
+        """Run a request to completion; return its answer or raise its `DfsError`."""
         core, found = self.core, []
         core.submit(request)
         while not core.idle:
@@ -149,16 +144,16 @@ class SweepVolume:
         return answers
 
     def take_over(self) -> None:
-        """Another home goes on: it knows what the journal says since the last checkpoint."""
+        """Fail over: rebuild the leader's state from the journal since the last checkpoint."""
         core = LeaderCore(self.core.covered)
         for seq, entry in self.entries(self.core.covered, 0):
             core.apply_entry(seq, entry)
         self.core = core
 
-    # ------------------------------------------------------------------------------ what is asked
+    # ----------------------------------------------------------------------------------- requests
 
     def open(self, mode: str, name: str, *, force: bool) -> int:
-        """A new session; `force` ends those that are in its way."""
+        """Open a session; `force` closes conflicting sessions."""
         nonce = entries.REPORTS_GC_CYCLE + self.homes.cluster.random.randbytes(12)
         self.homes.sids += 1
         request = Open(self.homes.sids, mode, nonce, name)
@@ -171,7 +166,6 @@ class SweepVolume:
         return int(self.decide(request))
 
     async def mark(self, number: int) -> tuple[Any, ...]:
-        """See `VolumeService.mark`."""
         number = self.decide(Mark(number))
         marked = self.core.marked
         until, pause = self.homes.loop.now + 2, 0.02
@@ -190,14 +184,14 @@ class SweepVolume:
         return number, marked, core.covered, core.root, core.stamp, writers, -1
 
     def delete(self, name: str) -> None:
-        """End the volume by force."""
+        """Delete the volume by force."""
         self.homes.sids += 1
         self.decide(Delete(self.homes.sids, name, force=True))
         if left := client_sessions(self.core.sessions.values()):
             self.decide(Close(tuple(session.sid for session in left)))
 
     def roll_back(self, sid: int, root: bytes) -> None:
-        """Hold what an older tree holds; whoever else has the volume open is in the way."""
+        """Roll back to an older tree, and close the other sessions if they prevent it."""
         try:
             self.decide(Rollback(sid, root))
         except Excluded as e:
@@ -211,7 +205,7 @@ class SweepLeaders:
     def __init__(self, cluster: SweepCluster) -> None:
         self.cluster = cluster
         self.loop = cluster.loop
-        self.slow_folds = 0.0  # of folds sleep for some rounds
+        self.slow_folds = 0.0  # share of checkpoints that sleep for some GC cycles
         self.slow_clients = 0.0  # the same for steps of clients
         self.sids = 0
         self.volumes: dict[bytes, SweepVolume] = {}
@@ -221,11 +215,10 @@ class SweepLeaders:
         cluster.others = self.handlers()
 
     def holds(self, root: bytes) -> dict[bytes, bytes]:
-        """The items of a tree, wherever its nodes are."""
+        """Return the items of a tree, regardless of where its nodes are stored."""
         return dict(tree.scan(lambda name: decode(self.cluster.made[name]), root, b"", None))
 
     def snapshots(self, volume: bytes) -> dict[str, bytes]:
-        """Names and roots of a volume's snapshots."""
         start = items.snapshot_key(volume, b"")
         return {
             key[len(start) :].decode(): items.decode_snapshot(value)[2]
@@ -234,7 +227,7 @@ class SweepLeaders:
         }
 
     def kept(self, volume: bytes) -> list[bytes]:
-        """Roots of the past states of a volume that are listed."""
+        """Return the roots of a volume's listed restore points."""
         start = items.state_key(volume, 0)[:-8]
         found = [*self.snapshots(volume).values()]
         for key, value in self.system.state.items():
@@ -243,7 +236,7 @@ class SweepLeaders:
         return found
 
     def reach(self, root: bytes) -> tuple[frozenset[bytes], frozenset[bytes]]:
-        """The nodes of a tree, and the chunks that it names."""
+        """Return the nodes of a tree and the chunks that it references."""
         found = self._reached.get(root)
         if found is None:
             node = decode(self.cluster.made[root])
@@ -257,9 +250,9 @@ class SweepLeaders:
         return found
 
     def needed(self) -> dict[str, dict[bytes, str]]:
-        """What volumes and kept states name, and why: chunks, and nodes.
+        """Return the referenced chunks and tree nodes, each with the reason.
 
-        A volume that has ended counts for as long as it has its name: it can still be cloned.
+        A deleted volume counts as long as it has its name, because it can still be cloned.
         """
         chunks: dict[bytes, str] = {}
         nodes: dict[bytes, str] = {}
@@ -288,14 +281,12 @@ class SweepLeaders:
         return {CHUNK: chunks, METADATA: nodes}
 
     def find(self, volume: bytes) -> SweepVolume:
-        """Raises `VolumeNotFound`."""
         found = self.volumes.get(volume)
         if found is None:
             raise VolumeNotFound("it has no journal")
         return found
 
     def handlers(self) -> dict[str, Handler]:
-        """By method."""
 
         async def genesis(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Any:
             volume, entry = args
@@ -344,7 +335,7 @@ class SweepLeaders:
         force: bool = False,
         nodes: NodeCache | None = None,
     ) -> AsyncIterator["SweepSession"]:
-        """Stands for `dfs.client.session.session.open_session`."""
+        """Replace `dfs.client.session.session.open_session`."""
         del nodes
         session = SweepSession(self, cluster, volume, mode, deadline)
         await session.open(name, force=force)
@@ -372,7 +363,7 @@ class SweepSession:
         self.params: dict[str, Any] = {}
 
     async def open(self, name: str, *, force: bool = False) -> None:
-        """Raises `InUse`, `VolumeDeleted`."""
+        """Open the session; may raise `InUse` or `VolumeDeleted`."""
         await self._way()
         self.sid = self.home.open(self.mode, name, force=force)
         core = self.home.core
@@ -383,7 +374,6 @@ class SweepSession:
 
     @property
     def min_gc_epoch(self) -> int:
-        """See `SessionState.min_gc_epoch`."""
         return int(cast("Any", SessionState.min_gc_epoch).fget(self))
 
     async def _way(self) -> None:
@@ -393,7 +383,6 @@ class SweepSession:
             await cluster.pause(cluster.random.choice((0.3, 2)))
 
     async def refresh(self) -> None:
-        """See `Session.refresh`."""
         await self._way()
         while self.view.seq < self.home.core.seq:
             entry = self.home.log[self.view.seq]
@@ -405,7 +394,7 @@ class SweepSession:
                 self._gc_cycle = max(self._gc_cycle, entries.marked(entries.decode(entry)))
 
     async def _fetch(self, missing: Missing) -> None:
-        """Get tree nodes, or go on from the newest tree if they are gone."""
+        """Fetch tree nodes, or switch to the newest tree if they were collected."""
         view = self.view
         root = view.root
         try:
@@ -417,7 +406,6 @@ class SweepSession:
             view.reset(core.root, core.covered)
 
     async def read(self, op: Callable[[Txn], T]) -> T:
-        """See `Session.read`."""
         while True:
             try:
                 return op(LocalTxn(self.view))
@@ -425,7 +413,6 @@ class SweepSession:
                 await self._fetch(e)
 
     async def transact(self, op: Callable[[Txn], T], *, oldest: int = 0, kept: bool = False) -> T:
-        """See `Session.transact`."""
         del kept
         while True:
             txn = self.view.begin()
@@ -449,7 +436,7 @@ class SweepSession:
         reads: tuple[tuple[bytes, ...], tuple[bytes, ...]] = ((), ()),
         base: int = 0,
     ) -> bool:
-        """Send one request until it is answered; whether it was accepted."""
+        """Resend one commit until it is answered, and return whether it was accepted."""
         await self._way()
         self.no += 1
         txns = ((*reads, tuple(wanted)),)
@@ -487,7 +474,6 @@ class SweepSnapshotSession:
         self._view = View(NodeCache(), root, seq, params["salt"])
 
     async def read(self, op: Callable[[Txn], T]) -> T:
-        """See `Session.read`; raises `NotFound` if the state was given up."""
         while True:
             try:
                 return op(LocalTxn(self._view))

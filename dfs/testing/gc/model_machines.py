@@ -22,15 +22,12 @@ class WrongClock:
         self._offset = offset
 
     def monotonic(self) -> float:
-        """See `Clock.monotonic`."""
         return self._loop.now
 
     def elapsed_ns(self) -> int:
-        """See `Clock.elapsed_ns`."""
         return int(self._loop.now * 1e9) + 1
 
     def time_ns(self) -> int:
-        """See `Clock.time_ns`."""
         return EPOCH + int((self._loop.now + self._offset) * 1e9)
 
 
@@ -38,11 +35,9 @@ class QuickDisk(SimDisk):
     """A simulated disk that takes no time."""
 
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
-        """See `Disk.run`."""
         return fn(*args)
 
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
-        """See `Disk.sync`."""
         del turn
         fdatasync()
 
@@ -63,7 +58,6 @@ class SmallIndex(ChunkIndex):
         self._count = self._bytes = 0
 
     def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
-        """See `ChunkIndex.after`."""
         del last
         found = [i for i in self if i > chunk_id][:limit]
         return [(i, self._parts[partition_of(i)][i]) for i in found]
@@ -79,14 +73,12 @@ class BlobRows(Rows):
     def scan(
         self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False
     ) -> list[tuple[bytes, bytes]]:
-        """See `Store.scan`."""
         del skip_lost
         return super().scan(prefix, after, limit)
 
     async def batch(self, ops: Sequence[Op], *, sync: bool = True) -> None:
-        """See `Store.batch`."""
         del sync
         self.apply(ops)
 
     async def sync(self) -> None:
-        """See `Store.sync`."""
+        """Do nothing: the rows are in memory."""

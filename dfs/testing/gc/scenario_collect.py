@@ -48,7 +48,7 @@ SECONDS = 300.0  # virtual, with faults
 SETTLE = 60.0
 PAYLOADS = 8
 FILES = 6  # of each client
-_HISTORY = states.history  # as it is without mutants
+_HISTORY = states.history  # the original, which a mutant replaces
 SLOW = (0.0, 0.0, 0.0, 2.0, 20.0, 60.0)  # seconds between a chunk and its commit
 STANDSTILL = (0.0, 0.0, 20.0, 40.0)  # seconds between a collector's decision and its request
 
@@ -78,12 +78,11 @@ class _History:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 
 def trace(seed: int, *, mutant: str | None = None) -> _History:
-    """Run one seed; returns what was done, too."""
+    """Run one seed and return its trace."""
     history = _History()
     with _broken(mutant):
         run_seeded(_main, seed, history, seed=seed)
@@ -125,7 +124,7 @@ class _SlowChunks(DedupChunkClient):
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         stamp = await super().put_prepared(prepared, durable=durable, least=least)
-        if not least:  # else it has been slow enough
+        if not least:  # a repeated upload is not delayed again
             await trio.sleep(self.pauses.choice(SLOW) * self.pauses.random())
         return stamp
 
@@ -150,7 +149,7 @@ async def _client(
                         await _step(fs, path, random, payloads, files, history)
                         history.counts["writes"] += 1
                     except FsError:
-                        files.pop(path, None)  # whatever it holds now
+                        files.pop(path, None)  # its content is unknown
                         history.counts["failed"] += 1
         await trio.sleep(1)
 
@@ -163,7 +162,7 @@ async def _step(
     files: dict[bytes, bytes | None],
     history: _History,
 ) -> None:
-    """Write or remove a file of our own; it may hold anything until that has ended well."""
+    """Write or remove one of the client's files; its content is unknown until that succeeds."""
     files.pop(path, None)
     before = history.counts["asked_back"]
     if random.random() < 0.4:
@@ -186,9 +185,9 @@ async def _step(
 
 
 async def _keep(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
-    """Snapshots of now come and go, and clones; and the volume goes back to one now and then.
+    """Create and delete snapshots, create clones, and occasionally roll back.
 
-    Right after that the snapshot is deleted.
+    The snapshot is deleted right after the rollback.
     """
     random = Random(world.random.random())
     names: list[str] = []
@@ -226,7 +225,7 @@ async def _keep(world: WholeCluster, files: dict[bytes, bytes | None], history: 
 
 
 async def _weather(world: WholeCluster) -> None:
-    """Machines die, or are cut off, one at a time."""
+    """Crash or partition one machine at a time."""
     random, network = world.random, world.network
     while True:
         await trio.sleep(random.uniform(1, 40))
@@ -258,11 +257,11 @@ class _Round(GcCycle):
         return await super()._delete(kind, rows, ready, number)
 
     async def _enforce_user_limits(self, *_: object) -> None:
-        """There are none."""
+        """Do nothing: the scenario has no users."""
 
 
 async def _collect(world: WholeCluster, history: _History) -> None:
-    """Round after round, by one collector or another."""
+    """Run GC cycles, and occasionally fail over to the other collector."""
     random = world.random
     tables = [RefCounts(":memory:") for _ in range(2)]
     at = 0
@@ -283,11 +282,11 @@ async def _collect(world: WholeCluster, history: _History) -> None:
             at = 1 - at
 
 
-# --------------------------------------------------------------------------------------- judgement
+# ------------------------------------------------------------------------------------------ checks
 
 
 async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History) -> list[str]:
-    """Chunks that a tree names and fewer than W disks have; a machine that is down may have any."""
+    """Check C4 for chunks. A machine that is down counts as having every chunk."""
     try:
         kept = await _kept(cluster)
         named: dict[bytes, str] = {}
@@ -297,9 +296,9 @@ async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History
         history.counts["states"] += len(kept) - 1
         after = await _kept(cluster)
     except DfsError:
-        return []  # nobody can look now
+        return []  # the trees are unreadable at the moment
     stores = [node.store for node in world.nodes("chunk") if hasattr(node, "store")]
-    down = len(world.machines) - len(stores)  # or still looking at its disk
+    down = len(world.machines) - len(stores)  # or still recovering
     return [
         f"C4: {what} names chunk {chunk_id.hex()[:16]}, and {held} disks have it"
         for chunk_id, what in named.items()
@@ -308,7 +307,7 @@ async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History
 
 
 async def _kept(cluster: Cluster, volume: str = VOLUME) -> dict[str, bytes]:
-    """Roots that must be whole, by what keeps them."""
+    """Return the roots that must stay complete, by the name of what retains them."""
     info = await open_volume_by_name(cluster, volume)
     async with open_session(cluster, SYSTEM_VOLUME, mode="ro", deadline=3) as session:
         found = await session.read(partial(_HISTORY, volume_id=info.volume_id))
@@ -374,7 +373,6 @@ async def _wrong(fs: FileSystem, path: bytes, data: bytes | None) -> list[str]:
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    """Replace one rule for the length of the block."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "late_commit": [
             (core, "gc_cycle_of", lambda _stamp: 1 << 60),

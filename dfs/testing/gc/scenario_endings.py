@@ -41,7 +41,7 @@ from dfs.volume.view import Txn
 NAME = "endings"
 SECONDS = 60.0  # virtual, with faults
 DEADLINE = 4.0  # seconds for a request of a user
-SEGMENT_BYTES = 4000  # of the journals' log: segments come and go
+SEGMENT_BYTES = 4000  # small, so that the journals' log rotates
 CHECKPOINT_BYTES = 2000  # of the journal of volumes, so that it is trimmed
 MACHINES = 4
 MUTANTS = {
@@ -64,18 +64,16 @@ class DeletionTrace:
     refused: int = 0  # requests of ghosts
 
     def fail(self, text: str) -> None:
-        """Note a violation."""
         if text not in self.violations:
             self.violations.append(text)
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return trace(seed, mutant=mutant).violations
 
 
 def trace(seed: int, *, mutant: str | None = None) -> DeletionTrace:
-    """Run one seed; returns what was done, too."""
+    """Run one seed and return its trace."""
     history = DeletionTrace()
     with _broken(mutant):
         run_seeded(_main, seed, history, seed=seed)
@@ -103,7 +101,7 @@ async def _main(seed: int, history: DeletionTrace) -> None:
 
 
 async def _user(world: WholeCluster, name: str, history: DeletionTrace) -> None:
-    """Make a volume, write into it, and delete it or not."""
+    """Create a volume, write to it, and usually delete it."""
     random = Random(world.random.random())
     number = 0
     while True:
@@ -129,7 +127,7 @@ def _write(txn: Txn, ino: int) -> None:
 
 
 async def _ghost(world: WholeCluster, history: DeletionTrace) -> None:
-    """Repeat what was sent about volumes that are gone."""
+    """Resend old messages about deleted volumes."""
     random = Random(world.random.random())
     while True:
         await trio.sleep(random.uniform(0, 0.3))
@@ -177,7 +175,7 @@ async def _send(
 
 
 async def _weather(world: WholeCluster) -> None:
-    """Machines die, one or all, or are cut off."""
+    """Crash one machine or all, or partition one."""
     random, network = world.random, world.network
     while True:
         await trio.sleep(random.uniform(1, 10))
@@ -196,7 +194,7 @@ async def _weather(world: WholeCluster) -> None:
 
 
 async def _collect(world: WholeCluster, history: DeletionTrace) -> None:
-    """What each round of the collector does about deleted volumes."""
+    """Repeat the step of a GC cycle that removes the journals of deleted volumes."""
     while True:
         await trio.sleep(world.random.uniform(0.5, 5))
         with suppress(DfsError):
@@ -208,7 +206,7 @@ async def _forget(cluster: Cluster) -> int:
         return await deleted_volumes.forget(cluster, registry)
 
 
-# --------------------------------------------------------------------------------------- judgement
+# ------------------------------------------------------------------------------------------ checks
 
 
 async def _judge(world: WholeCluster, history: DeletionTrace) -> None:
@@ -226,7 +224,7 @@ async def _judge(world: WholeCluster, history: DeletionTrace) -> None:
         for info in history.deleted.values():
             for late in (_genesis, _genesis, _prepare, _prepare, _open):
                 await late(world, info, random, history)
-        await _forget(world.connect("collector"))  # a home may have heard of it for the first time
+        await _forget(world.connect("collector"))  # a late message may have created a journal
         _look(world, history, "after late messages")
         for volume, ino in history.alive.items():
             await _read(world.connect("judge"), volume, ino, history)
@@ -295,7 +293,7 @@ async def _always(_self: VolumeReplica) -> bool:
 
 
 async def _own_eyes(cluster: Cluster, method: str, args: Any) -> Any:
-    """Tell nobody of an end that his own journal does not show."""
+    """Report a deletion only to the nodes whose own journal shows it."""
     if method == "jrnl.forget":
         known = await _ASK_ALL(cluster, "vol.ended", args) or {}
         args = {node: (tuple(known.get(node, ())),) for node in args}
@@ -308,7 +306,7 @@ _ASK_ALL: Callable[..., Awaitable[Any]] = deleted_volumes._ask_all
 
 @contextmanager
 def _broken(mutant: str | None) -> Iterator[None]:
-    """Small segments and checkpoints, and one rule replaced, for the length of the block."""
+    """Lower the size thresholds and apply the mutant inside the block."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "names_only": [
             (deleted_volumes, "forget", _names_first),

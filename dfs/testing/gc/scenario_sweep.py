@@ -70,12 +70,12 @@ MUTANTS = {
     "unjudged": "nobody looks whether anything names what has come to a server",
     "for_ever": "a tree that was counted once is never given up",
 }
-_WAIT = (  # modules whose coroutines run in a `quickloop`
+_WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
     *(gc_cycle, segmentfiles, segments, selector, touch, workers),
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
-_PATIENT = [  # programs of a version that waits for each server until it answers or time is up
+_PATIENT = [  # older clients, which wait for each server until it answers or times out
     (selector, "HEAD_START", inf), (hedging, "STRAGGLER_TIMEOUT", inf),
     (touch, "PATIENCE", inf), (touch, "GRACE", inf),
 ]  # fmt: skip
@@ -93,12 +93,12 @@ class SweepWorld:
         self.counts: Counter[str] = Counter()
         self.tasks: list[Task] = []
         self.rounds = 0
-        self.lost: set[SweepServer] = set()  # their disks were, and are not full again
+        self.lost: set[SweepServer] = set()  # servers whose new disks are not yet refilled
         self.cluster.every = random.choice((5.0, 20.0, 60.0))
         self.payloads = payloads(random, random.choice((3, 8)))
 
     async def run(self) -> None:
-        """All of it; `found` has the violations."""
+        """Run the scenario and collect the violations in `found`."""
         random, cluster, loop = self.random, self.cluster, self.loop
         operator = SweepProgram(cluster, self.homes)
         policy = random.choice(("none", "10s:1m 1m:10m", "1m:1h"))
@@ -129,10 +129,10 @@ class SweepWorld:
         if not self.found:
             await self.settle()
 
-    # ------------------------------------------------------------------------------ who acts
+    # -------------------------------------------------------------------------------- actors
 
     async def keep(self) -> None:
-        """Snapshots and clones come and go, and volumes go back to some."""
+        """Create and delete snapshots and clones, and roll volumes back."""
         random, homes = self.random, self.homes
         program = SweepProgram(self.cluster, homes)
         while True:
@@ -153,7 +153,7 @@ class SweepWorld:
             self.counts["clones"] += 1
             await clone_volume(volumes, volume, f"c{self.counts['clones']}")
         elif luck < 0.25 and len(names) > 1:
-            if random.random() < 0.2:  # he is interrupted before the name is gone
+            if random.random() < 0.2:  # interrupted before the name is removed
                 found = await volumes.find(volume)
                 await mark_volume_deleted(
                     volumes.cluster, found.volume_id, by="", force=True, deadline=30
@@ -173,7 +173,7 @@ class SweepWorld:
             await delete_snapshot(volumes, volume, random.choice(kept))
 
     async def weather(self) -> None:
-        """Servers die and come back, perhaps with an empty disk; homes move, and change."""
+        """Crash servers, replace their disks, fail leaders over, and move replicas."""
         random, cluster = self.random, self.cluster
         while True:
             await cluster.rest(2)
@@ -198,14 +198,14 @@ class SweepWorld:
                 await self.move()
 
     def start(self, server: SweepServer) -> None:
-        """A server is there again, and asks for the round."""
+        """Start a server, which then asks for the current GC cycle."""
         if not server.up:
             server.start()
         asked = [node.metadata_addr for node in self.cluster.map.nodes]
         self.tasks.append(self.loop.start(server.rounds.ask(server.rpc, lambda: asked)))
 
     async def catch_up(self) -> bool:
-        """Servers copy what they lack; whether each has all that it should have."""
+        """Repair all servers, and return whether each has all its data."""
         await self.cluster.catch_up()
         whole = self.cluster.whole()
         if whole:
@@ -213,7 +213,7 @@ class SweepWorld:
         return whole
 
     async def move(self) -> None:
-        """The next map, if nothing can be lost by that."""
+        """Advance to the next map if that cannot lose data."""
         cluster = self.cluster
         if cluster.step + 1 < len(maps()) and (
             cluster.map.transition is None or await self.catch_up()
@@ -222,7 +222,7 @@ class SweepWorld:
             self.counts["maps"] += 1
 
     async def collect(self, number: int) -> None:
-        """One round after the other; all but the first collector begin if none has for a while."""
+        """Run GC cycles. A second collector mostly runs only when the first has stalled."""
         random, cluster = self.random, self.cluster
         program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
         hurry, full = random.choice((0.0, 0.5, 1.0)), random.choice((0.0, 0.0, 0.5))
@@ -252,10 +252,10 @@ class SweepWorld:
             self.counts["swept"] += report.swept
             self.judge()
 
-    # ------------------------------------------------------------------------------ judgement
+    # --------------------------------------------------------------------------------- checks
 
     def judge(self) -> None:
-        """What somebody can reach is there."""
+        """Check C4: all reachable data is stored."""
         for role, names in self.homes.needed().items():
             servers = self.cluster.chunkservers if role == CHUNK else self.cluster.metadata
             gone = len(self.lost.intersection(servers))
@@ -265,24 +265,24 @@ class SweepWorld:
                     self.found.append(f"C4: {role} {name.hex()[:16]} of {why} has {held} copies")
 
     async def settle(self) -> None:
-        """The weather is fine, nobody writes, and rounds go on: garbage goes."""
+        """Check C6: without faults or writers, further GC cycles remove all garbage."""
         cluster = self.cluster
         cluster.loss, cluster.level, cluster.deaf = 0.0, 0, ""
         self.homes.slow_folds = 0.0
         for server in cluster.servers:
             if not server.up:
                 self.start(server)
-        await sleep(LATE + 60)  # what was late has arrived
+        await sleep(LATE + 60)  # until all late messages have arrived
         program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
         while cluster.map.transition is not None:
             await self.move()
         passing: set[bytes] = set()
         try:
             for turn in range(6):
-                if turn == 1:  # so the table knows these volumes
+                if turn == 1:  # the first cycle has put these volumes into the table
                     await self.finish_deletions(program)
                 await self.catch_up()
-                for server in cluster.metadata:  # somebody writes all the time
+                for server in cluster.metadata:  # keep writing during the cycles
                     passing |= {*await server.blobs.put([b"%d" % self.loop.now])}
                 report = await GcCycle(program.cluster, table, urgent=True).run()
         except DfsError as e:
@@ -291,7 +291,7 @@ class SweepWorld:
         self.judge()
         self.table = table
         needed = self.homes.needed()
-        for roots in table.heads().values():  # somebody may be reading the one before
+        for roots in table.heads().values():  # a reader may still use the previous tree
             for root in filter(None, roots):
                 needed["metadata"] |= dict.fromkeys(self.homes.reach(root)[0], "")
         self.found += [
@@ -303,7 +303,7 @@ class SweepWorld:
         ]
 
     async def finish_deletions(self, program: SweepProgram) -> None:
-        """Delete volumes that have ended, and kept their names as somebody was interrupted."""
+        """Finish the volume deletions that were interrupted before the name was removed."""
         volumes = self.homes.volumes
         async with self.homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
             registry = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
@@ -317,12 +317,11 @@ class SweepWorld:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Run one seed; returns the violations, each a line."""
     return play(seed, mutant=mutant).found
 
 
 def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
-    """Run one seed; the world at its end.  If it is odd, all programs are patient."""
+    """Run one seed and return the final world. Odd seeds use the `_PATIENT` clients."""
     changes = [
         (ledger, "ChunkIndex", SmallIndex),
         *_broken(mutant),
@@ -338,12 +337,12 @@ def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
 
 
 async def _forgetting_none(*_: Any) -> int:
-    return 0  # journals of deleted volumes are the matter of `scenario_endings`
+    return 0  # `scenario_endings` tests the journals of deleted volumes
 
 
 @contextmanager
 def _replaced(changes: Iterable[tuple[Any, str, Any]]) -> Iterator[None]:
-    """Have attributes of modules and classes be something else for the length of the block."""
+    """Patch attributes of modules and classes inside the block."""
     with ExitStack() as stack:
         for place, name, value in changes:
             stack.callback(setattr, place, name, getattr(place, name))
@@ -355,7 +354,7 @@ def _replaced(changes: Iterable[tuple[Any, str, Any]]) -> Iterator[None]:
 
 
 def _broken(mutant: str | None) -> list[tuple[Any, str, Any]]:
-    """What to replace so that one rule is broken."""
+    """Return the patches of a mutant."""
     changes: dict[str, list[tuple[Any, str, Any]]] = {
         "late_commit": [(core, "gc_cycle_of", lambda stamp: gc_cycle_of(stamp) + 1)],
         "any_commit": [(core, "gc_cycle_of", lambda _stamp: 1 << 60)],

@@ -26,8 +26,8 @@ from dfs.volume.effects import DELETE, PUT
 from dfs.volume.items import EXTENT
 
 FILES = 12
-SALT = b"s" * 16  # of all volumes: they are one family
-SLEEP = 22 * 3600.0  # seconds: a day, by clocks that are wrong by an hour
+SALT = b"s" * 16  # shared by all volumes, as by clones
+SLEEP = 22 * 3600.0  # seconds: a day, less the error of two clocks
 
 
 class _Asking(DedupChunkClient):
@@ -87,7 +87,6 @@ class SweepWriter(SweepProgram):
         self.writes = self.outdated = 0
 
     async def run(self) -> None:
-        """Until it is killed."""
         random, volumes = self.random, self.homes.volumes
         while True:
             await self.rest(0.5)
@@ -115,7 +114,7 @@ class SweepWriter(SweepProgram):
             await self._write(session, key, random.choice(self.payloads))
 
     async def _bring_back(self, session: SweepSession, key: bytes) -> None:
-        """Take a file from a past state, as `dfs restore` does."""
+        """Restore a file from a restore point, as `dfs restore` does."""
         known = self.homes.kept(session.volume)
         then = self.homes.holds(self.random.choice(known)) if known else {}
         value = next((v for k, v in then.items() if k[8] == EXTENT), None)
@@ -170,10 +169,10 @@ class SweepWriter(SweepProgram):
         self.writes += 1
 
     def _told(self, stamp: int) -> int:
-        """As `Committer._chunk_age`."""
+        """Convert a GC epoch to what a commit reports, as `Committer._chunk_age` does."""
         return stamp if stamp >= CYCLE_BASE else -max(1, self.clock.elapsed_ns() - stamp)
 
 
 def payloads(random: Random, count: int) -> list[bytes]:
-    """What programs write, most of the time."""
+    """Return the payloads that programs write repeatedly."""
     return [random.randbytes(20) for _ in range(count)]

@@ -116,5 +116,5 @@ _CLASSES: dict[str, type[Swim]] = {
 
 
 def core_class(mutant: str | None) -> type[Swim]:
-    """The core with that rule broken; the real one for None."""
+    """Return the mutant's class, or the real one for None."""
     return Swim if mutant is None else _CLASSES[mutant]

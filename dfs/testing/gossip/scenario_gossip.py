@@ -19,7 +19,7 @@ __all__ = ["ACTS", "MUTANTS", "NAME", "GossipWorld", "play", "run"]
 NAME = "gossip"
 SIZES = (5, 6, 8, 12, 20, 50)
 ACTS_PER_SEED = 4
-QUIET_RATE = 2.6  # messages per member and second with nothing to tell: PING, ACK, some SYNC
+QUIET_RATE = 2.6  # messages per member and second when idle: PING, ACK, some SYNC
 
 
 class GossipWorld:
@@ -33,7 +33,7 @@ class GossipWorld:
         )
         self.size = size or random.choice(SIZES)
         self.expected: dict[int, str] = {}  # number -> status that all should see
-        self.excused: set[int] | None = set()  # whose death is no error; None = anybody's
+        self.excused: set[int] | None = set()  # who may be declared dead; None = any member
         self.may_suspect: set[int] | None = set()
         self._fell: dict[tuple[int, int], tuple[int, int]] = {}  # (process, key): boot, incarnation
         self.deaths = self.suspicions = 0
@@ -54,19 +54,17 @@ class GossipWorld:
         self.sim.crash(self.process(number))
 
     def process(self, number: int) -> GossipProcess:
-        """The running process of a member."""
         return self.sim.listening[address_of(number)]
 
     def some(self, count: int) -> list[int]:
-        """Different members that run."""
+        """Return `count` different live members."""
         return self.random.sample(self.living(), count)
 
     def living(self) -> list[int]:
-        """All members that run."""
         return [number for number, status in self.expected.items() if status == "alive"]
 
     def detection(self) -> float:
-        """Seconds within which everybody knows of a crash: a full round, the longest suspicion."""
+        """Return the bound on detecting a crash: a probe round plus the longest suspicion."""
         n = len(self.expected)
         return min(n, 12) + 3.0 + shortest(n) * LONGEST + 5.0
 
@@ -91,13 +89,12 @@ class GossipWorld:
             self.fail(f"{process.number} brings {member.number} back at {stamp}, dead at {fell}")
 
     def fail(self, text: str) -> None:
-        """Note a violation."""
         self.violations.append(f"{self.sim.now:.2f} s, {self.size} members: {text}")
 
     # ---------------------------------------------------------------------------------- checks
 
     def wrong(self) -> list[str]:
-        """Where views differ from the truth."""
+        """Describe where the views differ from the truth."""
         found = []
         for process in self.sim.processes():
             for number, expected in self.expected.items():
@@ -121,17 +118,16 @@ class GossipWorld:
             self.fail(f"{bound:g} s after {after} {len(wrong)} views are wrong: {wrong[0]}")
 
     def calm(self) -> None:
-        """No faults any more; nobody may be accused of anything."""
+        """End all faults. From then on, any suspicion is a violation."""
         sim = self.sim
         sim.loss = sim.duplicate = 0.0
         sim.delay = (0.0005, 0.003)
         sim.cut.clear()
         sim.slow.clear()
-        sim.run_until(sim.now + 12.0)  # what was under way ends
+        sim.run_until(sim.now + 12.0)  # let messages in flight arrive
         self.excused, self.may_suspect = set(), set()
 
     def pass_time(self, seconds: float) -> None:
-        """Let virtual time pass."""
         self.sim.run_until(self.sim.now + seconds)
 
 
@@ -139,7 +135,7 @@ class GossipWorld:
 
 
 def crash(world: GossipWorld) -> None:
-    """Some crash, are found, and come back by a seed, with their next boot."""
+    """Crash some members, wait for the detection, and restart them with one seed."""
     victims = world.some(world.random.randint(1, max(1, len(world.living()) // 4)))
     world.excused = world.may_suspect = set(victims)
     for number in victims:
@@ -152,7 +148,7 @@ def crash(world: GossipWorld) -> None:
 
 
 def replay(world: GossipWorld) -> None:
-    """Old messages arrive again after their sender died, and after it came back."""
+    """Replay old messages after their sender has died, and after it has returned."""
     sim, random = world.sim, world.random
     (victim,) = world.some(1)
     old: list[Message] = []
@@ -176,7 +172,7 @@ def replay(world: GossipWorld) -> None:
 
 
 def pause(world: GossipWorld) -> None:
-    """Some sleep for too long: others find them dead, and alive again when they wake."""
+    """Pause some members until they are declared dead, then resume them."""
     sleepers = world.some(world.random.randint(1, 2))
     world.excused = world.may_suspect = set(sleepers)
     for number in sleepers:
@@ -194,7 +190,7 @@ def pause(world: GossipWorld) -> None:
 
 
 def nap(world: GossipWorld) -> None:
-    """Some sleep for two seconds: nobody dies of that, and they blame nobody else."""
+    """Pause some members for two seconds; none may die, and they may suspect no other."""
     sleepers = world.some(world.random.randint(1, 2))
     world.may_suspect = set(sleepers)
     for _ in range(6):
@@ -208,7 +204,7 @@ def nap(world: GossipWorld) -> None:
 
 
 def link(world: GossipWorld) -> None:
-    """One link is cut, both ways or one way: the others vouch for both ends."""
+    """Cut one link in one or both directions; indirect probes must keep both ends alive."""
     a, b = world.some(2)
     world.sim.cut.add((a, b))
     if world.random.random() < 0.5:
@@ -218,7 +214,7 @@ def link(world: GossipWorld) -> None:
 
 
 def halves(world: GossipWorld) -> None:
-    """Two halves lose each other and meet again without help."""
+    """Partition the cluster in two; the halves must find each other again without help."""
     living = world.living()
     world.random.shuffle(living)
     at = world.random.randint(max(1, len(living) // 4), len(living) // 2)
@@ -230,8 +226,8 @@ def halves(world: GossipWorld) -> None:
             world.sim.cut.add((a, b))
             if both:
                 world.sim.cut.add((b, a))
-    # Who misses many answers takes itself for slow: it probes every 9 s.  Many are faster,
-    # but chance may leave somebody to the end of a round.
+    # A member that misses many answers considers itself slow and probes only every 9 s. Many
+    # members together are faster, but one may by chance be probed only at the end of a round.
     world.pass_time(world.detection() + 20.0 + 9.0 * len(other) / at)
     if both:
         core = world.process(one[0]).core
@@ -248,7 +244,7 @@ def halves(world: GossipWorld) -> None:
 
 
 def weather(world: GossipWorld) -> None:
-    """Loss, duplicates and reordering; up to 10 % of loss nobody is declared dead for it."""
+    """Lose, duplicate and reorder messages; up to 10 % loss must cause no false death."""
     sim, random = world.sim, world.random
     sim.loss = random.choice((0.05, 0.1, 0.3))
     sim.duplicate = random.choice((0.0, 0.1))
@@ -275,7 +271,7 @@ def weather(world: GossipWorld) -> None:
 
 
 def come_and_go(world: GossipWorld) -> None:
-    """A new member joins by one seed, another says good-bye and returns."""
+    """Let a new member join through one seed, and let another leave and return."""
     newcomer = len(world.expected)
     world.start(newcomer, world.some(1))
     world.settle(8.0, "a join")
@@ -289,7 +285,7 @@ def come_and_go(world: GossipWorld) -> None:
 
 
 def usurper(world: GossipWorld) -> None:
-    """A second process with one identity: a later one replaces the first, a twin is found out."""
+    """Start a second process with one identity: the later boot wins, and twins are detected."""
     sim = world.sim
     (number,) = world.some(1)
     first = world.process(number)
@@ -311,7 +307,7 @@ def usurper(world: GossipWorld) -> None:
 
 
 def slow(world: GossipWorld) -> None:
-    """One member is slow: it finds out that it is the slow one, and stops accusing others."""
+    """Slow one member down; it must notice that and stop suspecting others."""
     (number,) = world.some(1)
     world.sim.slow[number] = 0.6
     world.excused = world.may_suspect = None
@@ -328,7 +324,7 @@ def slow(world: GossipWorld) -> None:
 
 
 def quiet(world: GossipWorld) -> None:
-    """With nothing to tell there are only probes."""
+    """Check that an idle cluster sends little more than probes."""
     world.pass_time(20.0)
     before = sum(p.sent for p in world.sim.processes())
     world.pass_time(20.0)
@@ -339,7 +335,7 @@ def quiet(world: GossipWorld) -> None:
 
 
 def newmap(world: GossipWorld) -> None:
-    """One member gets a newer map: all others hear of it from a member that has it."""
+    """Give one member a newer map; all others must hear of it."""
     sim = world.sim
     (number,) = world.some(1)
     sim.infos[number] = sim.info._replace(epoch=sim.info.epoch + 1, digest=b"\1" * 32)
@@ -375,7 +371,7 @@ ACTS: dict[str, Callable[[GossipWorld], None]] = {
 def play(
     seed: int, *, mutant: str | None = None, acts: Iterable[str] = (), size: int = 0
 ) -> GossipWorld:
-    """Play a seed; the world tells what was wrong."""
+    """Run one seed and return the world, which has the violations."""
     world = GossipWorld(seed, mutant, size)
     for name in acts or world.random.sample(sorted(ACTS), ACTS_PER_SEED):
         if world.violations:
@@ -387,5 +383,4 @@ def play(
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one seed; empty is good."""
     return play(seed, mutant=mutant).violations[:5]

@@ -28,7 +28,6 @@ _METADATA = "metadata"
 
 
 def key_of(number: int) -> int:
-    """The key of simulated node `number`."""
     return member_key(number, _METADATA)
 
 
@@ -38,7 +37,6 @@ def seed_of(number: int) -> tuple[int, bytes, str]:
 
 
 def address_of(number: int) -> str:
-    """Where node `number` listens."""
     return f"tcp://10.{number >> 8}.{number & 255}.1:7401"
 
 
@@ -76,16 +74,16 @@ class GossipSimulation:
         self.loss = 0.0
         self.duplicate = 0.0
         self.delay = (0.0005, 0.003)
-        self.cut: set[tuple[int, int]] = set()  # only asked for membership, never iterated
-        self.slow: dict[int, float] = {}  # by number: seconds more for what it sends or receives
-        self.source = -1  # whose message is being handled; -1 = none
+        self.cut: set[tuple[int, int]] = set()  # only tested for membership, never iterated
+        self.slow: dict[int, float] = {}  # member -> extra delay of its messages, in seconds
+        self.source = -1  # sender of the message being handled; -1 = none
         self.info = LocalVitals(1, bytes(32), 1 << 40, 1 << 39, 0.5)
-        self.infos: dict[int, LocalVitals] = {}  # by number, where it is not `info`
+        self.infos: dict[int, LocalVitals] = {}  # overrides of `info`, by member
         self.listening: dict[str, GossipProcess] = {}
         self.boots: dict[int, int] = {}
         self.other_maps: list[tuple[int, OtherMapSeen]] = []
         self.usurped: list[GossipProcess] = []
-        self.record: list[Message] | None = None  # give it a list to keep what is sent
+        self.record: list[Message] | None = None  # set it to a list to record the messages
         self.delivered = 0
         self._core = core
         self._strict = strict
@@ -98,7 +96,7 @@ class GossipSimulation:
     def start(
         self, number: int, seeds: Iterable[int], *, address: str = "", boot: int = 0
     ) -> GossipProcess:
-        """Start a process that knows the nodes `seeds`; its boot is one more than ever before."""
+        """Start a process that knows the nodes `seeds`, by default with the next boot number."""
         boot = boot or self.boots.get(number, 0) + 1
         self.boots[number] = max(boot, self.boots.get(number, 0))
         address = address or address_of(number)
@@ -112,22 +110,21 @@ class GossipSimulation:
         return process
 
     def crash(self, process: GossipProcess) -> None:
-        """End a process without a word."""
         process.running = False
         if self.listening.get(process.address) is process:
             del self.listening[process.address]
 
     def leave(self, process: GossipProcess) -> None:
-        """End a process that says good-bye."""
+        """End a process that announces its departure."""
         self._do(process, process.core.leave())
         self.crash(process)
 
     def pause(self, process: GossipProcess) -> None:
-        """As SIGSTOP: what is sent to it waits."""
+        """Pause a process as SIGSTOP does; its incoming messages queue up."""
         process.paused = True
 
     def resume(self, process: GossipProcess) -> None:
-        """As SIGCONT: messages that waited come first, or its timers, by chance."""
+        """Resume a process; either its queued messages or its timers run first, at random."""
         process.paused = False
         if not process.running:
             return
@@ -140,12 +137,11 @@ class GossipSimulation:
         self._turn(process)
 
     def processes(self) -> list[GossipProcess]:
-        """Those that run, by number."""
         found = [p for p in self.listening.values() if p.running]
         return sorted(found, key=lambda p: (p.number, p.address))
 
     def deliver(self, process: GossipProcess, message: Message) -> None:
-        """A message arrives now, whoever sent it whenever."""
+        """Deliver a message at once, regardless of its sender and age."""
         if process.running and not process.paused:
             self._do(process, process.core.handle(message, self.now))
             self._turn(process)
@@ -153,7 +149,6 @@ class GossipSimulation:
     # ------------------------------------------------------------------------------------ time
 
     def run_until(self, end: float) -> None:
-        """Let events happen until a virtual time."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             when, _, process, message, source = heappop(heap)
@@ -168,7 +163,6 @@ class GossipSimulation:
         self.now = end
 
     def at(self, when: float, process: GossipProcess, message: Any, source: int) -> None:
-        """An event in the heap."""
         self._serial += 1
         heappush(self._heap, (when, self._serial, process, message, source))
 
@@ -179,7 +173,7 @@ class GossipSimulation:
         self._do(process, core.tick(now))
 
     def _turn(self, process: GossipProcess) -> None:
-        """Do what is due, and come back when something is."""
+        """Run the timers that are due, and schedule the next wake-up."""
         core, now = process.core, self.now
         if not process.running:
             return
@@ -244,7 +238,7 @@ class GossipSimulation:
 
 
 def everywhere(sim: GossipSimulation, number: int) -> dict[str, int]:
-    """What the running processes other than `number` hold it for: status -> how many."""
+    """Count the other running processes by the status that they see for member `number`."""
     found: dict[str, int] = {}
     key = key_of(number)
     for process in sim.processes():

@@ -192,7 +192,7 @@ BROKEN: dict[str, tuple[type[JournalQuorum | Acceptor | Proposer], ...]] = {
 
 
 def replica_class(mutant: str | None) -> type[PaxosReplica]:
-    """The replica with that fault; the correct one when the fault is not in the replica."""
+    """Return the mutant's replica class, or the real one if the fault is elsewhere."""
     if mutant not in BROKEN:
         return PaxosReplica
 

@@ -22,12 +22,10 @@ class JournalViolation(Exception):
 
 
 def genesis(members: Sequence[int]) -> bytes:
-    """A genesis entry with these members."""
     return entries.encode(entries.GENESIS, 0, {}, 1, tuple(members))
 
 
 def operation(number: int) -> bytes:
-    """A payload that carries one operation."""
     return pack((number,))
 
 
@@ -49,7 +47,7 @@ class JournalSimNode:
         self.start()
 
     def start(self) -> None:
-        """Recover from the durable records (and those that survived beside them)."""
+        """Recover from the records that survived."""
         self.durable = len(self.records)
         self.replies: list[tuple[int, int, Any]] = []
         self.waiting: dict[int, tuple[str, Any]] = {}
@@ -75,21 +73,21 @@ class JournalSimNode:
         )
 
     def fetch(self, seq: int) -> tuple[bytes, bytes]:
-        """An entry that left the replica's memory."""
+        """Read an entry that the replica has evicted from memory."""
         for record in reversed(self.records):
             if record[0] == ENTRY and record[1] == seq:
                 return record[3], record[4]
         raise JournalViolation(f"node {self.me} lost entry {seq}")
 
     def crash(self, keep: int | None = None) -> None:
-        """Lose what is not durable, but for a prefix of it."""
+        """Lose the records that are not durable, except for a prefix of them."""
         random = self.world.random
         loose = len(self.records) - self.durable
         del self.records[self.durable + (random.randint(0, loose) if keep is None else keep) :]
         self.start()
 
     def sync(self) -> None:
-        """Everything written is durable; votes leave."""
+        """Make all records durable, and send the votes that waited for that."""
         self.durable = len(self.records)
         replies, self.replies = self.replies, []
         for _, to, message in replies:
@@ -103,17 +101,15 @@ class JournalSimNode:
             self.world.net.append((self.journal, self.me, to, message))
 
     def handle(self, sender: int, message: Any) -> None:
-        """A message arrives."""
         self.run(self.replica.handle(sender, message, self.world.now))
 
     def tick(self) -> None:
-        """Timers."""
         due = self.replica.due()
         if due is not None and due <= self.world.now:
             self.run(self.replica.tick(self.world.now))
 
     def run(self, effects: list[Any]) -> None:
-        """Carry out effects; may die at any record."""
+        """Carry out effects; the node may crash at any record."""
         try:
             self._run(effects)
         except Crashed:
@@ -148,21 +144,21 @@ class JournalSimNode:
                 raise JournalViolation(f"node {self.me} raised the alarm: {effect[1]}")
 
     def note(self, seq: int, payload: bytes) -> None:
-        """Apply an entry: an operation counts where it stands first."""
+        """Apply an entry; only the first occurrence of an operation counts."""
         if payload[0] & 0xF0 == 0x90 and config_of(payload) is None:
             self.places.setdefault(unpack(payload)[0], seq)
 
-    # ---------------------------------------------------------------- a home, as small as it gets
+    # --------------------------------------------------------------------------- a minimal leader
 
     def ticket(self, what: str, value: Any = None) -> tuple[int, float, float]:
-        """Arguments of a verb."""
+        """Register a call of the replica, and return its ticket, its deadline and the time."""
         self.tickets += 1
         self.waiting[self.tickets] = (what, value)
         now = self.world.now
         return self.tickets, now + self.world.patience, now
 
     def submit(self, item: Any) -> None:
-        """A client or operator asks this node for an operation or a config."""
+        """Queue an operation or a config change, and acquire leadership if necessary."""
         world = self.world
         if world.mutant == "genesis" and self.replica.state.blank:
             self.run(self.replica.genesis(genesis(world.new), world.now))
@@ -174,7 +170,7 @@ class JournalSimNode:
             self.run(self.replica.acquire(*self.ticket("acquire")))
 
     def work(self) -> None:
-        """Propose what waits."""
+        """Propose the queued items."""
         todo, self.todo = self.todo, []
         for item in todo:
             replica = self.replica
@@ -195,13 +191,13 @@ class JournalSimNode:
             self.run(replica.propose(ticket, deadline, now, payload))
 
     def confirm(self) -> None:
-        """Ask whether this node still owns the journal."""
+        """Check that this node still leads the journal."""
         if self.replica.is_leader:
             known = max(self.world.answered[self.journal], default=0)
             self.run(self.replica.confirm(*self.ticket("confirm", known)))
 
     def outcome(self, ticket: int, result: Any) -> None:
-        """A verb ended."""
+        """Handle the result of a call of the replica."""
         what, value = self.waiting.pop(ticket)
         failed = isinstance(result, DfsError)
         if what == "acquire":

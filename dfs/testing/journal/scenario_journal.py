@@ -147,11 +147,10 @@ class JournalMachine:
                 await endpoint.serve(f"tcp://n{self.number}:1", handlers, started=started)
 
     def crash(self) -> None:
-        """Lose power."""
         self._end(self.disk.crash)
 
     def kill(self) -> None:
-        """The process ends, the machine does not."""
+        """Kill the process; the machine keeps its page cache."""
         self._end(self.disk.kill)
 
     def _end(self, forget: Callable[[], None]) -> None:
@@ -166,12 +165,10 @@ class JournalMachine:
         self.scope = self.host = None
 
     def journals(self) -> list[JournalHandle]:
-        """The journals here, blank ones aside."""
         found = [self.host.get(v) for v in VOLUMES] if self.host is not None else []
         return [j for j in found if j is not None]
 
     def journal(self, volume: bytes) -> JournalHandle:
-        """The journal of a volume; raises `NotFound`."""
         journal = self.host.get(volume) if self.host is not None else None
         if journal is None:
             raise NotFound("no journal here")
@@ -229,12 +226,11 @@ class JournalWorld:
         }
 
     def fail(self, text: str) -> None:
-        """Note a violation."""
         if text not in self.violations:
             self.violations.append(text)
 
     def collect(self, machine: JournalMachine, journal: JournalHandle) -> None:
-        """Compare what a machine calls chosen with what others did."""
+        """Compare a machine's chosen entries with those of the other machines."""
         volume = journal.volume
         history = self.history[volume]
         seen = machine.seen[volume]
@@ -259,7 +255,7 @@ class JournalWorld:
     # ---------------------------------------------------------------------------------- actors
 
     async def client(self, number: int) -> None:
-        """Operations one after the other, each repeated until it is answered; reads between."""
+        """Run reads and operations in sequence; retry each operation until it is answered."""
         rpc = self.network.endpoint(f"client{number}")
         random = Random(self.random.random())
         while not self.calm:
@@ -305,7 +301,7 @@ class JournalWorld:
             self.fail(f"a confirmed read saw {chosen} when {known} was acknowledged")
 
     async def faults(self) -> None:
-        """Crashes, power cuts, partitions, trims, changes of members; then none."""
+        """Inject crashes, partitions, trims and membership changes, then end the faults."""
         random = self.random
         end = trio.current_time() + SECONDS
         down: dict[int, float] = {}
@@ -342,7 +338,7 @@ class JournalWorld:
         self.network.heal()
         self.network.drop = self.network.duplicate = self.network.reorder = 0.0
         self.calm = True
-        while True:  # one that met a failed sync before may end only now
+        while True:  # a node whose sync failed earlier may exit only now
             for machine in self.machines:
                 if machine.scope is None:
                     await self.start(machine.number)
@@ -364,7 +360,7 @@ class JournalWorld:
                 await journal.trim(self.random.randint(journal.base + 2, journal.chosen))
 
     async def _change(self, volume: bytes) -> None:
-        """Swap a member by the owner, when there is one; the map follows the journal."""
+        """Have the leader, if there is one, swap a member; the map follows the journal."""
         for machine in self.machines:
             for journal in machine.journals():
                 if journal.volume == volume and journal.is_leader:
@@ -374,7 +370,7 @@ class JournalWorld:
                     entry = entries.encode(
                         entries.CONFIG, 0, journal.config_version + 1, tuple(members)
                     )
-                    # Who may be a member by a change whose outcome is unknown stays a home.
+                    # While the outcome is unknown, the map lists the old and the new members.
                     either = tuple({*journal.members, *members})
                     self.map.homes[volume] = tuple({*self.map.homes[volume], *either})
                     try:
@@ -386,7 +382,7 @@ class JournalWorld:
                     return
 
     async def start(self, number: int) -> None:
-        """Start a machine on what its disk holds; once more if it fails a sync of the start."""
+        """Start from the disk's contents, and retry once if a sync fails during the start."""
         machine = self.machines[number]
         try:
             await self.nursery.start(machine.run)
@@ -400,7 +396,7 @@ class JournalWorld:
     # ------------------------------------------------------------------------------------- play
 
     async def main(self) -> None:
-        """Faults, then calm, then the final comparison."""
+        """Run with faults, then without, and compare the replicas."""
         async with (
             SimNetwork(self.random, self.clock, **self.knobs) as self.network,
             trio.open_nursery() as self.nursery,
@@ -457,7 +453,7 @@ class JournalWorld:
                 self.fail("real-time order")
 
     def _check_informed(self, volume: bytes, last: int) -> None:
-        """Idle members know the last entry, and on one chain."""
+        """Check that idle members know the last entry and have the same hash chain."""
         found = [j for m in self.machines for j in m.journals() if j.volume == volume]
         owners = [j for j in found if j.is_leader and j.chosen == last]
         for journal in found:
@@ -469,7 +465,7 @@ class JournalWorld:
 
 
 def play(seed: int, *, mutant: str | None = None) -> JournalWorld:
-    """The schedule of whole hosts."""
+    """Run the schedule with whole hosts."""
     world = JournalWorld(seed, mutant)
     with unsynced_start_mutant.trusting_cache(mutant):
         try:
@@ -483,7 +479,6 @@ def play(seed: int, *, mutant: str | None = None) -> JournalWorld:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of the two schedules of a seed; empty is good."""
     found = []
     try:
         run_cores(seed, mutant)

@@ -68,7 +68,7 @@ class JournalSimulation:
     # -------------------------------------------------------------------------------- properties
 
     def check(self, journal: int, seq: int, payload: bytes) -> None:
-        """Somebody calls this entry chosen."""
+        """Check an entry that a replica considers chosen."""
         history = self.history[journal]
         if history.setdefault(seq, payload) != payload:
             raise JournalViolation(f"agreement: two entries are chosen at seq {seq}")
@@ -81,7 +81,7 @@ class JournalSimulation:
             self.storm = self.now + self.random.randrange(10, 80) * STEP
 
     def answer(self, node: JournalSimNode, number: int, place: int) -> None:
-        """A node answers a client; some answers get lost."""
+        """Deliver a node's answer to a client; some answers are lost."""
         if not self.calm and self.random.random() < 0.15:
             return
         if self.results.setdefault(number, (self.now, place))[1] != place:
@@ -89,12 +89,12 @@ class JournalSimulation:
         self.answered[node.journal].append(place)
 
     def moved(self, item: Any, members: tuple[int, ...]) -> None:
-        """A node says who the members are."""
+        """Redirect a client to the members that a node has named."""
         if isinstance(item, int):
             self.operations[item][1] = members or None
 
     def verify(self) -> None:
-        """At the end: replicas, acknowledged operations and their order."""
+        """Check the replicas, the acknowledged operations and their order at the end."""
         for j in self.journals:
             nodes = [self.nodes[j, i] for i in self.new if (j, i) in self.nodes]
             for node in nodes:
@@ -112,10 +112,10 @@ class JournalSimulation:
             if any(a[1] < b[0] and a[2] > b[2] for a in mine for b in mine):
                 raise JournalViolation("real-time order")
 
-    # -------------------------------------------------------------------------------- the others
+    # ------------------------------------------------------------------------------------ actors
 
     def client(self, number: int) -> None:
-        """Ask for an operation: new members first, then old; Moved is followed once."""
+        """Submit an operation to a new or an old member; follow Moved once."""
         random = self.random
         state = self.operations[number]
         if random.random() < 0.2:
@@ -185,13 +185,13 @@ class JournalSimulation:
                 self.nodes[j, i] = JournalSimNode(self, j, i, [])
 
     def wipe(self, me: int) -> None:
-        """A node is gone for ever, maybe with its messages."""
+        """Remove a node permanently, and drop some of its messages."""
         for j in self.journals:
             self.nodes.pop((j, me), None)
         self.net = [m for m in self.net if m[1] != me or self.random.random() < 0.5]
 
     def amnesia(self) -> None:
-        """A node loses its state, at most a minority of each config does."""
+        """Wipe a node, unless a config would then lose its majority."""
         me = self.random.choice(self.old + self.new)
         lost = self.lost | {me}
         if me in self.lost or any(
@@ -206,7 +206,6 @@ class JournalSimulation:
                 self.nodes[j, me] = JournalSimNode(self, j, me, [])
 
     def deliver(self, message: tuple[int, int, int, Any]) -> None:
-        """A message arrives."""
         journal, sender, to, body = message
         node = self.nodes.get((journal, to))
         if node is None:
@@ -219,7 +218,7 @@ class JournalSimulation:
     # ---------------------------------------------------------------------------------- schedule
 
     def run(self, steps: int = STEPS) -> None:
-        """Faults, then calm; raises `JournalViolation`."""
+        """Run with faults, then without; raise `JournalViolation`."""
         random = self.random
         p_new, p_again = random.choice((0.01, 0.03, 0.06)), random.choice((0.02, 0.06, 0.12))
         p_crash, p_operator = random.choice((0.002, 0.02)), random.choice((0.02, 0.06))
@@ -258,7 +257,7 @@ class JournalSimulation:
         self.verify()
 
     def _exchange(self, now: float, p_drop: float, p_late: float) -> None:
-        """A few messages travel."""
+        """Deliver a few messages."""
         random, net = self.random, self.net
         for _ in range(3):
             for _ in range(6):
@@ -344,7 +343,7 @@ class JournalSimulation:
 
 
 def run_cores(seed: int, mutant: str | None = None, steps: int = STEPS) -> JournalSimulation:
-    """One schedule; raises `JournalViolation`."""
+    """Run one schedule; raise `JournalViolation`."""
     world = JournalSimulation(seed, mutant)
     world.run(steps)
     return world

@@ -214,7 +214,7 @@ class _OneHome:
 
 
 def one_home(cluster: ClusterMap, me: int) -> Any:
-    """`cluster` as it would be if `me` were the only home of everything."""
+    """Return a view of `cluster` in which `me` is the only replica of every partition."""
     return _OneHome(cluster, me)
 
 
@@ -451,7 +451,7 @@ CLASSES: dict[str, dict[str, Any]] = {
     "keepsold": {"registers": _KeepsOld},
     "nopull": {"pull_first": _NoPull},
 }
-# mutant -> what it replaces by name, in a module that reaches it so
+# mutant -> (module, attribute, replacement)
 PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "w-1": (operation, "satisfied", _fewer),
     "nopw": (operation, "satisfied", _any_copy),

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 def check_copies(
     world: "KvSimulation", process: KvRequestServer, operation: KvSimOperation
 ) -> None:
-    """An acknowledged write is durable on as many nodes of every set of homes as it has to be."""
+    """Check that an acknowledged write is durable on enough nodes of each replica set."""
     write = operation.write
     if write is None or write.counted:
         return
@@ -58,11 +58,11 @@ def check_copies(
 def _left(
     world: "KvSimulation", process: KvRequestServer, row: bytes, dot: Dot, number: int
 ) -> bool:
-    """Whether a node had a copy, and let go of it by homes this coordinator has not heard of.
+    """Whether a node discarded its copy because of a map that this coordinator lacks.
 
-    Nothing tells a coordinator with an old map that a home which acknowledged is one no more.
-    It need not know: the transition that ended it has taken the write to quorums of the homes
-    that followed, and `check_quorums` asks for it there.
+    A coordinator with an old map cannot tell that a node which acknowledged is no longer a replica.
+    That is safe: the transition has copied the write to quorums of the new replicas, where
+    `check_quorums` looks for it.
     """
     epoch = dot.left.get(number)
     if epoch is None:
@@ -72,9 +72,9 @@ def _left(
 
 
 def check_quorums(world: "KvSimulation", row: bytes) -> None:
-    """No quorum that would answer a read now, by a map of any epoch, may miss what is known.
+    """Check that no possible read quorum, of any recent epoch, misses a known write.
 
-    Stronger than to wait for a read that does: what matters is whether one could.
+    This is stronger than waiting for a read that actually misses one.
     """
     partition = int.from_bytes(row[1:3], "big")
     for epoch in range(world.committed, max(0, world.committed - 3), -1):
@@ -114,13 +114,13 @@ def _serves(world: "KvSimulation", number: int, epoch: int, partition: int) -> b
         known.epoch
     ):
         return True
-    # it learns of the map first, and may have to pull then
+    # The node fetches the map first, and may then have to pull.
     there = epoch == known.epoch + 1 and number in members(known, partition)
     return there or not digests.rows_of(node.store, REGISTERS, partition)[0]
 
 
 def differing(world: "KvSimulation") -> str:
-    """What keeps the homes from being alike, in words; "" if they are."""
+    """Describe why the replicas have not converged; return "" if they have."""
     m = world.chain.at(world.committed)
     for row in world.rows:
         homes = m.replicas(METADATA, int.from_bytes(row[1:3], "big"))
@@ -134,7 +134,7 @@ def differing(world: "KvSimulation") -> str:
 
 
 def verify(world: "KvSimulation") -> None:
-    """All that holds at the end, when nothing is under way: values, digests, actors, answers."""
+    """Run the final checks of values, digests, actors and reads on an idle cluster."""
     m = world.chain.at(world.committed)
     for row in world.rows:
         partition = int.from_bytes(row[1:3], "big")
@@ -166,7 +166,7 @@ def verify(world: "KvSimulation") -> None:
 
 
 def _check_actors(world: "KvSimulation", partition: int, register: versions.Register) -> None:
-    """No more actors than homes there were, and than nodes that forgot what they had been."""
+    """Check that each actor is explained by a replica or by a node that renewed its ID."""
     renewed = world.renewals
     for node in world.nodes.values():
         if node.process is not None:
@@ -181,7 +181,7 @@ def _check_actors(world: "KvSimulation", partition: int, register: versions.Regi
 
 
 def _check_merges(world: "KvSimulation", row: bytes) -> None:
-    """Whatever registers of a row there ever were merge to the same bytes in any order."""
+    """Check that past versions of a row merge to the same bytes in any order."""
     seen = world.oracle.seen_registers(row, 12)
     results = set()
     for _ in range(3):
@@ -196,7 +196,7 @@ def _check_merges(world: "KvSimulation", row: bytes) -> None:
 
 
 def _read_all(world: "KvSimulation") -> None:
-    """At the end every quorum read succeeds and knows all."""
+    """Check that a quorum read of every row succeeds and misses nothing."""
     client = world.clients[0]
     wanted = len(world.rows)
     for row in world.rows:

@@ -51,7 +51,7 @@ class KvSimOperation:
     last: bool = False
 
     def quotas(self, m: ClusterMap, me: int) -> list[tuple[tuple[int, ...], int, int]]:
-        """(members, copies, copies on homes) that coordinator `me` needs, derived apart."""
+        """Derive (members, copies, copies on replicas) independently of the coordinator."""
         level = self.options.get("level")
         w, pw = m.params.w, m.params.pw
         if level is not None:
@@ -88,21 +88,18 @@ class KvSimClient:
         self.read_back = 0
 
     def begin(self) -> None:
-        """Ask something soon."""
+        """Schedule the next operation."""
         if not self.stopped and not self.paused:
             pace = self.world.random.choice((0.1, 0.5, 2.0))
             self.world.scheduler.after(self.world.random.random() * pace, self._next)
 
     def stop(self) -> None:
-        """Nothing new."""
         self.stopped = True
 
     def pause(self) -> None:
-        """Nothing new for a while."""
         self.paused = True
 
     def resume(self) -> None:
-        """Go on."""
         if self.paused:
             self.paused = False
             self.begin()
@@ -155,7 +152,7 @@ class KvSimClient:
         self._send()
 
     def delete(self, row: bytes) -> None:
-        """Delete whatever a quorum shows."""
+        """Delete the values that a quorum read returns."""
         write = self.world.oracle.write(row, None, None)
         request = b"%08d%08d" % (self.number, self.count)
         options = {"level": "quorum", "request": request}
@@ -164,7 +161,7 @@ class KvSimClient:
         self._submit(KvSimOperation(row, options, write, None, 4.0, floor, True))
 
     def last_read(self, row: bytes) -> None:
-        """A quorum read at the end, whatever else is going on here."""
+        """Send a final quorum read, even if another operation is in progress."""
         floor = self.world.oracle.floor(row)
         operation = KvSimOperation(
             row, {"level": "quorum"}, None, b"", 10.0, floor, True, last=True
@@ -178,7 +175,7 @@ class KvSimClient:
         self.world.network.send(-1 - self.number, home, ("kv", (token, 1), operation, m.epoch))
 
     def _send(self, to: int | None = None) -> None:
-        assert self.current is not None  # the callers know
+        assert self.current is not None  # the callers ensure it
         token, operation = self.current
         world, random = self.world, self.world.random
         operation.tries += 1
@@ -218,7 +215,7 @@ class KvSimClient:
         self.begin()
 
     def answered(self, _source: int, message: Any) -> None:
-        """An answer, maybe to something long forgotten."""
+        """Handle a reply, which may belong to an operation that has already ended."""
         token, result = message[0][0], message[1]
         operation = self.world.operations[token]
         if not operation.last and (self.current is None or self.current[0] != token):

@@ -12,9 +12,9 @@ from dfs.testing.simulator import unsynced_start_mutant
 
 Schedule = Callable[[str | None], None]
 
-SWAP = 12  # chain: the homes 2, 0, 1 move to 5, 3, 4, and back
-ONE = 0  # chain: of 2, 3, 4 the node 3 leaves, 0 comes; five nodes
-FIVE = 5  # chain: N = 5 of seven nodes, homes 2, 3, 4, 0, 1
+SWAP = 12  # chain in which the replicas 2, 0, 1 move to 5, 3, 4, and back
+ONE = 0  # chain of five nodes in which node 0 replaces node 3 among the replicas 2, 3, 4
+FIVE = 5  # chain with N = 5 of seven nodes; the replicas are 2, 3, 4, 0, 1
 
 
 def stale_reader(mutant: str | None) -> None:
@@ -61,7 +61,7 @@ def stale_coordinator(mutant: str | None) -> None:
 
 
 def too_few_fenced(mutant: str | None) -> None:
-    """N - W + 1 members of A must have pushed: one of them has what W of A acknowledged."""
+    """N - W + 1 members of A must have pushed, so that they overlap every write quorum."""
     with stage(SWAP, mutant) as s:
         s.away(1)
         assert s.ask(2, b"value")
@@ -74,7 +74,7 @@ def too_few_fenced(mutant: str | None) -> None:
 
 
 def too_few_pushed(mutant: str | None) -> None:
-    """N - R + 1 members of B must have been pushed to: R of B meet one of them."""
+    """N - R + 1 members of B must have received pushes, to overlap every read quorum."""
     with stage(SWAP, mutant) as s:
         s.away(1)
         assert s.ask(2, b"value")
@@ -89,19 +89,19 @@ def too_few_pushed(mutant: str | None) -> None:
 
 
 def pushed_by_some_that_wait(mutant: str | None) -> None:
-    """Homes that wait withhold old registers: what they push meanwhile is not all they have."""
+    """A replica that must still pull withholds old entries, so its push is incomplete."""
     with stage(ONE, mutant) as s:
         s.away(4)
         assert s.ask(2, b"value")
         s.back()
         s.hours(25.5)
-        for number in (2, 3):  # as if each had skipped a map in which it may have been no home
+        for number in (2, 3):  # as if each had skipped a map in which it was not a replica
             process = s.process(number)
             process.enqueue(("o", process.pull_first.begin([s.partition])), lambda _: None)
         s.advance()
         s.tell(s.nodes)
         s.push(s.nodes)
-        assert not s.advance()  # a broken rule has raised here
+        assert not s.advance()  # a mutant has already raised here
         for number in (2, 3):
             s.pull(number)
         s.push(s.nodes)
@@ -109,7 +109,7 @@ def pushed_by_some_that_wait(mutant: str | None) -> None:
 
 
 def lost_and_regained(mutant: str | None) -> None:
-    """A home that was none for a while, and lacks what it wrote before, is another actor."""
+    """A node that regains a partition without its earlier writes must use a new actor ID."""
     with stage(SWAP, mutant) as s:
         assert s.ask(2, b"first", b"")
         s.move()
@@ -128,7 +128,7 @@ def lost_and_regained(mutant: str | None) -> None:
 
 
 def purged_while_away(mutant: str | None) -> None:
-    """A home that did not hear of the delete must not be there when it is forgotten."""
+    """A tombstone must not be purged while a replica has not seen the delete."""
     with stage(ONE, mutant) as s:
         assert s.ask(2, b"value")
         s.away(4)
@@ -140,7 +140,7 @@ def purged_while_away(mutant: str | None) -> None:
 
 
 def purged_while_moving(mutant: str | None) -> None:
-    """A member of A may still push what all of B has forgotten."""
+    """During a transition, a member of A may still push a value that B has purged."""
     with stage(SWAP, mutant) as s:
         assert s.ask(2, b"value")
         s.advance()
@@ -154,7 +154,7 @@ def purged_while_moving(mutant: str | None) -> None:
 
 
 def a_hint_too_late(mutant: str | None) -> None:
-    """A hint that waits for a day is older than the tombstone."""
+    """A hint that has waited for a day must not bring back a purged value."""
     with stage(ONE, mutant) as s:
         s.away(4)
         assert s.ask(2, b"value")
@@ -168,7 +168,7 @@ def a_hint_too_late(mutant: str | None) -> None:
 
 
 def a_hint_on_its_way(mutant: str | None) -> None:
-    """A hint that was sent in time and comes a day later."""
+    """The receiver must reject a hint that was sent in time but arrives a day late."""
     with stage(ONE, mutant) as s:
         s.away(4)
         assert s.ask(2, b"value")
@@ -184,7 +184,7 @@ def a_hint_on_its_way(mutant: str | None) -> None:
 
 
 def a_hint_at_a_new_home(mutant: str | None) -> None:
-    """Who keeps a hint becomes a home: nobody else looks at the age of its own hints."""
+    """A node with a hint becomes its replica, so only the sender can check the hint's age."""
     with stage(ONE, mutant) as s:
         s.away(1)
         s.network.cut(((2, 3), (4, 3)))
@@ -199,7 +199,7 @@ def a_hint_at_a_new_home(mutant: str | None) -> None:
 
 
 def a_push_on_its_way(mutant: str | None) -> None:
-    """A home sends what it has to one that has nothing; both learn of the old tombstone then."""
+    """An old value is in flight to an empty replica while its tombstone is being purged."""
     with stage(FIVE, mutant) as s:
         s.away(1)
         assert s.ask(0, b"value")
@@ -222,7 +222,7 @@ def a_push_on_its_way(mutant: str | None) -> None:
 
 
 def restored_young(mutant: str | None) -> None:
-    """A restored node gives away what is younger than a day: that cannot have been purged."""
+    """A restored node shares entries younger than a day, so these must not be purged."""
     with stage(ONE, mutant) as s:
         assert s.ask(2, b"value")
         s.back_up(4)
@@ -237,7 +237,7 @@ def restored_young(mutant: str | None) -> None:
 
 
 def former_home(mutant: str | None) -> None:
-    """A former home still has what its successors have deleted and forgotten."""
+    """A former replica must not push a value that its successors have purged."""
     with stage(SWAP, mutant) as s:
         assert s.ask(2, b"value")
         s.move()
@@ -249,7 +249,7 @@ def former_home(mutant: str | None) -> None:
 
 
 def home_again(mutant: str | None) -> None:
-    """A home that comes back forgets its old registers."""
+    """A node that becomes a replica again must drop its old entries."""
     with stage(ONE, mutant) as s:
         assert s.ask(2, b"value")
         s.move()
@@ -260,7 +260,7 @@ def home_again(mutant: str | None) -> None:
 
 
 def several_homes_again(mutant: str | None) -> None:
-    """All homes come back to their old registers at once, and nobody else is a home any more."""
+    """All former replicas regain the partition at once, with their old entries."""
     with stage(SWAP, mutant) as s:
         assert s.ask(2, b"value")
         s.move()
@@ -271,7 +271,7 @@ def several_homes_again(mutant: str | None) -> None:
 
 
 def home_again_to_a_new_value(mutant: str | None) -> None:
-    """What was purged is written again before the former home is back with the old value."""
+    """A purged key is written again before a former replica returns with the old value."""
     with stage(ONE, mutant) as s:
         assert s.ask(4, b"value")
         s.move()
@@ -289,7 +289,7 @@ def home_again_to_a_new_value(mutant: str | None) -> None:
 
 
 def ghost_beside_a_new_value(mutant: str | None) -> None:
-    """A restored home gets a new value before it has judged what it held: the row looks young."""
+    """A restored replica gets a new value before it checks its old row, which then looks new."""
     with stage(ONE, mutant) as s:
         assert s.ask(2, b"value")
         s.back_up(4)
@@ -305,7 +305,7 @@ def ghost_beside_a_new_value(mutant: str | None) -> None:
 
 
 def early_reader(mutant: str | None) -> None:
-    """In phase 1 members of B may have nothing yet: they answer and coordinate no read."""
+    """In phase 1, members of B may still be empty, so they must not serve or coordinate reads."""
     with stage(SWAP, mutant) as s:
         assert s.ask(2, b"value")
         s.advance()
@@ -315,7 +315,7 @@ def early_reader(mutant: str | None) -> None:
 
 
 def clock_set_back(mutant: str | None) -> None:
-    """A node restarts with a clock an hour behind: what it writes then is later all the same."""
+    """A node restarts with its clock an hour behind; its new writes must still be newer."""
     with stage(ONE, mutant) as s:
         s.nodes[2].skew = 1800.0
         assert s.ask(2, b"first", b"")
@@ -327,7 +327,7 @@ def clock_set_back(mutant: str | None) -> None:
 
 
 def seen_in_the_cache(mutant: str | None) -> None:
-    """The sync of a write fails at two homes: who has read it there can read it ever after."""
+    """A value whose sync failed on two replicas must stay readable once it has been read."""
     with stage(ONE, mutant) as s:
         with s.holding("reg.batch"):
             assert not s.ask(2, b"value", b"")

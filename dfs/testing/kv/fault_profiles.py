@@ -18,15 +18,15 @@ FAULTS = {
 class FaultProfile:
     """The features and faults that one seed enables."""
 
-    moves: float = 0.0  # probability of a change of homes per step; 0 = never
+    moves: float = 0.0  # probability of a transition per step; 0 = never
     news: float = 0.2  # probability that a node hears of the newest map in a step
-    purges: bool = False  # days pass, tombstones go
-    restores: bool = False  # old states of disks come back
-    late: bool = False  # pushes and hints come hours late, again
+    purges: bool = False  # days pass and tombstones are purged
+    restores: bool = False  # nodes restart on old copies of their disks
+    late: bool = False  # pushes and hints arrive again hours later
     old_maps: float = 0.3  # share of requests by clients with an old map
-    laggards: int = 0  # nodes that hear of maps by requests only
-    withheld: bool = False  # hints wait for long
-    impatient: bool = False  # callers give up while their disk is slow
+    laggards: int = 0  # nodes that learn of maps only from requests
+    withheld: bool = False  # hints are delivered late
+    impatient: bool = False  # clients time out while disks are slow
     deletes: float = 0.25
     weak: float = 0.4  # share of operations with levels and options
     rows: str = "several"  # "one", "bucket" (two of one bucket) or "several"
@@ -35,7 +35,6 @@ class FaultProfile:
 
     @classmethod
     def random(cls, random: Random) -> "FaultProfile":
-        """Choose."""
         theme = cls()
         if random.random() < 0.65:
             theme.moves = random.choice((0.1, 0.4, 1.0))

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 def fault(world: "KvSimulation", kind: str) -> None:
-    """One fault of that kind, somewhere; kinds that are none of these do nothing."""
+    """Inject one fault at a random place; an unknown kind does nothing."""
     random = world.random
     numbers = list(world.nodes)
     some = random.choice(numbers)
@@ -52,7 +52,7 @@ def fault(world: "KvSimulation", kind: str) -> None:
 
 
 def purge_cycle(world: "KvSimulation") -> None:
-    """A day and five hours, in which tombstones may go."""
+    """Let about 30 hours pass, in which tombstones may be purged."""
     random = world.random
     quiet = random.random() < 0.8
     if quiet:
@@ -97,7 +97,6 @@ def purge_cycle(world: "KvSimulation") -> None:
 
 
 def _delete_all(world: "KvSimulation") -> None:
-    """Clients delete every row that they can."""
     world.scheduler.run(world.scheduler.now + 11.0, LIMIT)
     rows = list(world.rows)
     for _ in range(3):
@@ -108,15 +107,15 @@ def _delete_all(world: "KvSimulation") -> None:
 
 
 def _restore(world: "KvSimulation", node: KvSimNode) -> None:
-    """An old state comes back, or is kept for later."""
+    """Back up a node's disk, or restore the backup if there is one."""
     if node.backup is None:
         if not node.store.dirty:
             node.backup = (node.store.rows(), node.saved_map)
         return
     if any(n.waits() for n in world.nodes.values()):
-        return  # two at once are more than any quorum forgives
+        return  # no quorum tolerates two restored nodes at once
     if any(world.oracle.alone(row, node.number) for row in world.rows):
-        return  # and so is one, where the other copy is a hint that nobody took for three hours
+        return  # the only other copy may be a hint, which expires after three hours
     world.restores += 1
     node.crash()
     node.restore()

@@ -14,7 +14,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode, ReplicationParams
 
 CHAINS = 24
-PARTITIONS = 64  # of the 4096, those that the simulation looks at
+PARTITIONS = 64  # the simulation uses only the first 64 of 4,096
 CHANGES = 4
 _CHUNKSERVERS = tuple(range(8000, 8005))  # they only give the chunk table something to name
 SIZES = (5, 5, 5, 6, 6, 7, 5, 7, 9, 5, 6, 8, 3, 4, 5, 6, 7, 9, 5, 6, 20, 5, 30, 50)
@@ -30,12 +30,10 @@ class Chain(NamedTuple):
     cold: tuple[int, ...]  # partitions that change least often
 
     def at(self, epoch: int) -> ClusterMap:
-        """The map of an epoch."""
         return self.maps[epoch - 1]
 
 
 def node_id(number: int) -> bytes:
-    """The id of a simulated node's data directory."""
     return digest(b"node %d" % number)[:16]
 
 
@@ -91,7 +89,7 @@ def chain(number: int) -> Chain:
             weights[drained[-1]] = 0.0
         elif kind == "refill":
             weights[drained.pop()] = 1.0
-        elif kind == "swap":  # few homes stay where they were
+        elif kind == "swap":  # few replicas stay in place
             out = random.sample(full, min(3, len(full)))
             back = drained if random.random() < 0.7 else []
             drained = [i for i in drained if i not in back] + out
@@ -109,7 +107,7 @@ def chain(number: int) -> Chain:
         maps.append(maps[-1].begin([*_members(weights), *_STORES], leaving=leaving))
         while maps[-1].transition is not None:
             maps.append(maps[-1].advance())
-    for m in maps:  # whoever asks what changes is told of the partitions looked at only
+    for m in maps:  # report changes only for the partitions that the simulation uses
         m._changed[METADATA] = tuple(p for p in m.changed(METADATA) if p < PARTITIONS)
     return Chain(tuple(maps), tuple(kinds), *_temperatures(maps))
 

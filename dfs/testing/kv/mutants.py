@@ -96,7 +96,7 @@ class Classes:
 
     @contextmanager
     def patched(self) -> Iterator[None]:
-        """While functions and classes that are reached by name are replaced."""
+        """Apply the mutant's module-level patch inside the block."""
         if self._patch is None:
             yield
             return

@@ -27,7 +27,6 @@ class NetworkConditions:
 
     @classmethod
     def random(cls, random: Random) -> "NetworkConditions":
-        """The weather of a schedule."""
         return cls(
             drop=random.choice((0.0, 0.01, 0.05, 0.2)),
             duplicate=random.choice((0.0, 0.02, 0.1)),
@@ -48,7 +47,6 @@ class Scheduler:
         self._order = 0
 
     def after(self, delay: float, event: Event) -> None:
-        """Run `event` in `delay` seconds."""
         self._order += 1
         heappush(self._heap, (self.now + delay, self._order, event))
 
@@ -66,7 +64,7 @@ class Scheduler:
         return True
 
     def jump(self, seconds: float) -> None:
-        """Let time pass for everybody; what was due meanwhile happens right afterwards."""
+        """Advance the time without running events; the overdue ones run next."""
         self.now += seconds
 
 
@@ -89,7 +87,7 @@ class KvSimNetwork:
         self.calm = False
 
     def send(self, source: int, target: int, message: Any) -> None:
-        """Send; it may never arrive, or twice, or after those sent later."""
+        """Send a message, which may be lost, duplicated or overtaken."""
         self.sent += 1
         scheduler, weather = self.scheduler, self.weather
         random = scheduler.random
@@ -120,27 +118,25 @@ class KvSimNetwork:
     # -------------------------------------------------------------------------------- partitions
 
     def cut(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """Messages from the first to the second of each pair are lost from now on."""
+        """Drop all further messages from the first node of each pair to the second."""
         self._cut.update(pairs)
 
     def heal(self) -> None:
-        """All links work again."""
         self._cut.clear()
 
     def stopped(self, node: int) -> bool:
-        """Whether the node is stopped."""
         return node in self._stopped
 
     def stop(self, node: int) -> None:
-        """The node does nothing until it is continued."""
+        """Pause a node until `carry_on`."""
         self._stopped.setdefault(node, [])
 
     def carry_on(self, node: int) -> None:
-        """What the node was sent meanwhile arrives now, one after the other."""
+        """Resume a node and deliver its queued messages in order."""
         for source, target, message in self._stopped.pop(node, ()):
             self.scheduler.after(0.0, lambda m=(source, target, message): self._deliver(*m))  # type: ignore[misc]  # mypy: defaults of lambdas
 
     def forget(self, node: int) -> None:
-        """The node died while it was stopped: what it was sent is gone."""
+        """Drop the queued messages of a node that died while it was stopped."""
         if node in self._stopped:
             self._stopped[node] = []

@@ -20,7 +20,7 @@ from dfs.testing.simulator import unsynced_start_mutant
 if TYPE_CHECKING:
     from dfs.testing.kv.simulation import KvSimulation
 
-BASE_US = 1_700_000_000_000_000  # what clocks show at time 0 of a schedule
+BASE_US = 1_700_000_000_000_000  # wall time at the start of a schedule
 
 
 class KvSimNode:
@@ -36,23 +36,21 @@ class KvSimNode:
         self.backup: tuple[dict[bytes, bytes], ClusterMap] | None = None
         self.batches = 0  # written so far
         self.restored = False
-        self.ends = 0  # of processes
+        self.ends = 0  # number of calls of `end`
         self.pushed: dict[int, dict[int, None]] = {}  # durable claims: member of B -> partitions
-        self.pushed_in = 0  # the transition (epoch of its phase 1) that they are about
+        self.pushed_in = 0  # the transition that `pushed` refers to, as the epoch of its phase 1
 
     def wall_us(self) -> int:
-        """What its clock shows."""
         return BASE_US + int((self.world.scheduler.now + self.skew) * 1e6)
 
     def start(self) -> None:
-        """Start a process on what the disk holds."""
         if self.process is None:
             if self.world.mutant != unsynced_start_mutant.NAME:
                 self.store.write_again()
             self.process = KvSimProcess(self)
 
     def end(self) -> None:
-        """Lose power, or end because a sync failed, in turns."""
+        """End the process by a power loss, or every third time by a failed sync."""
         self.ends += 1
         self.fail() if (self.number + self.ends) % 3 == 0 else self.crash()
 
@@ -75,13 +73,13 @@ class KvSimNode:
         return True
 
     def waits(self) -> bool:
-        """Whether it lacks what it once had."""
+        """Whether the node must pull before it may serve some partition."""
         if self.process is None:
             return self.restored or bool(PullFirst(self.store).partitions())
         return bool(self.process.pull_first.partitions())
 
     def restore(self) -> None:
-        """Come back on an old copy of the disk; the boot counters notice that."""
+        """Replace the disk with its backup; the node notices that when it starts."""
         assert self.process is None  # the caller crashed it
         if self.backup is not None:
             rows, self.saved_map = self.backup
@@ -109,7 +107,6 @@ class KvSimProcess(KvRequestServer):
         self.run(todo(), ended)
 
     def exchange(self, peer: int) -> None:
-        """Anti-entropy with another node."""
         began = self.node.wall_us()
 
         def ended(result: Any) -> None:
@@ -121,7 +118,7 @@ class KvSimProcess(KvRequestServer):
         self.background("exchange", lambda: self.anti.exchange(peer, began), ended)
 
     def deliver_hints(self) -> None:
-        """Hand over what is kept for others."""
+        """Deliver the hints for one random target."""
         waiting = self.hints.waiting()
         if waiting:
             target = self.world.random.choice(waiting)
@@ -129,25 +126,25 @@ class KvSimProcess(KvRequestServer):
             self.background("hints", lambda: self.hints.deliver(target, now), lambda _: None)
 
     def expire_hints(self) -> None:
-        """Drop what is kept for too long."""
+        """Drop the hints that are too old."""
         now = self.node.wall_us()
         self.background("hints", lambda: self.hints.expire(now), lambda _: None)
 
     def prepare(self, partition: int) -> None:
-        """First half of a purge."""
+        """Run the first phase of a tombstone purge."""
         now = self.node.wall_us()
         self.background("tomb", lambda: self.tombstones.prepare(partition, now), lambda _: None)
 
     def purge(self) -> None:
-        """Second half."""
+        """Run the second phase of a tombstone purge."""
         now = self.node.wall_us()
         self.background("tomb", lambda: self.tombstones.purge(now), lambda _: None)
 
     def pull(self) -> None:
-        """Catch up where this node has to before it is shown."""
+        """Pull one of the partitions that this node may not serve until it has caught up."""
         waiting = [p for p in self.pull_first.partitions() if p < self.world.partitions]
         mine = [p for p in waiting if self.world.used(p) and self.number in members(self.map, p)]
-        others = [p for p in waiting if p not in mine]  # nobody wrote anything there
+        others = [p for p in waiting if p not in mine]  # these need no data
         if others:
             self.enqueue(("o", self.pull_first.finish(others)), lambda _: None)
         if not mine:
@@ -161,10 +158,10 @@ class KvSimProcess(KvRequestServer):
         now = self.node.wall_us()
         self.background("pull", lambda: pull_partition(self.anti, partition, now), ended)
 
-    # --------------------------------------------------------------------------- changes of homes
+    # -------------------------------------------------------------------------------- transitions
 
     def push(self) -> None:
-        """Give a new home what it lacks, during a transition."""
+        """Push missing data to a new replica during a transition."""
         m = self.map
         if m.phase(METADATA) == 0:
             return
@@ -198,11 +195,11 @@ class KvSimProcess(KvRequestServer):
         self.background("push", lambda: self.anti.push_partition(partition, b, now), ended)
 
     def _transition(self) -> int:
-        """Names the transition under way: the epoch in which it began."""
+        """Return the epoch in which the current transition began, which identifies it."""
         return self.map.epoch - (self.map.phase(METADATA) - 1)
 
     def report(self) -> MetadataProgress:
-        """What this node vouches for."""
+        """Return this node's progress in the transition."""
         node = self.node
         pushed = {}
         if self.map.phase(METADATA) and node.pushed_in == self._transition():
@@ -210,7 +207,7 @@ class KvSimProcess(KvRequestServer):
         return MetadataProgress(self.map.epoch, pushed)
 
     def discard(self) -> None:
-        """An ex-home lets go of what it is no home of, in a stable map."""
+        """Discard the partitions that this node no longer replicates, if the map is stable."""
         m = self.map
         if m.phase(METADATA):
             return

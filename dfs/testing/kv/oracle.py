@@ -23,7 +23,7 @@ from dfs.base.hashing import digest
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.versions import Register, Vector
 
-Seen = tuple[int, int]  # writes that may have been seen, and that certainly were
+Seen = tuple[int, int]  # writes that were possibly seen, and those that were certainly seen
 
 
 class KvViolation(AssertionError):
@@ -43,8 +43,8 @@ class RecordedWrite:
     sees: bool = False  # it has no context: it supersedes what its coordinator reads
     dots: set[tuple[bytes, int]] = field(default_factory=set)
     acked: bool = False
-    counted: bool = False  # its copies were, when it was first acknowledged
-    strict: bool = False  # acknowledged by a quorum of homes that any strict read meets
+    counted: bool = False  # `check_copies` has checked it
+    strict: bool = False  # acknowledged by a quorum that overlaps every strict read
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class Dot:
     homes: set[int] = field(default_factory=set)  # nodes whose row has durably held it
     hints: set[int] = field(default_factory=set)  # nodes that have durably held it as a hint
     lost: set[int] = field(default_factory=set)  # nodes that held it before they were restored
-    left: dict[int, int] = field(default_factory=dict)  # who let go of it -> by the map of an epoch
+    left: dict[int, int] = field(default_factory=dict)  # node that dropped it -> epoch of its map
 
 
 @dataclass(slots=True)
@@ -85,14 +85,13 @@ class KvOracle:
     # ------------------------------------------------------------------------------- bookkeeping
 
     def history(self, row: bytes) -> RowHistory:
-        """Of a row, made when it is first asked for."""
         found = self.rows.get(row)
         if found is None:
             found = self.rows[row] = RowHistory()
         return found
 
     def write(self, row: bytes, value: bytes | None, saw: "Seen | None") -> RecordedWrite:
-        """A client is about to write; `saw` None: whatever its coordinator sees."""
+        """Record a new write; if `saw` is None, it supersedes what its coordinator reads."""
         history = self.history(row)
         number = self._count
         self._count += 1
@@ -107,7 +106,6 @@ class KvOracle:
         return write
 
     def decode(self, data: bytes) -> Register:
-        """A register, from a cache."""
         found = self.decoded.get(data)
         if found is None:
             found = self.decoded[data] = versions.decode(data)
@@ -116,7 +114,7 @@ class KvOracle:
     def minted(
         self, write: RecordedWrite, actor: bytes, hlc: int, batch: tuple[int, int] = (-1, 0)
     ) -> None:
-        """A replica made a dot for a write; it may still be lost without a trace."""
+        """Record a new dot of a write; until it is exposed, it may vanish without a trace."""
         history = self.history(write.row)
         known = history.dots.get((actor, hlc))
         if known is not None and known.exposed and known.write is not write:
@@ -127,7 +125,7 @@ class KvOracle:
         write.dots.add((actor, hlc))
 
     def seen(self, write: RecordedWrite, vector: Vector) -> None:
-        """What the coordinator of a write without a context read for it."""
+        """Record what the coordinator read for a write without a context."""
         history = self.history(write.row)
         seen = [d.write for d in self.seen_by(history, vector) if d.write is not write]
         may, sure = self.past(seen)
@@ -144,7 +142,7 @@ class KvOracle:
         ]
 
     def past(self, writes: Iterable[RecordedWrite]) -> "Seen":
-        """The bits of writes and of everything that they may have seen, and certainly saw."""
+        """Return the writes together with their possible and their certain causal past."""
         may = sure = 0
         for w in writes:
             may |= 1 << w.number | w.saw
@@ -154,7 +152,7 @@ class KvOracle:
     # ------------------------------------------------------------------------------------ checks
 
     def exposed(self, row: bytes, data: bytes) -> None:
-        """A register leaves a node, or is durable there: it must not hide anything."""
+        """Check `covered` and `unique` for an entry that leaves a node or becomes durable."""
         if not data or (row, data) in self._judged:
             return
         self._judged[row, data] = None
@@ -186,7 +184,7 @@ class KvOracle:
                 raise KvViolation(f"unique: {row!r} holds a value nobody wrote under that dot")
 
     def _expose(self, history: RowHistory, dot: Dot) -> None:
-        """A dot is out, and with it those of its batch: they are durable together or not at all."""
+        """Expose a dot and the rest of its batch, because a batch is atomic."""
         if dot.exposed:
             return
         dot.exposed = True
@@ -196,7 +194,7 @@ class KvOracle:
                     other.exposed = True
 
     def durable(self, row: bytes, data: bytes, node: int, *, hint: bool) -> None:
-        """A node has a register on disk."""
+        """Record that a node has stored an entry durably."""
         self.exposed(row, data)
         history = self.rows.get(row)
         if history is None:
@@ -207,14 +205,14 @@ class KvOracle:
                 (dot.hints if hint else dot.homes).add(node)
 
     def dropped(self, row: bytes, node: int, epoch: int) -> None:
-        """A node has a row no more, durably; it judged by the map of that epoch."""
+        """Record that a node has durably dropped a row, by the map of `epoch`."""
         for dot in self.history(row).dots.values():
             if node in dot.homes:
                 dot.homes.discard(node)
                 dot.left[node] = epoch
 
     def missed(self, row: bytes, nodes: Sequence[int], quorum: int) -> int:
-        """The writes that an answer of some `quorum` of these nodes would not know, and should."""
+        """Return the known writes that some `quorum` of these nodes would miss."""
         history = self.rows.get(row)
         if history is None or len(nodes) < quorum:
             return 0
@@ -226,14 +224,14 @@ class KvOracle:
         return bits
 
     def alone(self, row: bytes, node: int) -> bool:
-        """Whether some write is at no other home: it may be acknowledged yet, and hints expire."""
+        """Whether only this replica has some write, which may yet be acknowledged; hints expire."""
         history = self.rows.get(row)
         if history is None:
             return False
         return any(dot.homes == {node} for dot in history.dots.values())
 
     def risen(self, row: bytes, data: bytes) -> int:
-        """The values in a register that were purged, and so are back."""
+        """Return the purged writes whose values are in the entry again."""
         history = self.rows.get(row)
         if history is None or not history.purged:
             return 0
@@ -241,7 +239,7 @@ class KvOracle:
         return live & history.purged & ~history.doubled
 
     def purge(self, row: bytes, data: bytes | None, name: bytes) -> None:
-        """A replica forgets a tombstone of that digest; `data` is what its disk has of the row."""
+        """Record the purge of the tombstone with digest `name`; `data` is the stored row."""
         if data is None or digest(data) != name:  # it came in the same batch
             data = next(d for d in self.decoded if digest(d) == name)
         history = self.history(row)
@@ -251,7 +249,7 @@ class KvOracle:
         history.purged |= self.past(d.write for d in self.seen_by(history, register[0]))[0]
 
     def returned(self, row: bytes, values: Iterable[bytes], vector: Vector) -> "Seen":
-        """The causal past of what a read returned; checks that the values are of the row."""
+        """Check that a read's values belong to the row, and return their causal past."""
         history = self.history(row)
         writes = []
         for value in values:
@@ -265,7 +263,7 @@ class KvOracle:
     def read(
         self, row: bytes, values: Iterable[bytes], vector: Vector, began: "ReadFloor"
     ) -> "Seen":
-        """A strict read ended: nothing it should know is missing, nothing dead is back."""
+        """Check `fresh` and `dead` for a strict read, and return its causal past."""
         values = tuple(values)
         history = self.history(row)
         may, past = self.returned(row, values, vector)
@@ -281,7 +279,7 @@ class KvOracle:
         return may, past
 
     def acked(self, write: RecordedWrite, *, strict: bool) -> None:
-        """A client knows that its write happened."""
+        """Record that a write was acknowledged to its client."""
         write.acked = True
         history = self.history(write.row)
         if strict:
@@ -295,16 +293,16 @@ class KvOracle:
                 )
 
     def floor(self, row: bytes) -> "ReadFloor":
-        """What a read that begins now has to know."""
+        """Return what a read that begins now must reflect."""
         history = self.history(row)
         return ReadFloor(history.known, history.dead)
 
     def seen_registers(self, row: bytes, count: int) -> list[bytes]:
-        """Some registers that the row had on its way, the latest ones."""
+        """Return the last `count` exposed versions of a row."""
         return [data for name, data in self._judged if name == row][-count:]
 
     def final(self, row: bytes, register: Register) -> None:
-        """The replicas agree on a register at the end: no acknowledged value is missing."""
+        """Check the converged entry: it has every acknowledged value and no dead one."""
         history = self.history(row)
         here = {(a, h) for a, h, _ in register[1]}
         superseded = 0

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 Callback = Callable[[Any], None]
 SUSPECTED = 5.0  # seconds for which a node that did not answer counts as down
-BACKGROUND = 60.0  # seconds a call of a background protocol is waited for
+BACKGROUND = 60.0  # timeout of a background protocol's call, in seconds
 HOUR = 3600.0
-LATE = ("sync.push", "hints.deliver")  # what looks at its age itself, and may be hours late
+LATE = ("sync.push", "hints.deliver")  # these check their own age, and may be hours late
 
 
 class _HintsNow:
@@ -90,7 +90,7 @@ class KvRequestServer:
             alive=self.is_up,
         )
         self.asked: dict[bytes, float] = {}  # request id -> when it was first asked
-        self.wrote: dict[bytes, None] = {}  # those it minted for
+        self.wrote: dict[bytes, None] = {}  # IDs of the requests for which it minted a dot
         self.suspects: dict[int, float] = {}
         self.calls: dict[int, Callback] = {}
         self.answered: dict[tuple[int, int], Any] = {}
@@ -113,37 +113,36 @@ class KvRequestServer:
                 first += self.pull_first.begin(range(world.partitions))
             node.restored = False
         first += self._followed(None, self.map)
-        # durable before anything is served, as a node's start is
+        # As in a real start, this is durable before anything is served.
         ops, _ = self.registers.apply(node.wall_us(), [(self.map.epoch, ("o", first))])
         full, store.full = store.full, False
         store.batch(ops)
         store.sync()
         store.full = full
         self.registers.stored()
-        for key, value in store.scan(b"r") + store.scan(b"h"):  # what outlived the crash
+        for key, value in store.scan(b"r") + store.scan(b"h"):  # rows that survived the crash
             self.writer.kept(key, value)
-        for row in world.oracle.rows:  # what did not
+        for row in world.oracle.rows:  # rows that did not
             if store.get(row) is None:
                 world.oracle.dropped(row, self.number, self.map.epoch)
 
     # -------------------------------------------------------------------------------- the basics
 
     def get_map(self) -> ClusterMap:
-        """The map of this process."""
         return self.map
 
     def die(self) -> None:
-        """Nothing that was under way goes on."""
+        """Abandon all operations in progress."""
         self.alive = False
         for token in self.tokens:
             self.world.orphaned(token)
 
     def is_up(self, number: int) -> bool:
-        """What failed to answer lately counts as down."""
+        """Whether a node counts as up; one that recently failed to answer does not."""
         return self.suspects.get(number, -1.0) < self.world.scheduler.now
 
     def adopt(self, cluster_map: ClusterMap) -> None:
-        """Learn a newer map: durable first, then used."""
+        """Store a newer map, then use it."""
         old = self.map
         if cluster_map.epoch <= old.epoch:
             return
@@ -155,7 +154,7 @@ class KvRequestServer:
         self.do(self.coordinator.on_map(self.world.scheduler.now, cluster_map))
 
     def _followed(self, old: ClusterMap | None, new: ClusterMap) -> list[Op]:
-        """A partition that comes back to a node with old rows is pulled before it is shown."""
+        """Mark regained partitions with old rows, which must be pulled before they are served."""
         return self.pull_first.follow(old, new, self.number, self._holds)
 
     def _holds(self, partition: int) -> bool:
@@ -164,7 +163,7 @@ class KvRequestServer:
     # ------------------------------------------------------------------------------------ requests
 
     def local(self, epoch: int, request: Any, callback: Callback, write: bytes = b"") -> None:
-        """A request for this node's replica: a read at once if it can be, all else in line."""
+        """Pass a request to the local replica; reads bypass the write queue if they can."""
         if request[0] == "g":
             try:
                 found = self.registers.read(epoch, request[1])
@@ -179,8 +178,8 @@ class KvRequestServer:
     # ------------------------------------------------------------------------------- coordinating
 
     def begin(self, operation: Any, token: Any) -> None:
-        """A client asks."""
-        token = (*token, self.world.next_call())  # what the network doubles is a resend
+        """Start a client's operation."""
+        token = (*token, self.world.next_call())  # a duplicated message counts as a resend
         now = self.world.scheduler.now
         self.asked.setdefault(operation.options.get("request", b""), now)
         self.coordinator.wall_us = self.node.wall_us()
@@ -207,7 +206,7 @@ class KvRequestServer:
         self.do(out)
 
     def do(self, effects: Sequence[Any]) -> None:
-        """Carry out what the coordinator wants."""
+        """Carry out the coordinator's effects."""
         for effect in effects:
             if effect[0] == SEND:
                 _, node, epoch, request, ticket = effect
@@ -307,7 +306,6 @@ class KvRequestServer:
         self.calls.pop(number)(DeadlineExceeded("no answer in time"))
 
     def receive(self, source: int, message: Any) -> None:
-        """A message arrives."""
         if message[0] == "!":
             callback = self.calls.pop(message[1], None)
             if callback is not None:
@@ -319,7 +317,7 @@ class KvRequestServer:
             return
         _, number, epoch, method, args, sent = message
         if method not in LATE and self.world.scheduler.now > sent + BACKGROUND:
-            return  # connections do not live so long without a sign of life
+            return  # an idle connection would have been closed by now
         if epoch > self.map.epoch:
             if self.world.random.random() < 0.1 and not self.world.calm:
                 self._reply(source, number, Busy("the newer map cannot be had"))

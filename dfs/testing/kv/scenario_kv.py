@@ -17,7 +17,6 @@ DIRECTED_SEED = 49
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of the schedule of a seed; empty is good."""
     directed = SCHEDULES.get(mutant or "") if seed == DIRECTED_SEED else None
     try:
         if directed is not None:

@@ -39,7 +39,7 @@ ROUNDS = 60  # of repair without faults
 
 @contextmanager
 def small_world() -> Iterator[None]:
-    """Let the modules that walk through all partitions see as many as the simulation uses."""
+    """Patch the modules that iterate over all partitions to the simulation's small number."""
     modules: tuple[Any, ...] = (actors, antientropy, rejoin)
     before = [m.PARTITIONS for m in modules]
     for m in modules:
@@ -84,8 +84,8 @@ class KvSimulation:
         self.pace = {n: theme.news * random.choice((0.1, 1.0, 1.0)) for n in self.nodes}
         self.pace |= dict.fromkeys(self.laggards, 0.0)
         self.names: dict[int, set[bytes]] = {}  # partition -> actors that minted there
-        self.handoffs = dict.fromkeys(self.touched, 0)  # times that a node came to be a home
-        self.renewals = 0  # of nodes that are gone
+        self.handoffs = dict.fromkeys(self.touched, 0)  # how often a node became a replica
+        self.renewals = 0  # actor renewals of removed nodes
         self.purged = 0
         self.clients = [KvSimClient(self, i) for i in range(random.choice((2, 3, 5)))]
         self.operations: dict[Any, KvSimOperation] = {}
@@ -112,7 +112,6 @@ class KvSimulation:
     # --------------------------------------------------------------------------------- messages
 
     def deliver(self, source: int, target: int, message: Any) -> None:
-        """A message arrives at a node or a client."""
         if target < 0:
             self.clients[-1 - target].answered(source, message)
             return
@@ -133,7 +132,7 @@ class KvSimulation:
             process.receive(source, message)
 
     def leaving(self, request: Any) -> None:
-        """Registers in a message are known elsewhere from now on."""
+        """Report the KV entries in an outgoing message to the oracle as exposed."""
         if request[0] in ("m", "h"):
             self.oracle.exposed(request[1], request[2])
         elif (request[0] == "call" and request[1]) or (
@@ -153,16 +152,16 @@ class KvSimulation:
                 self.oracle.exposed(item[0], data)
 
     def next_call(self) -> int:
-        """A number for a call, never used before."""
+        """Return a unique call number."""
         self._calls += 1
         return self._calls
 
     def when_continued(self, number: int, fn: Callable[[], None]) -> None:
-        """Do it when the stopped node goes on."""
+        """Call `fn` when the stopped node resumes."""
         self._waiting.setdefault(number, []).append(fn)
 
     def carry_on(self, number: int) -> None:
-        """SIGCONT."""
+        """Resume a stopped node, as SIGCONT does."""
         if not self.network.stopped(number):
             return
         self.network.carry_on(number)
@@ -173,27 +172,26 @@ class KvSimulation:
             self.scheduler.after(0.0, fn)
 
     def map_of(self, data: bytes) -> ClusterMap:
-        """The map of these bytes, without decoding them."""
+        """Find an encoded map by its digest, which is faster than decoding it."""
         for m in self.chain.maps:
             if m.digest == data[-32:]:
                 return m
         raise KvViolation("maps: a map that nobody made")
 
     def crash_at_write(self) -> bool:
-        """Whether a node dies at this very write."""
+        """Decide whether a node crashes at this write."""
         if self.calm or self.random.random() >= self.p_crash_at_write:
             return False
         self.crashes += 1
         return True
 
     def used(self, partition: int) -> bool:
-        """Whether any key of the schedule is in the partition."""
         return partition in self.touched
 
     # -------------------------------------------------------------------------------- operations
 
     def minted(self, process: KvRequestServer, write: bytes, context: bytes, reply: Any) -> None:
-        """A replica minted a dot for the write of that request id."""
+        """Check and record the dot that a replica minted for the request ID `write`."""
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
         actor = process.registers.actors.actor(partition)
@@ -210,7 +208,7 @@ class KvSimulation:
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
     def done(self, process: KvRequestServer, token: Any, result: Any, deadline: float) -> None:
-        """A coordinator has an answer."""
+        """Check a coordinator's result, and send it to the client."""
         operation = self.operations[token[0]]
         if self.scheduler.now > deadline + 0.1 and not process.late:
             raise KvViolation(
@@ -221,18 +219,18 @@ class KvSimulation:
         self.answer(process, token, result)
 
     def answer(self, process: KvRequestServer, token: Any, result: Any) -> None:
-        """Tell the client, whom the message may never reach."""
+        """Send a result to the client; the message may be lost."""
         self.network.send(process.number, -1 - token[0][0], (token, result))
 
     def orphaned(self, token: Any) -> None:
-        """The coordinator of an operation died."""
+        """Do nothing when an operation's coordinator dies: the client times out."""
 
     def check_quorums(self, row: bytes) -> None:
-        """No quorum may miss what is known; see `dfs.testing.kv.checks.check_quorums`."""
+        """See `dfs.testing.kv.checks.check_quorums`."""
         check_quorums(self, row)
 
     def forgot(self, number: int) -> None:
-        """A node lost part of what it durably had."""
+        """Record that a node has lost durable data in a restore."""
         for history in self.oracle.rows.values():
             for dot in history.dots.values():
                 if number in dot.homes:
@@ -242,7 +240,7 @@ class KvSimulation:
     # ------------------------------------------------------------------------------------ faults
 
     def run(self) -> None:
-        """Faults, then calm; raises `KvViolation`."""
+        """Run with faults, then without; raise `KvViolation`."""
         with self.classes.patched(), small_world():
             random = self.random
             for client in self.clients:
@@ -262,7 +260,7 @@ class KvSimulation:
             self.settle()
 
     def leaders(self) -> list[tuple[int, KvSimProcess]]:
-        """First homes that run: (partition, process)."""
+        """Return (partition, process) for each partition whose first replica is running."""
         m = self.chain.at(self.committed)
         found = []
         for partition in self.touched:
@@ -272,7 +270,7 @@ class KvSimulation:
         return found
 
     def some_repair(self) -> None:
-        """Homes, and some who were, exchange what they have."""
+        """Run anti-entropy on the replicas and on up to two other nodes."""
         m = self.chain.at(self.committed)
         homes = sorted({n for p in self.touched for n in members(m, p)})
         others = [n for n in self.nodes if n not in homes]
@@ -291,10 +289,10 @@ class KvSimulation:
         self.scheduler.run(self.scheduler.now + 2.0, LIMIT)
 
     def jump(self, seconds: float) -> None:
-        """Time passes, and what was due meanwhile is late.
+        """Advance the time, so that pending events are late.
 
-        Usual messages arrive, or their callers give up, first: only what a stopped node holds, and
-        what is meant to come hours late, is older than a minute.
+        Ordinary messages arrive or time out first. Only those queued for a stopped node, and those
+        delayed on purpose, become older than a minute.
         """
         if not self.calm:
             active = [client for client in self.clients if not client.paused]
@@ -343,7 +341,7 @@ class KvSimulation:
                 self.scheduler.run(self.scheduler.now + random.random() * 0.3, LIMIT)
 
     def operator(self) -> None:
-        """News of the map, reports of nodes, and the next phase as soon as it may begin."""
+        """Spread the map, collect reports, and start the next phase as soon as it is allowed."""
         random, theme = self.random, self.theme
         m = self.chain.at(self.committed)
         phase = m.phase(METADATA)
@@ -368,7 +366,7 @@ class KvSimulation:
             self.commit()
 
     def commit(self) -> None:
-        """The voters agreed on the next map."""
+        """Make the next map of the chain current."""
         before = self.chain.at(self.committed)
         self.committed += 1
         m = self.chain.at(self.committed)
@@ -377,7 +375,7 @@ class KvSimulation:
                 homes = before.read_replicas(METADATA, partition)
                 self.handoffs[partition] += len(
                     {*homes, *m.read_replicas(METADATA, partition)}
-                )  # those that skip an epoch come to be homes anew
+                )  # a node that skips an epoch becomes a replica anew
         present = [n.number for n in m.nodes if n.metadata_addr]
         for number in present:
             if number not in self.nodes:
@@ -387,7 +385,7 @@ class KvSimulation:
             process = self.nodes[number].process
             if process is not None:
                 self.renewals += process.registers.actors.epoch
-            self.nodes[number].crash()  # banned: what it still has to say is nobody's business
+            self.nodes[number].crash()  # it is banned, so its messages are ignored
             del self.nodes[number]
             self.reports.pop(number, None)
         self.spread()
@@ -395,7 +393,6 @@ class KvSimulation:
             self.check_quorums(row)
 
     def spread(self) -> None:
-        """Two nodes learn the newest map at once."""
         for number in self.random.sample(list(self.nodes), 2):
             process = self.nodes[number].process
             if process is not None and not self.network.stopped(number):
@@ -404,7 +401,7 @@ class KvSimulation:
     # -------------------------------------------------------------------------------------- calm
 
     def settle(self) -> None:
-        """No more faults: repair until nothing differs, then check it all."""
+        """End the faults, repair until the replicas converge, and run the final checks."""
         self.calm = self.network.calm = True
         self.network.heal()
         for number, node in self.nodes.items():
@@ -451,7 +448,7 @@ class KvSimulation:
 
 
 def run_cores(seed: int, mutant: str | None = None) -> KvSimulation:
-    """One schedule; raises `KvViolation`."""
+    """Run one schedule; raise `KvViolation`."""
     world = KvSimulation.__new__(KvSimulation)
     with Classes(mutant).patched(), small_world():
         world.__init__(seed, mutant)  # type: ignore[misc]  # nodes start in the small world

@@ -41,17 +41,15 @@ class KvStage(KvSimulation):
             node.skew = 0.0
 
     def process(self, number: int) -> KvSimProcess:
-        """The running process of a node."""
         process = self.nodes[number].process
-        assert process is not None  # directed schedules know who runs
+        assert process is not None  # a directed schedule knows which nodes run
         return process
 
     def run_for(self, seconds: float = 5.0) -> None:
-        """Let what is under way happen."""
+        """Run the events of the next `seconds`."""
         self.scheduler.run(self.scheduler.now + seconds, LIMIT)
 
     def hours(self, hours: float) -> None:
-        """Time passes."""
         self.jump(hours * HOUR)
 
     def away(self, *numbers: int) -> None:
@@ -60,21 +58,21 @@ class KvStage(KvSimulation):
         self.network.cut((b, a) for a in numbers for b in self.nodes if a != b)
 
     def back(self) -> None:
-        """All links work again; nobody is suspected."""
+        """Heal all links and clear all suspicions."""
         self.network.heal()
         for node in self.nodes.values():
             if node.process is not None:
                 node.process.suspects.clear()
 
     def get(self, via: int) -> bool:
-        """Read at level quorum; whether it was answered, with what it must know."""
+        """Read at level quorum, check the result, and return whether there was one."""
         floor = self.oracle.floor(self.row)
         return self._ask(
             via, KvSimOperation(self.row, {"level": "quorum"}, None, b"", 4.0, floor, True, tries=9)
         )
 
     def ask(self, via: int, value: bytes | None, context: bytes | None = None) -> bool:
-        """Put `value` (None: delete) at level quorum; whether it was acknowledged."""
+        """Put `value` (None: delete) at level quorum; return whether it was acknowledged."""
         client = self.clients[0]
         write = self.oracle.write(self.row, value, (0, 0) if context == b"" else None)
         request = b"%016d" % client.count
@@ -97,12 +95,11 @@ class KvStage(KvSimulation):
         return self.ended > before
 
     def exchange(self, one: int, other: int) -> None:
-        """Anti-entropy."""
         self.process(one).exchange(other)
         self.run_for()
 
     def purge(self, leader: int, wait: float = 4.5) -> None:
-        """Prepare, wait for `wait` hours, purge; then nothing purged may be back anywhere."""
+        """Prepare, wait for `wait` hours, purge, and check that nothing purged has returned."""
         self.process(leader).prepare(self.partition)
         self.run_for()
         if wait:
@@ -112,27 +109,24 @@ class KvStage(KvSimulation):
         self.check_quorums(self.row)
 
     def forget(self, leader: int) -> None:
-        """Wait until what was deleted may go, and purge it."""
+        """Wait for the grace period of tombstones, then purge them."""
         self.hours(25.5)
         self.purge(leader)
 
     def pull(self, number: int) -> None:
-        """A node catches up where it waits."""
         self.process(number).pull()
         self.run_for()
 
     def deliver_hints(self, number: int) -> None:
-        """A node hands over what it keeps for another."""
         self.process(number).deliver_hints()
         self.run_for()
 
     def back_up(self, number: int) -> None:
-        """Keep a copy of a node's disk."""
         node = self.nodes[number]
         node.backup = (node.store.rows(), node.saved_map)
 
     def restore(self, number: int) -> None:
-        """A node starts on the copy of its disk, and notices."""
+        """Restart a node on the backup of its disk."""
         node = self.nodes[number]
         node.crash()
         node.restore()
@@ -140,7 +134,7 @@ class KvStage(KvSimulation):
 
     @contextmanager
     def holding(self, method: str) -> Iterator[None]:
-        """Messages of a method are held meanwhile, as a slow network would."""
+        """Hold back the messages of a method that are sent inside the block."""
         send = self.network.send
 
         def hold(source: int, target: int, message: Any) -> None:
@@ -156,8 +150,8 @@ class KvStage(KvSimulation):
             self.network.send = send  # type: ignore[method-assign]  # back to the method
 
     def release(self) -> None:
-        """What was held arrives."""
-        assert self.held  # nothing was held: the schedule is not what it says
+        """Deliver the held messages."""
+        assert self.held  # otherwise the schedule has not reached its intended state
         for source, target, message in self.held:
             self.deliver(source, target, message)
         self.held.clear()
@@ -165,26 +159,26 @@ class KvStage(KvSimulation):
         self.check_quorums(self.row)
 
     def tell(self, numbers: Iterable[int]) -> None:
-        """Nodes learn the newest map."""
+        """Give the newest map to these nodes."""
         for number in numbers:
             self.process(number).adopt(self.chain.at(self.committed))
         self.run_for(1.0)
 
     def push(self, numbers: Iterable[int]) -> None:
-        """Members of A push all they have, and report."""
+        """Let these members of A push all their data and report."""
         numbers = tuple(numbers)
         for number in numbers:
-            for _ in range(8):  # one that is cut off is given up after a minute
+            for _ in range(8):  # a push to a partitioned node times out after a minute
                 self.process(number).push()
                 self.run_for(61.0)
         for number in numbers:
             self.reports[number] = self.process(number).report()
 
     def spread(self) -> None:
-        """Nobody learns of a map unless told."""
+        """Do nothing: nodes learn of maps only through `tell`."""
 
     def advance(self) -> bool:
-        """The next map, if the rules allow it; nobody is told."""
+        """Commit the next map if the rules allow it, without notifying any node."""
         m = self.chain.at(self.committed)
         phase = m.phase(METADATA)
         if phase:
@@ -195,7 +189,7 @@ class KvStage(KvSimulation):
         return True
 
     def move(self) -> None:
-        """A whole transition, without any fault."""
+        """Run a whole transition without faults."""
         assert self.advance()  # it begins in a stable map
         for _ in range(2):
             m = self.chain.at(self.committed)
@@ -209,7 +203,7 @@ class KvStage(KvSimulation):
 
 @contextmanager
 def stage(number: int, mutant: str | None = None) -> Iterator[KvStage]:
-    """A stage on a chain of maps, with a broken rule or none; ends with calm and all checks."""
+    """Yield a stage on chain `number`; afterwards, end the faults and run all checks."""
     with Classes(mutant).patched(), small_world():
         made = KvStage(number, mutant)
         yield made

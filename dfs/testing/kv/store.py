@@ -25,7 +25,6 @@ class DictStore:
         self.full = False
 
     def get(self, key: bytes) -> bytes | None:
-        """The value, None if there is none."""
         return self._rows.get(key)
 
     def scan(
@@ -42,7 +41,6 @@ class DictStore:
         return found
 
     def rows(self) -> dict[bytes, bytes]:
-        """All rows, durable or not."""
         return dict(self._rows)
 
     def batch(self, ops: Sequence[Op]) -> None:
@@ -65,22 +63,22 @@ class DictStore:
         return len(self._undo)
 
     def sync(self, upto: int | None = None) -> None:
-        """The first `upto` waiting batches survive from now on; all of them by default."""
+        """Make the first `upto` unsynced batches durable, by default all."""
         del self._undo[:upto]
 
     def fail_sync(self) -> None:
-        """What waits for a sync stays to be seen, but no later sync covers it."""
+        """Fail a sync: the unsynced batches stay visible, but no later sync covers them."""
         for undo in self._undo:
             for key, value in undo:
                 self._doubtful.setdefault(key, value)
         self._undo.clear()
 
     def write_again(self) -> None:
-        """What a failed sync left survives from now on."""
+        """Make durable what a failed sync left behind."""
         self._doubtful.clear()
 
     def crash(self, random: Random) -> int:
-        """Lose power: some suffix of what waits for a sync is gone; returns how many batches."""
+        """Lose a random suffix of the unsynced batches, and return its length."""
         keep = random.randint(0, len(self._undo))
         lost = self._undo[keep:]
         for undo in reversed(lost):

@@ -30,7 +30,7 @@ class KvSimWriter:
     def enqueue(
         self, request: Any, callback: Callback, epoch: int | None = None, write: bytes = b""
     ) -> None:
-        """Get in line for the next batch; `write` is the id of the write that mints."""
+        """Queue a request for the next batch; `write` is the request ID of a put."""
         epoch = self.process.map.epoch if epoch is None else epoch
         self.queue.append((epoch, request, callback, write))
         if not self.writing:
@@ -96,12 +96,12 @@ class KvSimWriter:
                 item[2](reply)
 
     def _early(self, item: Any) -> bool:
-        """Whether a broken node answers this before it is durable."""
+        """Whether the mutant answers this request before it is durable."""
         mutant = self.world.mutant
         return mutant == "hasty" or (mutant == "owncopy" and item[1][0] == "p")
 
     def kept(self, key: bytes, value: bytes) -> None:
-        """A row is on the disk."""
+        """Report a durable row or hint to the oracle."""
         if key[:1] == b"r":
             self.world.oracle.durable(key, value, self.node.number, hint=False)
         elif key[:1] == b"h":

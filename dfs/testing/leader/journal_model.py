@@ -55,17 +55,14 @@ def _entry(ino: int) -> bytes:
 
 
 def new_inode(kind: int, parent: int) -> bytes:
-    """Value of an inode without entries."""
     return Inode(kind, 0, nlink=0, parent=parent).encode()
 
 
 def is_inode(key: bytes) -> bool:
-    """Whether a key is an INODE's; the others are ENTRYs."""
     return key[8] == INODE
 
 
 def run_op(state: State, op: Op) -> Outcome:
-    """Run one operation on a state; pure."""
     keys: list[bytes] = []
     groups: list[bytes] = []
 
@@ -79,7 +76,6 @@ def run_op(state: State, op: Op) -> Outcome:
 
 
 def directories(state: State) -> list[int]:
-    """Inode numbers of all directories."""
     return [
         int.from_bytes(key[:8], "big")
         for key, value in state.items()
@@ -88,7 +84,7 @@ def directories(state: State) -> list[int]:
 
 
 def invent(random: Random, state: State, ino: int) -> Op:
-    """A random operation on a state; `ino` is for what it may create."""
+    """Return a random operation; `ino` is the number of any inode that it creates."""
     dirs = directories(state)
     parent, name, x = random.choice(dirs), random.randrange(2), random.random()
     if x < 0.42:
@@ -137,7 +133,7 @@ def _make(kind: int) -> Callable[..., Any]:
 def _pin(
     read: Any, groups: list[bytes], state: State, parent: int, name: int, ino: int, known: Any
 ) -> Any:
-    """Create a file if the collector's round is the one that is `known`."""
+    """Create a file if the GC cycle is still `known`."""
     groups.append(ROUND_KEY)
     if state.get(ROUND_KEY) != known:
         return "EAGAIN", []
@@ -208,20 +204,18 @@ class ModelState(State):
     """A model state to which effects are applied."""
 
     def put(self, key: bytes, value: bytes | None) -> None:
-        """See `dfs.volume.effects.EffectTarget`."""
         if value is None:
             self.pop(key, None)
         else:
             self[key] = value
 
     def delete_range(self, start: bytes, end: bytes) -> None:
-        """See `dfs.volume.effects.EffectTarget`."""
         for key in [k for k in self if start <= k < end]:
             del self[key]
 
 
 def check_state(state: State) -> None:
-    """Names lead to inodes, directories to the root, and counts are right."""
+    """Check that names lead to inodes, directories reach the root, and counts are right."""
     for key, value in state.items():
         if key == ROUND_KEY:
             continue
@@ -242,7 +236,7 @@ def check_state(state: State) -> None:
                 ino = unpack(above)[PARENT]
 
 
-# ---------------------------------------------------------------------------------- the ledger
+# --------------------------------------------------------------------------------- the journal
 
 
 class JournalModel:
@@ -259,22 +253,22 @@ class JournalModel:
         self.states: list[State] = [root, root]
         self.checkpoints = [(1, 0), (1, 0)]  # (seq of the entry, covered), the last two
         self.requests: dict[tuple[int, int], list[tuple[int, Op]]] = {}
-        self.effects: dict[tuple[int, int], tuple[bool, ...]] = {}  # which transactions have some
+        self.effects: dict[tuple[int, int], tuple[bool, ...]] = {}  # which transactions write
         self.verdicts: dict[tuple[int, int], tuple[bool, ...]] = {}
         self.applied: dict[int, int] = {}  # operation -> seq
         self.failed: set[int] = set()
         self.nonces: dict[bytes, int] = {}
         self.stamp = entries.decode(genesis).stamp
-        self.floor = 0  # newest entry that some client was told of
+        self.floor = 0  # newest entry that was acknowledged to a client
         self.answers = 0
 
     def submit(self, sid: int, no: int, ops: list[tuple[int, Op]], txns: Iterable[Txn]) -> None:
-        """A client makes a request of these (id, operation), one transaction each."""
+        """Record a request of (id, operation) pairs, with one transaction for each."""
         self.requests[sid, no] = ops
         self.effects[sid, no] = tuple(bool(txn[2]) for txn in txns)
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: replay it, check everything it must satisfy."""
+        """Replay and check a chosen entry."""
         kind, stamp, body = entry = entries.decode(payload)
         if stamp <= self.stamp:
             raise Violation("stamps do not grow")
@@ -297,9 +291,9 @@ class JournalModel:
         self.states.append(state)
 
     def check_final(self, sid: int, no: int, verdicts: tuple[bool, ...]) -> None:
-        """Whoever judges a request again comes to the same verdicts.
+        """Check that a request has the same commit results each time it is validated.
 
-        Not so for transactions without effects: another answer may speak of another time.
+        Transactions without effects are exempt, because each reply may refer to a different time.
         """
         known = self.verdicts.setdefault((sid, no), verdicts)
         effects = self.effects.get((sid, no), ())
@@ -310,7 +304,7 @@ class JournalModel:
     def replay(
         self, state: State, seq: int, sid: int, no: int, verdicts: Any, effects: Any
     ) -> State:
-        """Run the operations of one part of an entry on the model; the state after them."""
+        """Replay one request of an entry on the model, and return the new state."""
         self.check_final(sid, no, verdicts)
         wanted: list[Effect] = []
         target = ModelState(state)
@@ -337,7 +331,7 @@ class JournalModel:
         return target
 
     def finish(self, op: list[Any], result: Any) -> None:
-        """An operation answers the application: check what it says."""
+        """Check the result that an operation returns to the application."""
         op_id, what, invoked, _ = op
         seq = self.applied.get(op_id)
         self.answers += 1
@@ -356,7 +350,7 @@ class JournalModel:
 
 
 def whole(state: State, effect: Effect) -> Effect:
-    """A PATCH that SETs as a PUT of the whole value."""
+    """Convert a PATCH that sets a field to a PUT of the whole value."""
     if effect[0] != PATCH or effect[2][0][1] != SET:
         return effect
     target = ModelState(state)
@@ -370,16 +364,16 @@ class Stepped(Protocol):
     time: int
 
     def step(self) -> None:
-        """Whatever happens next; raises `Violation`."""
+        """Run one event; may raise `Violation`."""
         ...
 
     def check_end(self) -> None:
-        """What must hold at the end; raises `Violation`."""
+        """Run the final checks; may raise `Violation`."""
         ...
 
 
 def judged(world: Stepped, steps: int, where: str) -> list[str]:
-    """Run a world to its end; what was violated, empty is good."""
+    """Run a world to its end and return the violations."""
     try:
         for _ in range(steps):
             world.step()

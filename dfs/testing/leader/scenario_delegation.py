@@ -33,28 +33,28 @@ NAME = "delegation"
 STEPS = 4000
 SECONDS = 0.05  # of a step
 DRIFT = 0.05  # of clocks
-LEASE = 12.0  # seconds after it asked that a holder serves
-FRESH = 10.0  # seconds after it asked that a view answers; more than clients have, to meet more
+LEASE = 12.0  # seconds for which a holder serves, counted from its request
+FRESH = 10.0  # the same for a fresh view; longer than in real clients, to provoke overlaps
 
 
 class ModelLeaseHolder(ModelClient):
     """A client that may hold the write lease."""
 
     def restart(self) -> None:
-        """Crash and start again: what was not committed is gone."""
+        """Crash and restart, losing all uncommitted operations."""
         super().restart()
-        self.epoch = 0  # of the delegation this client has
-        self.stray = 0  # of one that it was given without learning of it
-        self.asking = 0.0  # until when it asks for the delegation
-        self.question = 0  # the last request that did
-        self.heard = -1e9  # when it asked what was answered last, by its own clock
+        self.epoch = 0  # of the write lease that this client holds
+        self.stray = 0  # of a lease that it was granted without receiving the reply
+        self.asking = 0.0  # it requests the lease until this step
+        self.question = 0  # its last lease request
+        self.heard = -1e9  # when it sent the last answered request, by its own clock
         self.recalled = False
-        self.quiet = 0  # until when it asks for nothing
-        self.cut = 0  # until when no home hears it
-        self.stranded = 0  # until when only the home that it asks does
+        self.quiet = 0  # it is idle until this step
+        self.cut = 0  # it reaches no replica until this step
+        self.stranded = 0  # it reaches only its guessed leader until this step
         self.state = ModelState()  # its own view
         self.pending: list[tuple[int, Op]] = []  # acknowledged, not yet sent
-        self.sent: list[tuple[int, Op]] = []  # by the request under way
+        self.sent: list[tuple[int, Op]] = []  # in the request in flight
 
 
 class LeaseWorld(LeaderWorld):
@@ -66,43 +66,42 @@ class LeaseWorld(LeaderWorld):
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         self.rates = [1 + Random(f"{seed}/{i}").uniform(-DRIFT, DRIFT) for i in range(8)]
         self.standings: dict[int, LeaseTimers] = {}
-        self.apart: dict[int, int] = {}  # home -> until when it hears of no other home
+        self.apart: dict[int, int] = {}  # replica -> step until which it is partitioned
         self.epoch = self.holder = 0  # by the chosen journal
         self.epochs: dict[tuple[int, int], int] = {}  # request -> epoch it names
         self.acks: dict[int, tuple[int, int, int]] = {}  # operation -> (time, sid, number)
-        self.flushed: dict[int, int] = {}  # session -> number of the last in the journal
+        self.flushed: dict[int, int] = {}  # session -> number of its last operation in the journal
         self.leaving: set[int] = set()  # sessions whose successors are open
         self.counts = dict.fromkeys(("grants", "served", "returns", "revoked", "lost"), 0)
         super().__init__(seed, mutant)
-        self.sluggish = self.random.random() < 0.5  # changes of hands take seconds
-        self.crowd = self.random.choice((1, 2, 3))  # clients that are active at a time, about
+        self.sluggish = self.random.random() < 0.5  # lease changes take seconds
+        self.crowd = self.random.choice((1, 2, 3))  # approximate number of active clients
         for client in self.clients[1:]:
             client.stopped = self.random.choice((0, 0, 500, 2000))
 
     # -------------------------------------------------------------------------------- clocks
 
     def clock(self, client: ModelClient) -> float:
-        """What a client's clock says, in seconds."""
+        """Return a client's time in seconds."""
         return self.time * SECONDS * self.rates[client.number]
 
     def now(self, home: ModelReplica) -> float:
-        """What a home's clock says, in seconds."""
+        """Return a replica's time in seconds."""
         return self.time * SECONDS * self.rates[4 + self.homes.index(home)]
 
     # ------------------------------------------------------------------------------- journal
 
     def core_class(self) -> type[LeaderCore]:
-        """A core with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def takeover(self, home: ModelReplica) -> None:
-        """A home wins the ballot: it has heard of nobody."""
+        """Make a replica the leader, with fresh lease timers."""
         super().takeover(home)
         i = self.homes.index(home)
         self.standings[i] = STANDINGS.get(self.mutant or "", LeaseTimers)(self.now(home))
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: it must be the holder's, and its operations next in line."""
+        """Check that a chosen entry comes from the holder and keeps its operations in order."""
         kind, _, body = entries.decode(payload)
         others = self.holder and kind == entries.SESSION and self.holder not in self.leaving
         if kind == entries.DATA:
@@ -133,26 +132,25 @@ class LeaseWorld(LeaderWorld):
             self.epoch, self.holder = self.epoch + 1, 0
 
     def accept(self) -> None:
-        """The accepted entry reaches a majority, some later than others."""
+        """Choose the accepted entry, but delay lease changes in a sluggish run."""
         payload = self.accepted[1] if self.accepted is not None and self.sluggish else b""
         if kind_of(payload) != entries.DELEGATION or self.random.random() < 0.1:
             super().accept()
 
     def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
-        """The proposer learns of its entry."""
+        """Apply the entry at its proposer, and reset the timers if the lease has changed."""
         before = core.epoch
         super().absorb(home, core, payload)
         if core.epoch != before:
             self.standing(home).lease_changed(self.now(home))
 
     def standing(self, home: ModelReplica) -> LeaseTimers:
-        """What a home remembers."""
         return self.standings[self.homes.index(home)]
 
-    # --------------------------------------------------------------------------------- homes
+    # ------------------------------------------------------------------------------ replicas
 
     def strand(self, client: ModelLeaseHolder) -> None:
-        """The owner of the ballot and a holder are cut off from everybody else, who go on."""
+        """Partition the leader and a lease holder from the others, who elect a new leader."""
         owner = next((i for i, h in enumerate(self.homes) if h.ballot == self.promised), None)
         if owner is None or self.homes[owner].core is None:
             return
@@ -167,21 +165,20 @@ class LeaseWorld(LeaderWorld):
         self.takeover(self.homes[(owner + self.random.choice((1, 2))) % 3])
 
     def stranded(self, home: ModelReplica) -> bool:
-        """Whether a home has lost the ballot and cannot hear of it."""
+        """Whether a replica was deposed and is partitioned, so that it cannot notice."""
         lost = home.ballot != self.promised
         return lost and self.apart.get(self.homes.index(home), 0) > self.time
 
     def notices(self, home: ModelReplica) -> bool:
-        """Whether a home that lost the ballot hears of it now."""
         return not self.stranded(home) and super().notices(home)
 
     def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
-        """No majority answers a home that is cut off."""
+        """Confirm leadership, unless the replica is partitioned from the majority."""
         if skip or not self.stranded(home):
             super().confirm(home, what, skip=skip)
 
     def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
-        """A message arrives; homes rarely take the ballot: that starts all silences anew."""
+        """Deliver a message. Failovers are rare here, because each restarts all timeouts."""
         client = self.clients[m["client"]]
         if (
             self.stranded(home)
@@ -193,7 +190,6 @@ class LeaseWorld(LeaderWorld):
             super().home_message(home, m)
 
     def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """A message arrives at a home that believes that it owns the ballot."""
         now, standing, sid = self.now(home), self.standing(home), m["sid"]
         m = {**m, "mark": core.batches_proposed}
         if sid:
@@ -217,7 +213,7 @@ class LeaseWorld(LeaderWorld):
             super().serve(home, core, m)
 
     def turn(self, home: ModelReplica) -> None:
-        """A home does one piece of its work, or revokes."""
+        """Revoke the lease if that is due, then let the leaders work."""
         core = home.core
         if core is not None and core.holder:
             standing = self.standing(home)
@@ -229,12 +225,12 @@ class LeaseWorld(LeaderWorld):
                 and not core.is_being_fenced(core.holder)
             ):
                 core.submit(RevokeLease(core.epoch))
-        for _ in range(3):  # who owns nothing has nothing to do
+        for _ in range(3):  # only leaders have work
             owners = [h for h in self.homes if h.core is not None]
             super().turn(self.random.choice(owners or self.homes))
 
     def blocked(self, home: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
-        """Whether a session must not be told about now; it asks again, and its wish counts."""
+        """Whether the lease blocks a linearizable reply to this session; if so, recall it."""
         claimant = core.holder if self.mutant == "unclaimed" else core.claimant
         if claimant not in (0, sid):
             self.want(home, core)
@@ -242,17 +238,17 @@ class LeaseWorld(LeaderWorld):
         return core.is_being_fenced(sid)
 
     def want(self, home: ModelReplica, core: LeaderCore) -> None:
-        """Another session needs the volume."""
+        """Recall the lease, because another session needs the volume."""
         if core.holder:
             session = core.sessions.get(core.holder)
             self.standing(home).begin_recall(session.no if session else 0, self.now(home))
 
     def state(self, home: ModelReplica, core: LeaderCore) -> tuple[int, int, bool]:
-        """What an answer says of the delegation."""
+        """Return the lease state as replies carry it: (epoch, holder, recalled)."""
         return core.epoch, core.holder, self.standing(home).recalled_at is not None
 
     def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """Answer a watch, or the delegate request of a session that has it."""
+        """Answer a watch, or a lease request of the session that already holds the lease."""
         sid = m["sid"]
         if sid not in core.sessions:
             self.send(~m["client"], {**m, "k": "fenced", "watch": True})
@@ -266,7 +262,7 @@ class LeaseWorld(LeaderWorld):
             self.speak(m, kind, core.seq, self.state(home, core))
 
     def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
-        """Send an answer about now; it must hold what a holder acknowledged before the question."""
+        """Send a linearizable reply, and check that it has all that a holder acknowledged."""
         asked = m["asked"] / SECONDS / self.rates[m["client"]]
         for client in self.clients:
             if isinstance(client, ModelLeaseHolder) and client.sid == self.holder != m["sid"]:
@@ -278,7 +274,6 @@ class LeaseWorld(LeaderWorld):
         self.send(~m["client"], {**about, **more, "k": kind, "seq": seq, "state": state})
 
     def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
-        """Turn an outcome of the core into a message."""
         core, m = home.core, request.token
         if core is None or m is None or isinstance(answer, Fenced):
             super().answer(home, request, answer)
@@ -308,7 +303,7 @@ class LeaseWorld(LeaderWorld):
             super().answer(home, request, answer)
 
     def tell(self, home: ModelReplica, core: LeaderCore, request: Commit, answer: Answer) -> None:
-        """Answer a commit, unless its session is about to lose the delegation."""
+        """Answer a commit, unless its session is about to lose the lease."""
         told = True in answer[1] or core.is_being_fenced(request.sid)
         if told and self.blocked(home, core, request.sid, "memory_past"):
             self.reply(request, {"k": "busy"})
@@ -318,7 +313,6 @@ class LeaseWorld(LeaderWorld):
         self.reply(request, {**message, "state": self.state(home, core)})
 
     def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
-        """A majority confirmed the ballot."""
         if kind == "told" and home.core is not None:
             self.tell(home, home.core, *what)
         else:
@@ -327,7 +321,7 @@ class LeaseWorld(LeaderWorld):
     # ------------------------------------------------------------------------------- clients
 
     def client_turn(self, client: ModelClient) -> None:
-        """A client does something, and most of the time only some of them do."""
+        """Let a client act. Most of the time, only some clients are active."""
         r = self.random
         if not isinstance(client, ModelLeaseHolder):
             raise TypeError
@@ -337,7 +331,7 @@ class LeaseWorld(LeaderWorld):
             if not awake:
                 return
             client = r.choice(awake)
-        if self.homes[client.guess].core is None and r.random() < 0.7:  # homes say who the owner is
+        if self.homes[client.guess].core is None and r.random() < 0.7:  # replicas name the leader
             client.guess = next((i for i, h in enumerate(self.homes) if h.core), client.guess)
         if client.number and not client.epoch and r.random() < 0.06 * (4 - self.crowd):
             client.quiet = self.time + r.randint(200, 1200)
@@ -353,18 +347,17 @@ class LeaseWorld(LeaderWorld):
             super().client_turn(client)
 
     def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
-        """Send a request, unless the client is cut off."""
         if not isinstance(client, ModelLeaseHolder) or client.cut <= self.time:
             super().ask(client, kind, **message)
 
     def hold(self, client: ModelLeaseHolder) -> None:
-        """Turn of a client that has the delegation, or asks for it."""
+        """Run one turn of a client that holds or requests the lease."""
         r = self.random
         if r.random() < 0.01:
             client.stopped = self.time + r.choice((r.randint(10, 700), r.randint(230, 330)))
             return
         if client.sent and client.sent[0][0] in self.ledger.applied and r.random() < 0.05:
-            self.strand(client)  # before it hears that
+            self.strand(client)  # before it receives the reply
             return
         if r.random() < 0.01:
             client.cut = self.time + r.randint(150, 400)
@@ -390,7 +383,7 @@ class LeaseWorld(LeaderWorld):
             for _ in range(r.choice((0, 1, 1, 2))):
                 self.answer_here(client)
         if client.request is not None:
-            if client.recalled and r.random() < 0.03:  # it gives up what it cannot commit
+            if client.recalled and r.random() < 0.03:  # it drops what it cannot commit
                 self.lose_pending(client)
                 client.request, client.pending, client.sent = None, [], []
             elif client.pause <= self.time and r.random() < 0.6:
@@ -431,7 +424,7 @@ class LeaseWorld(LeaderWorld):
             client.pending.append((self.ids, op))
 
     def flush(self, client: ModelLeaseHolder) -> None:
-        """Make one request of what comes first."""
+        """Build a request from the oldest pending operations."""
         count = self.random.randint(1, len(client.pending))
         client.sent, client.pending = client.pending[:count], client.pending[count:]
         state = ModelState(self.ledger.states[client.seq])
@@ -447,7 +440,6 @@ class LeaseWorld(LeaderWorld):
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
-        """An answer arrives at a client."""
         if not isinstance(client, ModelLeaseHolder):
             raise TypeError
         if client.stopped > self.time:
@@ -496,14 +488,14 @@ class LeaseWorld(LeaderWorld):
             super().client_message(client, m)
 
     def heard(self, client: ModelLeaseHolder, m: dict[str, Any]) -> None:
-        """Note what an answer says of the delegation, and when its question was asked."""
+        """Record the lease state in a reply, and the time of its request."""
         epoch, holder, wanted = m["state"]
         if not client.epoch:
             if m["k"] == "watched" or True in m.get("verdicts", ()):
                 client.heard = max(client.heard, m["asked"])
             unasked = holder == client.sid and client.asking <= self.time
             if unasked and wanted and not client.stray:
-                client.stray, client.question = epoch, 0  # what it gives back it never uses
+                client.stray, client.question = epoch, 0  # it returns this lease unused
         elif (epoch, holder) == (client.epoch, client.sid):
             client.heard = max(client.heard, m["asked"])
             client.recalled = client.recalled or wanted
@@ -511,11 +503,11 @@ class LeaseWorld(LeaderWorld):
             raise Violation("a holder lost the delegation without losing its session")
 
     def returned(self, client: ModelLeaseHolder, m: dict[str, Any]) -> None:
-        """The delegation of an epoch is given back, or was not held any more.
+        """Handle the reply to the return of a lease, which may have ended already.
 
-        A client returns one epoch until *that* is answered, and asks for no delegation before.  An
-        answer is that of its own call: one for an earlier epoch, late or doubled, says nothing of
-        the return that is under way, which would take from the client what it is granted next.
+        A client repeats the return of an epoch until that very return is answered, and requests no
+        lease before then. A late or duplicated reply for an earlier epoch must not count: the
+        return still in flight would take away the client's next lease.
         """
         if self.epoch <= m["epoch"]:
             raise Violation("a return was answered that is in no entry")
@@ -528,14 +520,14 @@ class LeaseWorld(LeaderWorld):
             client.stray = 0
 
     def fenced(self, client: ModelLeaseHolder) -> None:
-        """The session is over: what was acknowledged and not sent can never get in."""
+        """Handle the end of a session, which loses its unsent operations."""
         if client.sid not in self.dead:
             raise Violation("a live session was ended")
         self.lose_pending(client)
         client.restart()
 
     def lose_pending(self, client: ModelLeaseHolder) -> None:
-        """What was acknowledged and not sent is lost: it must never get in."""
+        """Mark the unsent operations as lost, so that they must never reach the journal."""
         self.counts["lost"] += bool(client.pending)
         self.ledger.failed.update(op_id for op_id, _ in client.pending)
 
@@ -543,11 +535,10 @@ class LeaseWorld(LeaderWorld):
 def play(
     seed: int, *, mutant: str | None = None, steps: int = STEPS
 ) -> tuple[LeaseWorld, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = LeaseWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

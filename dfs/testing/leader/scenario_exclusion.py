@@ -79,17 +79,16 @@ class ExclusionWorld(LeaseWorld):
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         self.seed = seed
         self.modes: dict[SessionId, str] = {}  # of the open sessions, by the chosen journal
-        self.way: set[SessionId] = set()  # sessions that some home closed for others
+        self.way: set[SessionId] = set()  # sessions that a leader closed to admit others
         self.share = Random(f"{seed}/share").choice((0.1, 0.3, 0.6))  # of exclusive sessions
         super().__init__(seed, mutant)
         self.counts |= dict.fromkeys(("exclusive", "refused", "way"), 0)
 
     def core_class(self) -> type[LeaderCore]:
-        """A core with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def takeover(self, home: ModelReplica) -> None:
-        """A home wins the ballot: it has heard of nobody."""
+        """Make a replica the leader, with fresh lease timers."""
         super().takeover(home)
         if self.mutant == "take_over_way":
             self.standings[self.homes.index(home)] = _Unbiased(self.now(home))
@@ -97,7 +96,7 @@ class ExclusionWorld(LeaseWorld):
     # ------------------------------------------------------------------------------- journal
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: writers must be alone where one is exclusive."""
+        """Check that an exclusive session is the only writer after a chosen entry."""
         entry = entries.decode(payload)
         if entry.kind == entries.SESSION:
             sid, mode = entry.body[:2]
@@ -113,13 +112,13 @@ class ExclusionWorld(LeaseWorld):
         super().choose(payload)
 
     def accept(self) -> None:
-        """The accepted entry reaches a majority, the end of a session some later than others."""
+        """Choose the accepted entry, but delay the end of a session in a sluggish run."""
         payload = self.accepted[1] if self.accepted is not None and self.sluggish else b""
         if kind_of(payload) != entries.CLOSE or self.random.random() < 0.1:
             super().accept()
 
     def made_way(self, sid: SessionId) -> None:
-        """A session that may live is closed for another."""
+        """Check the close of a session that conflicted with an open and may still be alive."""
         self.dead.add(sid)
         self.counts["way"] += 1
         for client in self.clients:
@@ -128,10 +127,9 @@ class ExclusionWorld(LeaseWorld):
             if self.clock(client) < client.heard + LEASE:
                 raise Violation("a session made way although it relies on an answer")
 
-    # --------------------------------------------------------------------------------- homes
+    # ------------------------------------------------------------------------------ replicas
 
     def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """A message arrives at a home that believes that it owns the ballot."""
         if m["k"] != "open":
             super().serve(home, core, m)
             return
@@ -143,7 +141,6 @@ class ExclusionWorld(LeaseWorld):
         core.submit(opening)
 
     def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
-        """Turn an outcome of the core into a message."""
         if isinstance(answer, Excluded) and isinstance(request, Open):
             self.make_way(home, request)
             self.reply(request, {"k": "busy"})
@@ -151,7 +148,7 @@ class ExclusionWorld(LeaseWorld):
             super().answer(home, request, answer)
 
     def make_way(self, home: ModelReplica, request: Open) -> None:
-        """Close the sessions that are in the way, if they are silent."""
+        """Close the conflicting sessions if all of them are unresponsive."""
         core, standing, now = home.core, self.standing(home), self.now(home)
         if core is None:
             return
@@ -170,11 +167,10 @@ class ExclusionWorld(LeaseWorld):
 
 
 def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = ExclusionWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

@@ -65,7 +65,7 @@ class ModelReplica:
         self.ballot = -1
         self.core: LeaderCore | None = None
         self.proposing: bytes | None = None
-        self.confirms: list[list[Any]] = []  # [seen by a majority, what to do then]
+        self.confirms: list[list[Any]] = []  # [confirmed by a majority, deferred action]
 
 
 class ModelClient:
@@ -95,7 +95,7 @@ class LeaderWorld:
     """One schedule."""
 
     client_type: type[ModelClient] = ModelClient
-    take_overs = 0.001  # of a step
+    take_overs = 0.001  # probability of a failover per step
 
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         self.random = Random(seed)
@@ -107,7 +107,7 @@ class LeaderWorld:
         self.accepted: tuple[int, bytes] | None = None
         self.homes = [ModelReplica() for _ in range(3)]
         self.clients = [self.client_type(i) for i in range(4)]
-        self.mail: list[tuple[int, dict[str, Any]]] = []  # (home or ~client, message)
+        self.mail: list[tuple[int, dict[str, Any]]] = []  # (replica or ~client, message)
         self.time = self.ids = self.sids = 0
         self.dead: set[int] = set()
         self.inos = 1
@@ -116,7 +116,7 @@ class LeaderWorld:
     # ---------------------------------------------------------------------------- the journal
 
     def takeover(self, home: ModelReplica) -> None:
-        """A home wins the ballot; what was accepted by some survives or not."""
+        """Make a replica the leader; an entry that was only accepted may or may not survive."""
         self.ballots += 1
         self.promised = self.ballots
         self.lose(home)
@@ -129,15 +129,13 @@ class LeaderWorld:
         home.core = self.rebuild()
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen."""
         self.ledger.choose(payload)
 
     def core_class(self) -> type[LeaderCore]:
-        """A core, with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def rebuild(self) -> LeaderCore:
-        """A core made from what a home still holds of the journal."""
+        """Build a core from the journal, starting at one of the last two checkpoints."""
         start = self.random.choice(self.ledger.checkpoints)[1]
         core = self.core_class()(start)
         for seq in range(start + 1, len(self.ledger.log) + 1):
@@ -154,7 +152,7 @@ class LeaderWorld:
         return core
 
     def lose(self, home: ModelReplica) -> None:
-        """A home finds out that it lost the ballot: its requests have no known outcome."""
+        """Depose a replica; the outcome of its pending requests is unknown."""
         if home.core is not None:
             for request in home.core.abandon():
                 self.reply(request, {"k": "busy"})
@@ -163,7 +161,7 @@ class LeaderWorld:
         home.confirms = []
 
     def accept(self) -> None:
-        """The accepted entry reaches a majority; its proposer learns."""
+        """Choose the accepted entry and notify its proposer."""
         if self.accepted is None:
             return
         ballot, payload = self.accepted
@@ -175,29 +173,27 @@ class LeaderWorld:
                 self.absorb(home, home.core, payload)
 
     def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
-        """The proposer of an entry that was chosen learns it."""
+        """Apply a chosen entry at its proposer, and send the answers."""
         for request, answer in core.apply_entry(len(self.ledger.log), payload):
             self.answer(home, request, answer)
 
-    # -------------------------------------------------------------------------------- a home
+    # ----------------------------------------------------------------------------- a replica
 
     def send(self, to: int, message: dict[str, Any]) -> None:
-        """Post a message to a home, or to client `~to`."""
+        """Post a message to a replica, or to client `~to`."""
         self.mail.append((to, message))
 
     def reply(self, request: Request, message: dict[str, Any]) -> None:
-        """Post a message to the client that made a request."""
         if request.token is not None:
             asked = request.token
             about = {key: asked[key] for key in ("sid", "no", "asked")}
             self.send(~asked["client"], {**message, **about})
 
     def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
-        """Turn an outcome of the core into a message."""
         if isinstance(answer, Fenced):
             self.reply(request, {"k": "fenced"})
         elif isinstance(answer, InvalidArgument):
-            return  # of a request that is answered already
+            return  # the request was already answered
         elif isinstance(answer, DfsError):
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit):
@@ -207,7 +203,7 @@ class LeaderWorld:
             self.reply(request, {"k": "opened", "new": answer, "seq": home.core.seq})
 
     def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
-        """A message arrives at a home."""
+        """Deliver a message to a replica, which may step down or take over."""
         if home.ballot >= 0 and home.ballot != self.promised and self.notices(home):
             self.lose(home)
         core = home.core
@@ -218,11 +214,11 @@ class LeaderWorld:
         self.serve(home, core, m)
 
     def notices(self, _home: ModelReplica) -> bool:
-        """Whether a home that lost the ballot hears of it now."""
+        """Whether a deposed leader notices that now."""
         return self.random.random() < 0.3
 
     def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """A home that believes that it owns the ballot deals with a message."""
+        """Handle a message at a replica that believes that it leads."""
         if m["k"] == "open":
             self.sids += 1
             opening = Open(self.sids, "rw", m["no"], "")
@@ -245,14 +241,14 @@ class LeaderWorld:
                 self.confirm(home, ("settle", request), skip=self.mutant == "read_unconfirmed")
 
     def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
-        """Do something once a majority confirms the ballot; a mutant does not wait for it."""
+        """Defer an action until a majority confirms the ballot; a mutant does not wait."""
         if skip:
             self.confirmed(home, *what)
         else:
             home.confirms.append([False, what])
 
     def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
-        """A majority confirmed: answer what waited for it."""
+        """Run an action that waited for the confirmation."""
         core = home.core
         if core is None:
             raise Violation("confirmed without a core")
@@ -264,11 +260,10 @@ class LeaderWorld:
             self.answer(home, what, answer)
 
     def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """Answer a watch."""
         self.send(~m["client"], {**m, "k": "watched", "seq": core.seq})
 
     def turn(self, home: ModelReplica) -> None:
-        """A home does one piece of its own work."""
+        """Let a replica do one piece of its own work."""
         core, r = home.core, self.random
         if core is None:
             return
@@ -303,7 +298,7 @@ class LeaderWorld:
     # ------------------------------------------------------------------------------ a client
 
     def client_turn(self, client: ModelClient) -> None:
-        """A client does something: invoke, issue, send or resend, watch, stop, crash."""
+        """Let a client act: invoke, send or resend, watch, pause or crash."""
         r = self.random
         if client.stopped > self.time:
             return
@@ -340,16 +335,14 @@ class LeaderWorld:
                 self.ask(client, "commit", **client.request)
 
     def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
-        """Send a request to the home that the client takes for the owner."""
+        """Send a request to the replica that the client considers the leader."""
         about = {"client": client.number, "sid": client.sid, "asked": self.clock(client)}
         self.send(client.guess, {"k": kind, **about, **message})
 
     def clock(self, client: ModelClient) -> float:
-        """What a client's clock says."""
         return self.time
 
     def invent(self, client: ModelClient) -> Op:
-        """A random operation."""
         self.inos += 1
         states = self.ledger.states
         return invent(self.random, states[min(client.seq, len(states) - 1)], self.inos)
@@ -380,7 +373,6 @@ class LeaderWorld:
         client.request = {"no": client.no, "base": base, "txns": tuple(txns), "epoch": epoch}
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
-        """An answer arrives at a client."""
         if client.stopped > self.time:
             return
         if m["k"] == "opened":
@@ -426,7 +418,6 @@ class LeaderWorld:
     # ------------------------------------------------------------------------------ schedule
 
     def step(self) -> None:
-        """One random event."""
         self.time += 1
         r = self.random
         x = r.random()
@@ -453,7 +444,7 @@ class LeaderWorld:
                 del self.mail[:20]
 
     def check_end(self) -> None:
-        """A core that lived through the schedule equals one made from the journal."""
+        """Check that each surviving core equals one that is rebuilt from the journal."""
         for home in self.homes:
             core = home.core
             if core is None or core.seq != len(self.ledger.log):
@@ -466,11 +457,10 @@ class LeaderWorld:
 def play(
     seed: int, *, mutant: str | None = None, steps: int = STEPS
 ) -> tuple[LeaderWorld, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = LeaderWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

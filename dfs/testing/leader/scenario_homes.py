@@ -43,7 +43,7 @@ NAME = "homes"
 VOLUME = b"homes of volumes"
 DURATION = 8.0  # virtual seconds of faults
 CLIENTS = 3
-PATIENCE = 60.0  # virtual seconds that anything may take once all is well
+PATIENCE = 60.0  # virtual seconds that anything may take after the faults
 CHECKPOINT_BYTES = 2000
 TRANSIENT = (Unreachable, DeadlineExceeded, Busy, NoQuorum, NotHome)
 MUTANTS = {
@@ -83,7 +83,7 @@ class _Hasty(LeaderCore):
 
 @contextlib.contextmanager
 def _changed(mutant: str | None) -> Iterator[None]:
-    """Small checkpoints, and what a mutant breaks, for the time of a run."""
+    """Lower the size thresholds and apply the mutant inside the block."""
     saved = [
         (checkpointer, "CHECKPOINT_BYTES", checkpointer.CHECKPOINT_BYTES),
         (VolumeReplica, "core_class", VolumeReplica.core_class),
@@ -144,7 +144,7 @@ class _Client:
         self.ops: list[list[Any]] = []  # [id, op, floor at its invocation, result]
 
     async def ask(self, method: str, *args: Any) -> tuple[Any, ...]:
-        """Send the same request to homes until there is an outcome."""
+        """Resend a request to random replicas until it has an outcome."""
         run = self.run
         while True:
             try:
@@ -156,7 +156,7 @@ class _Client:
             await trio.sleep(self.random.uniform(0.01, 0.2))
 
     def entered(self, have: int, seq: int, news: tuple[tuple[int, bytes], ...]) -> None:
-        """Check the entries of an answer: those after `have`, as they were chosen."""
+        """Check that a reply carries the chosen entries that follow `have`."""
         log = self.run.ledger.log
         if any(log[n - 1] != entry for n, entry in news):
             raise Violation("an answer holds an entry that was not chosen")
@@ -167,7 +167,6 @@ class _Client:
         self.seq = max(self.seq, seq)
 
     async def open(self) -> None:
-        """Open the session."""
         answer = await self.ask("vol.open", "rw", nonce(self.number), f"client{self.number}")
         self.sid, seq, covered, _, tail, _, _ = answer
         self.entered(covered, seq, tail)
@@ -189,7 +188,7 @@ class _Client:
         return invent(self.random, self.run.ledger.states[self.seq], self.run.new_id())
 
     async def commit(self) -> None:
-        """One request with all the operations there are, until its verdicts are known."""
+        """Commit all queued operations in one request, and wait for the results."""
         ledger = self.run.ledger
         state, base = ledger.states[self.seq], self.seq
         txns, ops, asked = [], [], list(self.ops)
@@ -211,7 +210,7 @@ class _Client:
                 ledger.finish(op, op[3])
 
     async def watch(self) -> None:
-        """Watch, and check that an answer knows all that was answered before it was asked for."""
+        """Watch, and check that each reply includes all commits acknowledged before the watch."""
         while True:
             have, floor = self.seq, self.run.ledger.floor
             wait = self.random.choice((0.0, 0.2, 0.5))
@@ -241,12 +240,12 @@ class _Run:
         return self.ids
 
     def check_progress(self) -> None:
-        """Nothing may hang for ever once all is well."""
+        """Raise `Violation` if a request hangs after the faults have ended."""
         if trio.current_time() > self.healed + PATIENCE:
             raise Violation("a request is not answered although all nodes are well")
 
     def observe(self, node: SimMetadataNode) -> None:
-        """Feed what a node's journal chooses to the ledger."""
+        """Feed the entries that a node chooses to the model."""
         journal = node.node.journals.get(VOLUME) if node.node is not None else None
         if journal is None:
             return
@@ -265,7 +264,7 @@ class _Run:
         journal.subscribe(chosen)
 
     async def faults(self) -> None:
-        """Break things for a while, then mend everything."""
+        """Inject faults for a while, then heal everything."""
         r, network, nodes = self.random, self.network, self.cluster.nodes
         end = trio.current_time() + DURATION
         while trio.current_time() < end:
@@ -274,7 +273,7 @@ class _Run:
             up = [n for n in nodes.values() if n.up]
             down = [n for n in nodes.values() if not n.up]
             names = [n.name for n in nodes.values()]
-            if up and r.random() < 0.15:  # it ends by itself, and finds its cache as it was
+            if up and r.random() < 0.15:  # the node exits and keeps its page cache
                 r.choice(up).disk.fail_next("sync")
             if x < 0.15 and len(up) > 1:
                 r.choice(up).crash()
@@ -300,7 +299,6 @@ class _Run:
         self.ending = True
 
     async def main(self) -> None:
-        """Everything."""
         r = self.random
         self.network = network = SimNetwork(
             Random(r.random()),
@@ -324,13 +322,13 @@ class _Run:
                 for number in range(CLIENTS):
                     actors.start_soon(_Client(self, number).live)
                 actors.start_soon(self.faults)
-            await trio.sleep(31.0)  # the owner announces what it chose at the latest now
+            await trio.sleep(31.0)  # by then, the leader has announced its last chosen entry
             self.check_end()
             await self.check_tree()
             nursery.cancel_scope.cancel()
 
     def check_end(self) -> None:
-        """All replicas hold the same journal."""
+        """Check that all replicas have the same journal."""
         for node in self.cluster.nodes.values():
             journal = node.node.journals.get(VOLUME) if node.node is not None else None
             if journal is None or journal.chosen != len(self.ledger.log):
@@ -340,7 +338,7 @@ class _Run:
                     raise Violation("replicas differ")
 
     async def check_tree(self) -> None:
-        """The tree of the last checkpoint holds the state that it says it covers."""
+        """Check that the last checkpoint's tree equals the state that it covers."""
         seq, covered = self.ledger.checkpoints[-1]
         root = entries.decode(self.ledger.log[seq - 1]).body[1] if covered else b""
         endpoint = self.network.endpoint("reader")
@@ -353,14 +351,14 @@ class _Run:
                 break
             except tree.Missing as e:
                 cache.add(await blobs.get_many(e.hashes))
-        # The model starts with a root directory that nobody created.
+        # The model's root directory was not created by any entry.
         created = {k: v for k, v in self.ledger.states[covered].items() if k != inode_key(1)}
         if covered and held != created:
             raise Violation("a checkpoint's tree is not the state that it covers")
 
 
 def play(seed: int, *, mutant: str | None = None) -> tuple[_Run, list[str]]:
-    """Run one schedule; what it did and what was violated."""
+    """Run one schedule, and return the run and its violations."""
     made = _Run(seed)
     with _changed(mutant), unsynced_start_mutant.trusting_cache(mutant):
         wanted = (Violation, DfsError)
@@ -368,5 +366,4 @@ def play(seed: int, *, mutant: str | None = None) -> tuple[_Run, list[str]]:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

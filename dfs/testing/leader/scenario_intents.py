@@ -52,7 +52,7 @@ from dfs.volume.view import Txn
 
 NAME = "intents"
 SECONDS = 12.0  # virtual, with faults, besides the change of members
-PEACE = 20.0  # virtual, in which witnesses get rid of what they hold
+PEACE = 20.0  # virtual seconds in which the witnesses discard their intents
 MUTANTS = {
     "lone": "one witness is enough for the holder",
     "few": "one witness is enough for a replay",
@@ -89,9 +89,9 @@ class VolumeWriters:
     def __init__(self, run: "IntentsRun", volume: bytes) -> None:
         self.volume = volume
         self.states: dict[Name, State] = {}
-        self.synced: dict[int, int] = {}  # session -> its last operation that was
-        self.kept: list[tuple[int, dict[int, int]]] = []  # entry, and `synced` before it
-        self.witnessed = 0  # syncs that went by intents
+        self.synced: dict[int, int] = {}  # session -> its last synced operation
+        self.kept: list[tuple[int, dict[int, int]]] = []  # restore points: (seq, `synced` before)
+        self.witnessed = 0  # syncs that used intents
         self._run = run
         self._random = Random(run.random.random())
         self._writers = 0
@@ -104,7 +104,7 @@ class VolumeWriters:
         return Cluster(endpoint, keeper, blobs, clock, random, is_here=lambda _node: False)
 
     async def write(self) -> None:
-        """One writer after the other, until cancelled."""
+        """Run one writer after another until cancelled."""
         random, before = self._random, deque[bytes](maxlen=8)
         async with trio.open_nursery() as nursery:
             while True:
@@ -118,7 +118,7 @@ class VolumeWriters:
                 nursery.start_soon(self._live, session, name, life, synced)
                 await trio.sleep(random.uniform(0.5, 4))
                 with trio.move_on_after(10):
-                    await synced.park()  # then the journal lacks something
+                    await synced.park()  # right after a sync, the journal is behind
                 before.appendleft(lineage.nonce)
                 how = random.random()
                 if how < 0.4:
@@ -132,7 +132,7 @@ class VolumeWriters:
                     await self._ask(cluster, "vol.close", session.sid)
 
     async def _ask(self, cluster: Cluster, method: str, *args: Any) -> Any:
-        """One attempt; None if it fails."""
+        """Make one attempt, and return None if it fails."""
         with contextlib.suppress(DfsError):
             homes = VolumeRouter(cluster, self.volume)
             return await homes.ask_any(method, (self.volume, *args), timeout=2)
@@ -142,7 +142,7 @@ class VolumeWriters:
     ) -> None:
         with life:
             async with trio.open_nursery() as nursery:
-                with contextlib.suppress(FsError):  # it has not got a session
+                with contextlib.suppress(FsError):  # the open failed
                     await nursery.start(session.run)
                     await self._work(session, synced)
                 nursery.cancel_scope.cancel()
@@ -150,7 +150,7 @@ class VolumeWriters:
         self._run.network.endpoint(name).close()
 
     async def _work(self, session: Session, synced: trio.lowlevel.ParkingLot) -> None:
-        """Until the session is lost: the next one would keep its successors waiting."""
+        """Work until the session is lost; a second session would delay the successors."""
         random, last = self._random, None
         while session.generation == 1 and not session.over:
             try:
@@ -185,7 +185,7 @@ class VolumeWriters:
         return name
 
     async def keep(self) -> None:
-        """Have states kept, until cancelled."""
+        """Create restore points until cancelled."""
         while True:
             await trio.sleep(self._random.uniform(0, 6))
             cluster, synced = self._connect(f"keeper{self.volume[0]}"), dict(self.synced)
@@ -193,7 +193,7 @@ class VolumeWriters:
                 self.kept.append((answer[1], synced))
 
     def judge(self, chosen: dict[int, bytes]) -> None:
-        """Raise `Violation` unless the journal holds what the writers were told."""
+        """Check I1 to I3 against the chosen entries."""
         volume, has = Overlay(lambda _key: None), dict[int, int]()
         for seq in sorted(chosen):
             if done := effects.of_entry(entries.decode(chosen[seq])):
@@ -222,7 +222,7 @@ class IntentsRun(scenario_maps.MapsRun):
     """One schedule; members change as in `scenario_maps`."""
 
     async def main(self) -> None:
-        """The cluster, its load and its troubles; raises `Violation`."""
+        """Run the cluster with its load and faults; raise `Violation`."""
         random = self.random
         self.network = SimNetwork(Random(random.random()), SystemClock())
         async with self.network as network, trio.open_nursery() as nursery:
@@ -257,7 +257,6 @@ class IntentsRun(scenario_maps.MapsRun):
 
     @property
     def members(self) -> list[int]:
-        """Numbers of the machines."""
         return sorted(self.cluster.machines)
 
     async def _trouble(self, *, task_status: trio.TaskStatus[trio.Event]) -> None:
@@ -288,7 +287,6 @@ class IntentsRun(scenario_maps.MapsRun):
                 await machine.start()
 
     async def check(self) -> None:
-        """See the module's docstring."""
         for each in self.volumes:
             each.judge(self.cluster.entries[each.volume])
         for node in self.nodes_of(tuple(self.members)):
@@ -334,12 +332,11 @@ def _changed(mutant: str | None) -> Iterator[None]:
 
 
 def play(seed: int, *, mutant: str | None = None) -> tuple[IntentsRun, list[str]]:
-    """Run one schedule; what it did and what was violated."""
+    """Run one schedule, and return the run and its violations."""
     made = IntentsRun(seed, None)
     with _changed(mutant):
         return made, run_judged(made.main, seed=seed, name=NAME, wanted=(Violation, DfsError))
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

@@ -74,11 +74,10 @@ class RollbackWorld(ExclusionWorld):
         self.counts["rollbacks"] = 0
 
     def core_class(self) -> type[LeaderCore]:
-        """A core with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def turn(self, home: ModelReplica) -> None:
-        """A home does one piece of its work, or is asked for a rollback."""
+        """Sometimes request a rollback, then let the replica work."""
         core, r = home.core, self.random
         if core is not None and core.sessions and r.random() < 0.1:
             then = r.randrange(max(1, len(self.ledger.log) - 40), len(self.ledger.states))
@@ -86,7 +85,7 @@ class RollbackWorld(ExclusionWorld):
         super().turn(home)
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: it may bring back a state."""
+        """If the chosen entry is a rollback, check it and restore the model's state."""
         super().choose(payload)
         entry = entries.decode(payload)
         if entry.kind != entries.CHECKPOINT or not entry.body[1].startswith(b"state "):
@@ -98,11 +97,10 @@ class RollbackWorld(ExclusionWorld):
 
 
 def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = RollbackWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

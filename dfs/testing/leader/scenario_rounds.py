@@ -50,17 +50,16 @@ class GcCycleWorld(LeaderWorld):
         super().__init__(seed, mutant)
 
     def core_class(self) -> type[LeaderCore]:
-        """A core with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def turn(self, home: ModelReplica) -> None:
-        """A home does one piece of its work, or a round begins."""
+        """Sometimes begin a GC cycle, then let the replica work."""
         if home.core is not None and self.random.random() < 0.05:
             home.core.submit(Mark(-1))
         super().turn(home)
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: a MARK changes the round."""
+        """If the chosen entry is a MARK, change the model's GC cycle."""
         super().choose(payload)
         number = entries.marked(entries.decode(payload))
         if number >= 0:
@@ -68,7 +67,7 @@ class GcCycleWorld(LeaderWorld):
             self.ledger.states[-1] = {**self.ledger.states[-1], ROUND_KEY: pack((1, number))}
 
     def invent(self, client: ModelClient) -> Op:
-        """A random operation, often one that depends on the round."""
+        """Return a random operation, often one that depends on the GC cycle."""
         op = super().invent(client)
         if op[0] != "create" or self.random.random() < 0.2:
             return op
@@ -77,11 +76,10 @@ class GcCycleWorld(LeaderWorld):
 
 
 def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = GcCycleWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

@@ -95,7 +95,7 @@ class ModelSuccessor(ModelLeaseHolder):
     before: tuple[bytes, ...] = ()
 
     def restart(self) -> None:
-        """Crash and start again: whether the last open came to something is not known."""
+        """Crash and restart. The last nonce is kept, because its open may have succeeded."""
         if self.opens:
             self.before = (*self.before, self.nonce)[-3:]
         super().restart()
@@ -109,17 +109,17 @@ class SuccessionWorld(ExclusionWorld):
     def __init__(self, seed: int, mutant: str | None = None) -> None:
         self.named: dict[bytes, tuple[bytes, ...]] = {}  # nonce -> those that it replaces
         self.last: dict[SessionId, Outcome] = {}  # of the last request in the journal
-        self.over: set[SessionId] = set()  # those whose successors were told that they are open
-        self.users: dict[SessionId, bytes] = {}  # nonces of who was told of a session
-        self.sent: list[dict[str, Any]] = []  # by processes that died, and never answered
+        self.over: set[SessionId] = set()  # sessions whose successors' opens were answered
+        self.users: dict[SessionId, bytes] = {}  # session -> nonce of the process that uses it
+        self.sent: list[dict[str, Any]] = []  # unanswered requests of dead processes
         super().__init__(seed, mutant)
         self.counts |= dict.fromkeys(("succeeded", "delegated", "outcomes"), 0)
 
     def step(self) -> None:
-        """One random event.
+        """Run one random event.
 
-        Owners often change while both sessions are open, and the next one may hear first what the
-        dead process had sent.
+        Failovers are frequent while both sessions are open, and the new leader may first receive
+        what the dead process had sent.
         """
         if self.leaving and self.random.random() < 0.05:
             home = self.random.choice(self.homes)
@@ -129,11 +129,10 @@ class SuccessionWorld(ExclusionWorld):
         super().step()
 
     def core_class(self) -> type[LeaderCore]:
-        """A core with the mutant's rule broken."""
         return CORES.get(self.mutant or "", LeaderCore)
 
     def choose(self, payload: bytes) -> None:
-        """An entry is chosen: it may be the end of a session that has an heir."""
+        """Check a chosen entry, which may end a session that has a successor."""
         entry = entries.decode(payload)
         if entry.kind == entries.SESSION:
             before = self.named.get(entry.body[2], ())
@@ -152,16 +151,15 @@ class SuccessionWorld(ExclusionWorld):
         super().choose(payload)
         self.leaving.difference_update(entries.closed(entry))
 
-    # --------------------------------------------------------------------------------- homes
+    # ------------------------------------------------------------------------------ replicas
 
     def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        """A message arrives at a home that believes that it owns the ballot."""
         if m["k"] == "open":
             self.named[m["no"]] = m["before"]
         super().serve(home, core, m)
 
     def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
-        """Turn an outcome of the core into a message; an open goes on until all have ended."""
+        """Send an answer, but continue an open until all its predecessors are closed."""
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
             self.standing(home).touch(answer, self.now(home))
             self.succeed(home, request, answer, ())
@@ -174,8 +172,8 @@ class SuccessionWorld(ExclusionWorld):
     def succeed(
         self, home: ModelReplica, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
     ) -> None:
-        """End the next of the sessions that a new one replaces, or answer it."""
-        if home.core is None or sid not in home.core.sessions:  # it made way meanwhile
+        """Close the next predecessor of a new session, or answer the open if none is left."""
+        if home.core is None or sid not in home.core.sessions:  # it was closed meanwhile
             self.reply(opening, {"k": "busy"})
             return
         if len(outcomes) == len(opening.before):
@@ -187,7 +185,7 @@ class SuccessionWorld(ExclusionWorld):
         home.core.submit(request)
 
     def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
-        """Send an answer about now."""
+        """Send a linearizable reply; that to an open includes the predecessors' outcomes."""
         if kind == "opened":
             more |= {"outcomes": m.get("outcomes", ()), "before": m["before"]}
             self.over |= {sid for sid, nonce in self.users.items() if nonce in m["before"]}
@@ -196,13 +194,12 @@ class SuccessionWorld(ExclusionWorld):
     # ------------------------------------------------------------------------------- clients
 
     def ask(self, client: ModelClient, kind: str, **message: Any) -> None:
-        """Send a request."""
         if kind == "open" and isinstance(client, ModelSuccessor):
             message["before"] = client.before
         super().ask(client, kind, **message)
 
     def client_turn(self, client: ModelClient) -> None:
-        """A client does something, or crashes."""
+        """Let a client act, or crash it with a request in flight."""
         if client.sid and client.request is not None and self.random.random() < 0.01:
             about = {"client": client.number, "sid": client.sid, "asked": self.clock(client)}
             self.sent.append({"k": "commit", **about, **client.request})
@@ -213,7 +210,6 @@ class SuccessionWorld(ExclusionWorld):
             super().client_turn(client)
 
     def client_message(self, client: ModelClient, m: dict[str, Any]) -> None:
-        """An answer arrives at a client."""
         fresh = not client.sid
         super().client_message(client, m)
         if (
@@ -235,11 +231,10 @@ class SuccessionWorld(ExclusionWorld):
 
 
 def play(seed: int, *, mutant: str | None = None, steps: int = STEPS) -> tuple[Any, list[str]]:
-    """Run one schedule; the world at its end and what was violated."""
+    """Run one schedule, and return the final world and the violations."""
     world = SuccessionWorld(seed, mutant)
     return world, judged(world, steps, f"{NAME} seed {seed}")
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

@@ -70,15 +70,15 @@ def member(number: int) -> ClusterNode:
 
 @cache
 def epochs(name: str) -> tuple[ClusterMap, ...]:
-    """The maps of the four epochs of a shape; they look at one changed partition only."""
+    """Return the maps of a shape's four epochs, which report only one changed partition."""
     shape = SHAPES[name]
     first = ClusterMap.create(bytes(16), map(member, shape.old), params=shape.params)
     going = [x for x in shape.old if x not in shape.new]
     second = first.begin(map(member, shape.new), leaving=going)
     third = second.advance()
     for m in (second, third):
-        # every partition has the same homes: one stands for all, a thousand times faster
-        # (this fills the cache of a value made here)
+        # All partitions have the same replicas, so checking one suffices and is a thousand times
+        # faster. This fills the cache of a map that was created here.
         m._changed[METADATA] = (PARTITION,)
     return first, second, third, third.advance()
 
@@ -113,7 +113,7 @@ class JointSimulation:
     def __init__(
         self, rng: Random, shape: str, rules: TransitionRules = RULES, *, deaths: int = 1
     ) -> None:
-        """All at the map before the change; the journal may exist already."""
+        """Start with all nodes on the map before the transition."""
         self.rng = rng
         self.maps = epochs(shape)
         self.rules = rules
@@ -129,7 +129,7 @@ class JointSimulation:
         self.pushes: list[tuple[int, int, int, int]] = []  # from, to, value, epoch of the sender
         self.reports: dict[int, MetadataProgress] = {}
         self.dead: set[int] = set()
-        # one dead member of A leaves N - 1: too few where W = 1 or R = 1 asks for all N
+        # One dead member of A leaves N - 1, which is too few where W = 1 or R = 1 requires all N.
         self.deaths = deaths if self.params.r > 1 and self.params.w > 1 else 0
         self.has_journal = rng.random() < 0.5
         # what differs from trace to trace: who lags behind, and how many messages are lost
@@ -140,7 +140,7 @@ class JointSimulation:
         self._born()
 
     def _born(self) -> None:
-        """Half of the journals exist before, some of those with replicas of an older config."""
+        """Create the journal beforehand in half of the traces, sometimes with stale replicas."""
         if not self.has_journal or self.rng.random() < 0.5:
             return
         self.chosen = 2
@@ -154,7 +154,7 @@ class JointSimulation:
     # ----------------------------------------------------------------------------- one step
 
     def run(self, steps: int = 200) -> None:
-        """Random steps, then the rest of the transition without further faults."""
+        """Run random steps, then finish the transition without faults."""
         rng = self.rng
         actions: tuple[Callable[[], None], ...] = (
             self._write,
@@ -183,7 +183,7 @@ class JointSimulation:
         self._send(_Op(True, epoch, sets, _members(sets), self.stamp, 0, set()))
 
     def _write_at_once(self) -> None:
-        """A write of any epoch that reaches as few nodes as it may, none of them late."""
+        """Run a write of any epoch that reaches only a minimal quorum, without delay."""
         epoch = self._client_epoch()
         reached: set[int] = set()
         for row in self.rule_write_sets(self.maps[epoch]):
@@ -273,7 +273,7 @@ class JointSimulation:
             self._advance()  # at the first moment that the rules allow
 
     def report(self, x: int, *, complete: bool = True) -> MetadataProgress:
-        """What node x would say now."""
+        """Return the current progress report of node x."""
         replica = self.replicas[x]
         journals: tuple[JournalReport, ...] = ()
         if replica.version and complete:
@@ -304,7 +304,7 @@ class JointSimulation:
     # ------------------------------------------------------------------------------ journal
 
     def _journal(self) -> None:
-        """One step of the journal: to be born, to choose the config of B, to fetch it."""
+        """Advance the journal by one step: create it, choose the config of B, or fetch it."""
         x = self._any(self.numbers)
         if x in self.dead or not self.has_journal:
             return
@@ -337,7 +337,7 @@ class JointSimulation:
                 self._check_journal()
 
     def _check_journal(self) -> None:
-        """A journal that was chosen is held by a majority of B, with all of it, before A goes."""
+        """Check that a majority of B has the whole journal before A is dropped."""
         held = sum(self.replicas[x].version == 3 and self.replicas[x].held for x in self.new)
         if self.chosen and held <= len(self.new) // 2:
             self.violations["journal lost"] += 1
@@ -345,9 +345,9 @@ class JointSimulation:
     # ------------------------------------------------------------------------------- checks
 
     def _check(self) -> None:
-        """No read that begins now, by a client of any epoch, can miss an acknowledged write.
+        """Check that no read, by a client of any epoch, can miss an acknowledged write.
 
-        Dead members count as slow ones: they might answer one day.
+        Dead members count as slow, because they might still answer.
         """
         for epoch in range(self.present + 1):
             m = self.maps[epoch]
@@ -364,7 +364,7 @@ class JointSimulation:
         return not (stale and self.rule_refuses(write))
 
     def _finish(self) -> None:
-        """M4: whatever happened, those that live bring the transition to its end."""
+        """Check M4: the surviving nodes can always finish the transition."""
         for _ in range(3):
             for op in list(self.ops):
                 while op.todo and not op.done:
@@ -407,15 +407,13 @@ class JointSimulation:
     # -------------------------------------------------------------------------------- rules
 
     def rule_write_sets(self, m: ClusterMap) -> tuple[Row, ...]:
-        """Where a client writes."""
         return m.write_sets(METADATA, PARTITION)
 
     def rule_read_homes(self, m: ClusterMap) -> Row:
-        """Where a client reads."""
         return m.read_replicas(METADATA, PARTITION)
 
     def rule_last_change(self, m: ClusterMap) -> int:
-        """The epoch of which a request must be at least."""
+        """Return the minimum epoch of a request."""
         return m.last_change(METADATA, PARTITION)
 
     def rule_refuses(self, write: bool) -> bool:

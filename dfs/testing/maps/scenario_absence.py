@@ -24,17 +24,17 @@ from dfs.cluster.mark_out import (
 from dfs.testing.clusters.chunk_cluster import cluster_map
 
 NAME = "absence"
-STEP = 60.0  # seconds between looks
+STEP = 60.0  # seconds between two decisions
 HOUR = 3600.0
 DAY = 24 * HOUR
 SIZES = (5, 8, 12)  # nodes
 OFTEN = 4  # times a day that a node may go out
-SOON = 3 * STEP  # seconds from when something is due until it must be so
+SOON = 3 * STEP  # seconds within which a due change must happen
 
 
 @cache
 def first_map(count: int) -> ClusterMap:
-    """Each node in a zone of its own; of twelve, three in each of four."""
+    """Return a map with one zone for each node, or with four zones for twelve nodes."""
     m = cluster_map(count)
     if count < 12:
         return m
@@ -114,46 +114,43 @@ class AbsenceWorld:
         self.map = self.first = first_map(count)
         self.numbers = [node.number for node in self.map.nodes]
         self.gone: dict[int, float] = {}  # down, or cut off from most -> since when
-        self.wrong: dict[tuple[int, int], float] = {}  # voter, whom it misses without a reason
-        self.dark: set[int] = set()  # who lost power with many others
-        self.back = dict.fromkeys(self.numbers, -DAY)  # since when the others are up
+        self.wrong: dict[tuple[int, int], float] = {}  # (voter, node) -> start of a false alarm
+        self.dark: set[int] = set()  # nodes in a mass outage
+        self.back = dict.fromkeys(self.numbers, -DAY)  # node -> when it last came up
         self.past = past(rules)
         self.outs: list[tuple[float, int]] = []
         self.violations: list[str] = []
 
     def violated(self, text: str) -> None:
-        """Something that must never be."""
         self.violations.append(f"{self.now / HOUR:.2f} h: {text}")
 
     # ------------------------------------------------------------------------------------ troubles
 
     def pass_time(self, seconds: float) -> None:
-        """Look once a minute."""
+        """Advance the time, with one decision each minute."""
         end = self.now + seconds
         while self.now < end:
             self.now += STEP
             self.look()
 
     def lose(self, *numbers: int) -> None:
-        """Nodes go down."""
         for number in numbers:
             self.gone[number] = self.now
 
     def restore(self, *numbers: int) -> None:
-        """They are up again."""
         for number in numbers:
             del self.gone[number]
             self.back[number] = self.now
 
     def troubles(self) -> Iterator[Callable[[], None]]:
-        """One of each kind, in any order."""
+        """Yield each kind of fault once, in random order."""
         kinds = [self.death, self.restart, self.both, self.flaps, self.error, self.power]
         kinds += [self.switch]
         self.random.shuffle(kinds)
         yield from kinds
 
     def death(self) -> None:
-        """A node is away for hours: others take over, and it is in again soon after its return."""
+        """Keep a node down for hours; it must be marked out in time."""
         node = self.random.choice(self.numbers)
         self.lose(node)
         self.pass_time(OUT_AFTER + SOON)
@@ -163,14 +160,14 @@ class AbsenceWorld:
         self.restore(node)
 
     def restart(self) -> None:
-        """A node is away for less than the time."""
+        """Keep a node down for less than `OUT_AFTER`."""
         node = self.random.choice(self.numbers)
         self.lose(node)
         self.pass_time(self.random.uniform(STEP, OUT_AFTER - 2 * STEP))
         self.restore(node)
 
     def both(self) -> None:
-        """While a node is lost another one is started again."""
+        """Restart one node while another is down."""
         lost, other = self.random.sample(self.numbers, 2)
         self.lose(lost)
         self.pass_time(OUT_AFTER - STEP)
@@ -181,7 +178,7 @@ class AbsenceWorld:
         self.restore(lost)
 
     def flaps(self) -> None:
-        """A node is up for minutes only, for half a day."""
+        """Let a node flap for half a day, with only minutes of uptime."""
         node = self.random.choice(self.numbers)
         end = self.now + DAY / 2
         while self.now < end and not self.violations:
@@ -191,25 +188,25 @@ class AbsenceWorld:
             self.pass_time(self.random.uniform(3, 15) * STEP)
 
     def error(self) -> None:
-        """A voter misses a node that everybody else sees."""
+        """Let one voter wrongly consider a node down."""
         voter, node = self.random.sample(self.map.voters, 2)
         self.wrong[voter, node] = self.now
         self.pass_time(OUT_AFTER + HOUR)
         del self.wrong[voter, node]
 
     def power(self) -> None:
-        """More than a quarter of the nodes is gone at once, and they come back one by one."""
+        """Cut the power of more than a quarter of the nodes."""
         self.fail(self.random.sample(self.numbers, max(2, len(self.numbers) // 4 + 1)))
 
     def switch(self) -> None:
-        """All nodes of a zone are cut off."""
+        """Take all nodes of one zone down."""
         zone = self.random.choice(self.map.nodes).zone
         nodes = [node.number for node in self.map.nodes if node.zone == zone]
         if len(nodes) > 1:
             self.fail(nodes)
 
     def fail(self, nodes: list[int]) -> None:
-        """Something larger than a machine fails."""
+        """Take several nodes down at once, and bring them back one by one."""
         self.lose(*nodes)
         self.dark = set(nodes)
         self.pass_time(2 * OUT_AFTER)
@@ -221,7 +218,7 @@ class AbsenceWorld:
     # --------------------------------------------------------------------------------- the cluster
 
     def view(self, voter: int) -> VoterView:
-        """How a voter sees everybody else."""
+        """Return a voter's view of the other nodes."""
         found = {}
         for number in self.numbers:
             since = self.wrong.get((voter, number), self.gone.get(number))
@@ -235,7 +232,7 @@ class AbsenceWorld:
         return found
 
     def look(self) -> None:
-        """What the worker does each time."""
+        """Make one decision as the worker does, and apply it to the map."""
         views = [self.view(voter) for voter in self.map.voters if voter not in self.gone]
         self.past.see(self.map, views[0], self.now)
         decision = decide(self.map, views, OUT_AFTER, self.past, self.now, self.rules)
@@ -252,7 +249,7 @@ class AbsenceWorld:
         self.map = new
 
     def judge(self, taken: set[int]) -> None:
-        """These nodes go out now."""
+        """Check that these nodes may be marked out now."""
         away = {number: self.now - self.gone.get(number, self.now) for number in taken}
         for number, seconds in away.items():
             self.outs.append((self.now, number))
@@ -270,7 +267,6 @@ class AbsenceWorld:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     rules = BROKEN[mutant][1] if mutant is not None and mutant in BROKEN else MarkOutRules()
     count = SIZES[seed % len(SIZES)]
     world = AbsenceWorld(

@@ -21,10 +21,7 @@ MUTANTS = {name: mutant[0] for name, mutant in joint_mutants.MUTANTS.items()}
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of the traces of a seed; empty is good.
-
-    A mutant is played in the shapes in which it must be seen only.
-    """
+    """Run the traces of a seed; a mutant runs only in the shapes that must detect it."""
     world_class: Callable[..., JointSimulation] = JointSimulation
     rules = RULES
     shapes = tuple(SHAPES)

@@ -40,7 +40,7 @@ from dfs.volume.items import DIR, Inode, inode_key
 
 NAME = "maps"
 VOLUMES = tuple(bytes([i]) * 16 for i in range(1, 5))
-PATIENCE = 120.0  # virtual seconds that anything may take once all is well
+PATIENCE = 120.0  # virtual seconds that anything may take after the faults
 MUTANTS = {
     "phase_early": "reads move before blobs were pushed and before journals moved",
     "wipe_early": "nodes that leave are thrown away when the change begins",
@@ -113,7 +113,7 @@ class LoadClient:
         self.stop = False
 
     async def ask(self, method: str, *args: Any) -> tuple[Any, ...]:
-        """Ask the homes of the volume by turns until one answers."""
+        """Try the volume's replicas in turn until one answers."""
         turn = self.random.randrange(3)
         hint: int | None = None
         while True:
@@ -144,7 +144,6 @@ class LoadClient:
                 return answer
 
     async def run(self) -> None:
-        """Commit until told to stop."""
         nonce = b"client%010d" % self.number
         sid, seq, *_ = await self.ask("vol.open", "rw", nonce.ljust(16, b"\0")[:16], "test")
         no = 0
@@ -180,7 +179,7 @@ class MapsRun:
         self.faults = True
 
     async def main(self) -> None:
-        """The cluster, its load and its troubles; raises `Violation`."""
+        """Run the cluster with its load and faults; raise `Violation`."""
         self.network = SimNetwork(
             Random(self.random.random()),
             SystemClock(),
@@ -216,7 +215,7 @@ class MapsRun:
     # ---------------------------------------------------------------------------------- operator
 
     async def operate(self) -> None:
-        """Three changes in some order, each once the one before is done."""
+        """Make three membership changes in random order, one at a time."""
         kinds = self.random.sample(["add", "remove", "replace", "two"], 3)
         if self.mutant == "wipe_early":
             kinds = ["two"]
@@ -273,7 +272,6 @@ class MapsRun:
             await trio.sleep(0.5)
 
     def bury(self) -> None:
-        """Switch removed machines off and throw their disks away."""
         members = {n.number for n in self.cluster.newest.nodes}
         for number in sorted(self.cluster.machines.keys() - members):
             machine = self.cluster.machines.pop(number)
@@ -281,7 +279,7 @@ class MapsRun:
                 machine.crash()
 
     def why(self) -> str:
-        """What the nodes say they wait for."""
+        """Describe what the nodes are waiting for."""
         found = []
         for machine in self.cluster.live():
             life = machine.node and machine.node.life
@@ -296,7 +294,7 @@ class MapsRun:
     # ------------------------------------------------------------------------------------ faults
 
     async def trouble(self) -> None:
-        """One node at a time loses power or its links."""
+        """Crash, partition, restore or fork one node at a time."""
         while self.faults:
             await trio.sleep(self.random.uniform(0.5, 4))
             machines = self.cluster.live()
@@ -321,9 +319,9 @@ class MapsRun:
                 self.network.heal()
 
     async def restore(self, machine: MapClusterHost) -> None:
-        """Start a node on a copy of its directory that is one life old: it must not serve.
+        """Start a node on a copy of its directory from before its last boot.
 
-        Nor when it is started again, as supervisors do.
+        The node must refuse to serve, even when a supervisor restarts it.
         """
         machine.crash()
         new, old = machine.disk, copy.deepcopy(machine.disk)
@@ -337,13 +335,13 @@ class MapsRun:
             serves = node is not None and node.boot is not None and node.boot.admitted.is_set()
             if serves and disk is old:
                 raise Violation(f"node {machine.number} serves on a copy of its directory")
-            if disk is new and (turn or not serves):  # a life that nobody noted may be repeated
+            if disk is new and (turn or not serves):  # an unrecorded boot may be repeated
                 return
             if machine.up:
                 machine.crash()
 
     async def fork(self, machine: MapClusterHost) -> None:
-        """Show a node a map that does not follow from its own, then settle that as people would."""
+        """Offer a node a forked map, then restart the node as an operator would."""
         keeper = machine.keeper
         if keeper is None:
             return
@@ -357,7 +355,6 @@ class MapsRun:
             await machine.start()
 
     async def heal(self) -> None:
-        """End all faults."""
         self.network.heal()
         self.network.drop = self.network.duplicate = self.network.reorder = 0.0
         self.bury()
@@ -368,7 +365,7 @@ class MapsRun:
     # ------------------------------------------------------------------------------------ checks
 
     async def settled(self) -> None:
-        """Wait until all is where the map says."""
+        """Wait until all nodes and journals match the newest map."""
         deadline = self.cluster.clock.monotonic() + PATIENCE
         while True:
             self.bury()
@@ -380,7 +377,7 @@ class MapsRun:
             await trio.sleep(1)
 
     def unstored(self) -> str:
-        """What is not where the map says; "" when all is."""
+        """Describe what does not match the newest map; return "" if everything does."""
         newest = self.cluster.newest
         if newest.transition is not None:
             return "a transition is under way"
@@ -403,7 +400,7 @@ class MapsRun:
         return ""
 
     async def check(self) -> None:
-        """All that was acknowledged is there."""
+        """Check that all acknowledged data is present."""
         for client in self.clients:
             chosen = self.cluster.entries.get(client.volume, {})
             for seq, key in client.acked:
@@ -425,9 +422,9 @@ class MapsRun:
                     raise Violation("an entry that nobody observed")
 
     def check_journal(self, volume: bytes) -> None:
-        """What was acknowledged is in the replicas of a majority of the homes.
+        """Check that a majority of the replicas has each acknowledged commit.
 
-        The last entry may be accepted there and not known to be chosen yet.
+        The last entry may be only accepted there, and not yet known to be chosen.
         """
         acked = {seq: key for c in self.clients if c.volume == volume for seq, key in c.acked}
         homes = self.cluster.newest.volume_replicas(volume)
@@ -449,9 +446,9 @@ class MapsRun:
             raise Violation(f"commits {lost} of {volume!r} are not at most of {homes}")
 
     def check_phase(self, new: ClusterMap) -> None:
-        """Reads move to B in this map: every R homes of B must have what was acknowledged.
+        """If this map moves reads to B, check that any R members of B have all acknowledged data.
 
-        Nodes that are down may have it.
+        A node that is down counts as having the data.
         """
         if new.phase(METADATA) != 2:
             return
@@ -469,13 +466,13 @@ class MapsRun:
                 raise Violation(f"epoch {new.epoch}: volume {volume[:1]!r} is not at {homes} yet")
 
     def nodes_of(self, homes: tuple[int, ...]) -> list[MetadataNode]:
-        """Those of the homes that are up and have started."""
+        """Return those of the nodes that are up and admitted."""
         machines = [self.cluster.machines.get(home) for home in homes]
         nodes = [m.node for m in machines if m is not None and m.node is not None]
         return [n for n in nodes if n.boot is not None and n.boot.admitted.is_set()]
 
     def check_copies(self, names: list[bytes]) -> None:
-        """Each blob is on W homes, so that any R of them find it."""
+        """Check that each blob is on W replicas, so that any R of them find it."""
         newest = self.cluster.newest
         for name in names:
             homes = newest.replicas(METADATA, partition_of(name))
@@ -486,7 +483,7 @@ class MapsRun:
 
 
 def play(seed: int, *, mutant: str | None = None) -> tuple[MapsRun, list[str]]:
-    """Run one schedule; what it did and what was violated."""
+    """Run one schedule, and return the run and its violations."""
     made = MapsRun(seed, mutant)
     with _changed(mutant):
         wanted = (Violation, DfsError)
@@ -494,5 +491,4 @@ def play(seed: int, *, mutant: str | None = None) -> tuple[MapsRun, list[str]]:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     return play(seed, mutant=mutant)[1]

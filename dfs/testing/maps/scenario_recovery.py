@@ -70,7 +70,7 @@ class RecoveryRun:
         self.cluster: MapCluster
 
     async def main(self) -> None:
-        """The disaster and what follows; raises `Violation`."""
+        """Run the failure and the recovery; raise `Violation`."""
         random = self.random
         self.network = network = SimNetwork(
             Random(random.random()), SystemClock(), duplicate=0.01, reorder=0.02
@@ -107,7 +107,7 @@ class RecoveryRun:
     # ------------------------------------------------------------------------------------- load
 
     def start_clients(self, nursery: trio.Nursery) -> list[LoadClient]:
-        """Two writers for each volume."""
+        """Start two writers for each volume."""
         first, self._clients = self._clients, self._clients + 2 * len(VOLUMES)
         clients = [LoadClient(self, number) for number in range(first, self._clients)]
         for client in clients:
@@ -115,14 +115,13 @@ class RecoveryRun:
         return clients
 
     async def put_registers(self, prefix: bytes, machine: MapClusterHost) -> None:
-        """Write some registers, each with its key as its value."""
+        """Write some KV entries, each with its key as its value."""
         for number in range(8):
             key = b"%s %d" % (prefix, number)
             await self.ask(machine, "kv.put", 0, key, key, None, {})
             self.registers.append(key)
 
     async def ask(self, machine: MapClusterHost, method: str, *args: Any) -> Any:
-        """Repeat a request until it is answered."""
         give_up = trio.current_time() + PATIENCE
         while True:
             try:
@@ -145,7 +144,6 @@ class RecoveryRun:
         self.blobs += [name for client in clients for name in client.stored]
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        """Wait for a condition; raises `Violation` if it does not come about."""
         give_up = trio.current_time() + PATIENCE
         while not condition():
             if trio.current_time() > give_up:
@@ -157,7 +155,7 @@ class RecoveryRun:
     async def disaster(
         self, lost: list[MapClusterHost], survivors: list[MapClusterHost], clients: list[LoadClient]
     ) -> None:
-        """Lose two nodes, and note what the survivors hold of all that was acknowledged."""
+        """Lose two nodes, and record which acknowledged data the survivors have."""
         old_side = [m.name for m in lost] + [f"client{c.number}" for c in clients]
         for far in old_side:
             for near in survivors:
@@ -186,7 +184,7 @@ class RecoveryRun:
             raise Violation("the survivors hold nothing, so the run would prove nothing")
 
     async def recover(self, survivors: list[MapClusterHost]) -> None:
-        """Do what the command and the daemons do, with power cuts in between."""
+        """Recover as the command and the daemons do, with power losses in between."""
         leader, *others = survivors
         old = self.cluster.newest
         kept = [x.number for x in old.nodes if x.chunk_addr] + [m.number for m in others]
@@ -202,13 +200,13 @@ class RecoveryRun:
             await leader.start()
 
     async def restart_with_new_map(self, machine: MapClusterHost) -> None:
-        """A daemon restarts when it learns of a recovery."""
+        """Restart a survivor once it has the recovered map, as its daemon would."""
         await self.until(lambda: era_of(_map(machine).epoch), "a survivor to learn the map")
         machine.kill()
         await machine.start()
 
     async def let_return(self, lost: list[MapClusterHost]) -> None:
-        """The lost nodes come back together."""
+        """Bring both lost nodes back at once."""
         self.network.heal()
         if not self.cut_off:
             for machine in lost:
@@ -218,7 +216,7 @@ class RecoveryRun:
                 lambda m=machine: era_of(_map(m).epoch),  # type: ignore[misc]  # binds the machine
                 "a lost node to learn that it is banned",
             )
-        await trio.sleep(2)  # a daemon ends at once; these get time to do harm
+        await trio.sleep(2)  # a real daemon exits at once; give these time to do harm
         for machine in lost:
             if machine.up and not self.cut_off:
                 raise Violation(f"{machine.name} was excluded, and has started again")
@@ -242,7 +240,7 @@ class RecoveryRun:
     # ----------------------------------------------------------------------------------- checks
 
     def check_journals(self) -> None:
-        """Every home has each commit that was to be kept, and no node has seen a fork."""
+        """Check that every replica has each required commit, and that no node saw a fork."""
         for machine in self.cluster.live():
             if forks := _node(machine).journals.forks.all:
                 raise Violation(f"{machine.name} has seen forks: {sorted(forks)}")
@@ -253,7 +251,7 @@ class RecoveryRun:
                     raise Violation(f"node {home} has lost commit {seq} of {volume[:1]!r}")
 
     async def check_data(self) -> None:
-        """Blobs and registers can be read."""
+        """Check that all blobs and KV entries are readable."""
         reader = LoadClient(self, self._clients)
         await reader.blobs.get_many(self.blobs, timeout=20)
         for key in self.registers:
@@ -275,7 +273,7 @@ def _map(machine: MapClusterHost) -> ClusterMap:
 
 
 def _entry(journal: JournalHandle, seq: int) -> bytes:
-    """What a replica has chosen or accepted at `seq`."""
+    """Return the entry that a replica has chosen or accepted at `seq`."""
     if seq <= journal.chosen:
         return journal.entries(seq - 1, 1)[0][1]
     pending = journal.replica.state.pending
@@ -283,7 +281,6 @@ def _entry(journal: JournalHandle, seq: int) -> bytes:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     with contextlib.ExitStack() as stack:
         if mutant is not None:
             stack.enter_context(mock.patch.object(*_RULES[mutant], lambda *_: False))

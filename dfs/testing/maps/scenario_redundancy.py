@@ -23,8 +23,8 @@ from dfs.testing.maps import scenario_maps
 from dfs.testing.simulator.seeded import run_judged
 
 NAME = "redundancy"
-AFTER = 60.0  # virtual seconds away until others take over
-SOON = 60.0  # seconds that finding out, and a change, may take
+AFTER = 60.0  # virtual seconds of downtime before a node is marked out
+SOON = 60.0  # seconds allowed for the detection and the map change
 MUTANTS = {
     "hasty": "others take over from who is away for a moment",
     "deaf": "the time that operators set is not looked at",
@@ -72,10 +72,10 @@ class RedundancyRun(scenario_maps.MapsRun):
     client_class: type[scenario_maps.LoadClient] = SlowLoadClient
 
     async def trouble(self) -> None:
-        """None but what `operate` makes."""
+        """Do nothing: `operate` injects all faults."""
 
     async def operate(self) -> None:
-        """Nobody changes the members; nodes come and go."""
+        """Take nodes down and bring them back, without changing the membership."""
         self.first = self.cluster.newest
         self.away: dict[int, float] = {}
         self.cluster.on_map = self.judge
@@ -89,11 +89,11 @@ class RedundancyRun(scenario_maps.MapsRun):
         self.random.shuffle(kinds)
         for kind in kinds:
             await kind()
-            await trio.sleep(SOON / 2)  # whoever is up again has to be seen
+            await trio.sleep(SOON / 2)  # let the voters see that the nodes are up again
             self.changes += 1
 
     def judge(self, new: ClusterMap) -> None:
-        """A map is seen first."""
+        """Check a new map: no node may be marked out early."""
         self.check_phase(new)
         now = self.cluster.clock.monotonic()
         for number in set(new.out(METADATA)).difference(self.cluster.newest.out(METADATA)):
@@ -113,7 +113,7 @@ class RedundancyRun(scenario_maps.MapsRun):
         raise Violation(f"after {within:g} s not {out} are out: {told}; {self.why()}")
 
     async def death(self) -> None:
-        """Others take over from a node that has no power, until it has."""
+        """Cut a node's power; it must be marked out, and in again after its return."""
         machines = self.cluster.live()
         machine = machines[self.random.randrange(len(machines))]
         machine.crash()
@@ -127,7 +127,7 @@ class RedundancyRun(scenario_maps.MapsRun):
             raise Violation(f"node {machine.number} is back, and homes are not where they were")
 
     async def restart(self) -> None:
-        """A node is away for half of the time."""
+        """Keep a node down for half of the timeout."""
         machines = self.cluster.live()
         machine = machines[self.random.randrange(len(machines))]
         machine.crash()
@@ -135,7 +135,7 @@ class RedundancyRun(scenario_maps.MapsRun):
         await machine.start()
 
     async def cut(self) -> None:
-        """Two nodes and the others do not hear each other for long: that is no reason."""
+        """Partition two nodes from the others for a long time; none may be marked out."""
         names = [f"node{m.number}" for m in self.cluster.live()]
         self.random.shuffle(names)
         self.network.partition([names[:2], names[2:]])
@@ -145,7 +145,6 @@ class RedundancyRun(scenario_maps.MapsRun):
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of one schedule; empty is good."""
     made = RedundancyRun(seed, mutant)
     with _changed(mutant):
         return run_judged(made.main, seed=seed, name=NAME, wanted=(Violation,))

@@ -50,8 +50,8 @@ class _Inode:
         self.durable = bytearray()
         self.pending: list[_Write | _Cut] = []
         self.holes: set[int] = set()  # numbers of punched blocks
-        self.stale: set[int] = set()  # of blocks that are clean, but older on the medium
-        self.hidden: set[int] = set()  # of blocks that read as zeros after a power loss
+        self.stale: set[int] = set()  # blocks that are clean in the cache but older on the medium
+        self.hidden: set[int] = set()  # blocks that read as zeros after a power loss
 
     def used(self) -> int:
         return len(self.data) - BLOCK * len(self.holes)
@@ -80,13 +80,13 @@ class _Inode:
         self._hide()
 
     def cut(self, size: int) -> None:
-        """The file ends at `size`: what is known of blocks behind it is forgotten."""
+        """Forget the state of the blocks beyond `size`."""
         self.holes = {n for n in self.holes if (n + 1) * BLOCK <= size}
         self.stale = {n for n in self.stale if n * BLOCK < size}
         self.hidden = {n for n in self.hidden if n * BLOCK < size}
 
     def write_stale(self, blocks: range) -> None:
-        """Blocks are written to: what a failed sync left of them is dirty again."""
+        """Mark stale blocks dirty again, because they are being written."""
         for n in sorted(self.stale.intersection(blocks)):
             self.stale.remove(n)
             self.pending.append((n * BLOCK, bytes(self.data[n * BLOCK : (n + 1) * BLOCK])))
@@ -115,7 +115,6 @@ class _Inode:
 
 
 def _blocks(offset: int, length: int) -> range:
-    """Numbers of the blocks that a write touches."""
     return range(offset // BLOCK, (offset + length - 1) // BLOCK + 1) if length else range(0)
 
 
@@ -165,29 +164,24 @@ class SimFile:
             self._disk.maybe_fail(kind, self._name)
 
     def pread(self, length: int, offset: int) -> bytes:
-        """See `DiskFile.pread`."""
         self._check("read")
         return bytes(self._inode.data[offset : offset + length])
 
     def append(self, buffers: Sequence[Buffer], *, cached: bool = True) -> int:
-        """See `DiskFile.append`."""
         del cached  # there is no cache
         offset = len(self._inode.data)
         self.pwrite(b"".join(buffers), offset)
         return offset
 
     def append_pages(self, pages: memoryview) -> int:
-        """See `DiskFile.append_pages`."""
         offset = -(-len(self._inode.data) // PAGE) * PAGE
         self.pwrite(pages, offset)
         return offset
 
     def write_pages(self, pages: memoryview, offset: int) -> None:
-        """See `DiskFile.write_pages`."""
         self.write_again(pages, offset)
 
     def pwrite(self, data: Buffer, offset: int) -> None:
-        """See `DiskFile.pwrite`."""
         self._check("write")
         inode = self._inode
         blocks = _blocks(offset, len(data))
@@ -202,7 +196,6 @@ class SimFile:
             inode.write_stale(blocks)
 
     def write_again(self, data: Buffer, offset: int) -> None:
-        """See `DiskFile.write_again`."""
         inode = self._inode
         again = inode.hidden.intersection(_blocks(offset, len(data)))
         inode.hidden -= again
@@ -210,17 +203,14 @@ class SimFile:
         self.pwrite(data, offset)
 
     def size(self) -> int:
-        """See `DiskFile.size`."""
         self._check(None)
         return len(self._inode.data)
 
     def allocated(self) -> int:
-        """See `DiskFile.allocated`."""
         self._check(None)
         return self._inode.used()
 
     def truncate(self, size: int) -> None:
-        """See `DiskFile.truncate`."""
         self._check("write")
         inode = self._inode
         self._disk.take(max(0, size - len(inode.data)), self._name)
@@ -229,7 +219,6 @@ class SimFile:
         inode.cut(size)
 
     def punch(self, offset: int, length: int) -> None:
-        """See `DiskFile.punch`."""
         self._check("write")
         inode = self._inode
         length = min(length, len(inode.data) - offset)
@@ -241,7 +230,7 @@ class SimFile:
         inode.holes.update(range(-(-offset // BLOCK), (offset + length) // BLOCK))
 
     def fdatasync(self) -> None:
-        """See `DiskFile.fdatasync`; after an injected error the unsynced writes are doomed."""
+        """Sync the file; after an injected error, the unsynced writes may be lost."""
         self._check(None)
         try:
             self._disk.maybe_fail("sync", self._name)
@@ -251,15 +240,13 @@ class SimFile:
         self._inode.sync()
 
     def fileno(self) -> int:
-        """See `DiskFile.fileno`: there is none."""
         raise NotImplementedError("a simulated file has no descriptor")
 
     def close(self) -> None:
-        """See `DiskFile.close`."""
         self._generation = -1
 
 
-_Change = tuple[str, str, _Inode | None]  # name lost, name made, file
+_Change = tuple[str, str, _Inode | None]  # removed name, created name, file
 
 
 class SimDisk:
@@ -279,9 +266,9 @@ class SimDisk:
         self.sync_delay = sync_delay
         self.full = False
         self.generation = 0
-        self.inodes = 0  # change it to make the files copies of those that were there
+        self.inodes = 0  # change it to make the files look like copies
         self.syncs = 0  # tried so far, of files and directories
-        self.fail_sync = 0  # which of them is to fail (EIO), counted from 1
+        self.fail_sync = 0  # number of the sync that fails with EIO, counted from 1
         self._names: dict[str, _Inode] = {}
         self._durable: dict[str, _Inode] = {}
         self._pending: list[_Change] = []
@@ -293,7 +280,6 @@ class SimDisk:
     # -- faults
 
     def crash(self) -> None:
-        """Lose power: see the module's docstring."""
         random = self._random
         self.generation += 1
         ops = self._pending
@@ -309,14 +295,13 @@ class SimDisk:
             inode.crash(random)
 
     def kill(self) -> None:
-        """End the process, but not the machine: see the module's docstring."""
         self.generation += 1
         for inode in {id(i): i for i in self._names.values()}.values():
             if inode.stale and self._random.random() < 0.5:
                 inode.forget(self._random)
 
     def doom(self, inode: _Inode) -> None:
-        """The sync of a file failed; for the files."""
+        """Apply a failed sync to a file; called by `SimFile`."""
         inode.fail_sync(self._random)
 
     def flip(self, name: str, offset: int, bit: int = 0) -> None:
@@ -331,13 +316,13 @@ class SimDisk:
         self._faults.extend([(kind, name)] * count)
 
     def heal(self) -> None:
-        """Forget the faults that nobody has met yet."""
+        """Cancel the injected faults that have not occurred yet."""
         self._faults.clear()
         self.fail_sync = 0
         self.full = False
 
     def maybe_fail(self, kind: Kind, name: str) -> None:
-        """Raise the injected fault that is due, if any; for the files."""
+        """Raise the injected fault that is due, if any."""
         if kind == "sync":
             self.syncs += 1
             if self.syncs == self.fail_sync:
@@ -348,7 +333,7 @@ class SimDisk:
                 raise StoreFailed(f"{kind} {self.path(name)}: Input/output error")
 
     def take(self, growth: int, name: str) -> None:
-        """Account for bytes about to be written; for the files."""
+        """Raise `DiskFull` unless there is space for `growth` more bytes."""
         if growth and (self.full or (self.capacity < UNLIMITED and growth > self.usage()[1])):
             raise DiskFull(
                 f"write {growth} bytes to {self.path(name)}: No space left on device; "
@@ -364,7 +349,6 @@ class SimDisk:
         return inode
 
     def open(self, name: str, *, create: bool = False, truncate: bool = False) -> SimFile:
-        """See `Disk.open`."""
         if create and name not in self._names:
             parent = name.rpartition("/")[0]
             if parent not in self._dirs:
@@ -383,36 +367,31 @@ class SimDisk:
         self._pending.append((old, new, inode))
 
     def exists(self, name: str) -> bool:
-        """See `Disk.exists`."""
         return name in self._names or name in self._dirs
 
     def identity(self, name: str) -> bytes:
-        """See `Disk.identity`; a deep copy of the disk is an image, and keeps it."""
+        """Return a file's identity, which a deep copy of the disk keeps, as an image does."""
         return f"{self.inodes} {name}".encode()
 
     def listdir(self, name: str = "") -> list[str]:
-        """See `Disk.listdir`."""
         start = f"{name}/" if name else ""
         n = len(start)
         paths = [*self._names, *self._dirs]
         return sorted({p[n:].partition("/")[0] for p in paths if p.startswith(start)} - {""})
 
     def mkdir(self, name: str) -> None:
-        """See `Disk.mkdir`; durable on return."""
+        """Create a directory and its parents, durably at once."""
         parts = name.split("/")
         self._dirs.update("/".join(parts[: i + 1]) for i in range(len(parts)))
 
     def rename(self, old: str, new: str) -> None:
-        """See `Disk.rename`."""
         self._change(old, new, self._inode(old))
 
     def unlink(self, name: str) -> None:
-        """See `Disk.unlink`."""
         if name in self._names:
             self._change(name, "", None)
 
     def sync_dir(self, name: str = "") -> None:
-        """See `Disk.sync_dir`."""
         changes, self._pending = _split(self._pending, name)
         try:
             self.maybe_fail("sync", name)
@@ -427,7 +406,6 @@ class SimDisk:
             _rename(self._durable, *change)
 
     def write_atomic(self, name: str, data: bytes) -> None:
-        """See `Disk.write_atomic`."""
         temporary = f"{name}.tmp"
         file = self.open(temporary, create=True, truncate=True)
         file.append([data])
@@ -437,20 +415,18 @@ class SimDisk:
         self.sync_dir(name.rpartition("/")[0])
 
     def usage(self) -> tuple[int, int]:
-        """See `Disk.usage`."""
         used = sum(inode.used() for inode in self._names.values())
         return self.capacity, 0 if self.full else max(0, self.capacity - used)
 
     def read_only(self) -> bool:
-        """See `Disk.read_only`."""
         return False
 
     def path(self, name: str = "") -> str:
-        """See `Disk.path`: `sim:NUMBER/name`, which `dfs.disk.real.disk_at` finds again."""
+        """Return `sim:NUMBER/name`, which `dfs.disk.real.disk_at` resolves."""
         return f"{self._path}/{name}" if name else self._path
 
     async def run(self, fn: Callable[..., T], *args: Any) -> T:
-        """See `Disk.run`: inline, at a random moment of a random delay."""
+        """Run `fn` inline, at a random moment within a random delay."""
         generation = self.generation
         delay, part = self._random.random() * self.sync_delay, self._random.random()
         with trio.CancelScope(shield=True):
@@ -459,15 +435,14 @@ class SimDisk:
                 result = outcome.capture(fn, *args)
                 await trio.sleep(delay * (1 - part))
         if self.generation != generation:
-            await trio.sleep_forever()  # the process that asked is dead; it waits to be cancelled
+            await trio.sleep_forever()  # the calling process is dead; wait to be cancelled
         return result.unwrap()
 
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
-        """See `Disk.sync`: a sync takes its time here, always."""
+        """Sync, always with a delay."""
         await self.run(fdatasync)
 
     def sync_nowait(self, fdatasync: Callable[[], None]) -> bool:
-        """See `Disk.sync_nowait`."""
         if self.quick:
             fdatasync()
         return self.quick
@@ -485,7 +460,7 @@ def _parent(name: str) -> str:
 
 
 def _split(changes: list[_Change], directory: str) -> tuple[list[_Change], list[_Change]]:
-    """The changes of a directory, and those of others."""
+    """Split changes into those of a directory and the rest."""
     inside = [any(p and _parent(p) == directory for p in c[:2]) for c in changes]
     return (
         [c for c, here in zip(changes, inside, strict=True) if here],

@@ -25,7 +25,7 @@ class HostEnvironment(Protocol):
 
 
 def ended_by_disk(error: BaseException) -> bool:
-    """Whether nothing but a disk that failed is wrong: such a process is started again."""
+    """Whether all errors are disk failures, after which a process is restarted."""
     return all(isinstance(leaf, StoreFailed) for leaf in leaves(error))
 
 
@@ -44,11 +44,10 @@ class SimHost:
 
     @property
     def up(self) -> bool:
-        """Whether it runs."""
         return self.node is not None
 
     def make_env(self) -> tuple[Env, SimEndpoint]:
-        """The surroundings of a run that begins, and its endpoint."""
+        """Create the environment and the endpoint of a new process."""
         around = self._around
         self._scope = trio.CancelScope()
         self.endpoint = endpoint = around.network.endpoint(self.name)
@@ -56,12 +55,11 @@ class SimHost:
         return Env(around.clock, self.disk, endpoint, SimProcesses(random), random), endpoint
 
     def crash(self) -> None:
-        """Lose power."""
         self._end()
         self.disk.crash()
 
     def kill(self) -> None:
-        """The process ends, the machine does not."""
+        """Kill the process; the machine keeps its page cache."""
         self._end()
         self.disk.kill()
 

@@ -107,19 +107,17 @@ class SimNetwork:
         self._blocked: set[tuple[str, str]] = set()
         self._endpoints: dict[str, SimEndpoint] = {}
         self._listeners: dict[str, SimEndpoint] = {}
-        self._owners: dict[str, str] = {}  # address -> name of who served it last
+        self._owners: dict[str, str] = {}  # address -> name of its last server
         self._last: dict[tuple[str, str], float] = {}  # arrival of the newest ordered message
         self._ports = 0
         self._manager: Any = None
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Deliver messages until cancelled."""
         task_status.started()
         await self.timers.run()
 
     async def __aenter__(self) -> Self:
-        """Start delivering in a nursery of its own."""
         self._manager = trio.open_nursery()
         self._nursery = await self._manager.__aenter__()
         self._nursery.start_soon(self.timers.run)
@@ -138,7 +136,7 @@ class SimNetwork:
         return result
 
     def endpoint(self, name: str, *, clock: Clock | None = None) -> "SimEndpoint":
-        """Make the endpoint called `name`; one that has the name already is closed (a restart)."""
+        """Create the endpoint `name`; an existing one of that name is closed, as in a restart."""
         if name in self._endpoints:
             self._endpoints[name].close()
         self._endpoints[name] = made = SimEndpoint(self, name, clock or self.clock)
@@ -151,11 +149,10 @@ class SimNetwork:
         self._blocked.add((source, target))
 
     def unblock(self, source: str, target: str) -> None:
-        """Undo `block`."""
         self._blocked.discard((source, target))
 
     def partition(self, groups: Sequence[Iterable[str]]) -> None:
-        """Cut both directions between all groups; names in no group keep reaching everybody."""
+        """Cut both directions between all groups; endpoints in no group are unaffected."""
         sets = [list(g) for g in groups]
         for i, group in enumerate(sets):
             for other in sets[:i] + sets[i + 1 :]:
@@ -170,11 +167,9 @@ class SimNetwork:
         self._blocked.clear()
 
     def blocked(self, source: str, target: str) -> bool:
-        """Whether messages in this direction are swallowed now."""
         return (source, target) in self._blocked
 
     def statistics(self) -> dict[str, int]:
-        """Counts of messages by fate."""
         return dict(self.counts)
 
     # --------------------------------------------------------------------------------- delivery
@@ -185,7 +180,7 @@ class SimNetwork:
     def _post(
         self, source: "SimEndpoint", target: "SimEndpoint", label: str, fn: Any, *args: Any
     ) -> None:
-        """Send one message: `fn(*args)` runs at the target, never, once or twice."""
+        """Send one message: `fn(*args)` runs at the target zero, one or two times."""
         counts, random = self.counts, self.random
         counts["sent"] += 1
         copies = 1
@@ -227,7 +222,7 @@ class SimNetwork:
         fn(*args)
 
     def _forget(self, gone: "SimEndpoint") -> None:
-        """An endpoint crashed: unregister it and let some of its callers notice."""
+        """Unregister a crashed endpoint, and let some of its callers notice."""
         for address in [a for a, e in self._listeners.items() if e is gone]:
             del self._listeners[address]
         for other in self._endpoints.values():
@@ -257,20 +252,20 @@ class _Pending:
 class SimEndpoint:
     """One node's end of a `SimNetwork`; implements `dfs.env.Endpoint`."""
 
-    turns = False  # whether messages are handled in turns
+    turns = False  # whether `later` defers its callback
 
     def __init__(self, network: SimNetwork, name: str, clock: Clock) -> None:
         self.network = network
         self.name = name
         self.clock = clock
         self.closed = False
-        self.grants: Grants | None = None  # of the user that it stands for, if it is one
+        self.grants: Grants | None = None  # set if the endpoint stands for a user
         self._pending: dict[int, _Pending] = {}
         self._serial = 0
         self._services: dict[str, tuple[dict[str, Handler], trio.Nursery]] = {}
 
     def close(self) -> None:
-        """Crash: lose what is in flight, cancel the handlers, fail the own calls."""
+        """Crash: lose the messages in flight, cancel the handlers and fail the pending calls."""
         if self.closed:
             return
         self.closed = True
@@ -294,7 +289,6 @@ class SimEndpoint:
         priority: int = Priority.NORMAL,
         epoch: int = 0,
     ) -> tuple[Any, Buffer]:
-        """See `dfs.env.Rpc.call`."""
         task = trio.lowlevel.current_task()
 
         def wake(answer: tuple[Any, Buffer] | DfsError) -> None:
@@ -322,7 +316,6 @@ class SimEndpoint:
         priority: int = Priority.NORMAL,
         epoch: int = 0,
     ) -> None:
-        """See `dfs.env.Rpc.request`."""
         self._send(to, method, args, data, timeout, on_reply, priority, epoch)
 
     def cast(
@@ -335,7 +328,6 @@ class SimEndpoint:
         priority: int = Priority.HIGH,
         epoch: int = 0,
     ) -> None:
-        """See `dfs.env.Rpc.cast`."""
         meta, raw = _encode((method, args)), _joined(data)
         target = self.network._listeners.get(to)
         if target is not None and not self.closed:
@@ -346,7 +338,7 @@ class SimEndpoint:
             )  # fmt: skip
 
     def later(self, fn: Callable[[], None]) -> bool:
-        """See `dfs.env.Rpc.later`: messages arrive one by one here, so it is the next step."""
+        """Defer `fn` to the next step if `turns` is set; messages arrive one by one here."""
         if self.turns:
             trio.lowlevel.current_trio_token().run_sync_soon(fn)
         return self.turns
@@ -415,7 +407,7 @@ class SimEndpoint:
     async def serve(
         self, address: str, handlers: dict[str, Handler], *, started: Callable[[str], None]
     ) -> None:
-        """See `dfs.env.Endpoint.serve`; a port of 0 becomes a port that is free."""
+        """Serve until cancelled; port 0 selects a free port."""
         network = self.network
         if address.endswith(":0"):
             network._ports += 1
@@ -434,7 +426,7 @@ class SimEndpoint:
             if network._listeners.get(address) is self:
                 del network._listeners[address]
             self._services.pop(address, None)
-        await trio.Event().wait()  # crashed: dead until whoever runs the node cancels it
+        await trio.Event().wait()  # crashed: wait until the node's owner cancels it
 
     def _serve_one(
         self,

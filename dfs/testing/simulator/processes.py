@@ -26,7 +26,6 @@ class SimProcesses:
         self._faults += count
 
     async def run(self, function: str, *args: Any) -> Any:
-        """See `dfs.env.Processes.run`."""
         packed = pack(args)
         self.jobs += 1
         await trio.sleep(self._random.random() * self._delay)

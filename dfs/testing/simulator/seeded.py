@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 def run_seeded(fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
-    """`trio.run(fn, *args)`; virtual time jumps as soon as every task waits.
+    """Call `trio.run(fn, *args)` on a virtual clock that jumps whenever all tasks wait.
 
-    Uses trio's own switch for reproducible order of tasks, which its test-suite uses the same way.
+    The order of tasks is reproducible, through the switch that trio's own test suite uses.
     """
     trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]  # Final, but a switch
     trio._core._run._r = Random(seed)
@@ -25,9 +25,9 @@ def run_seeded(fn: Callable[..., Awaitable[T]], *args: Any, seed: int) -> T:
 def run_judged(
     fn: Callable[[], Awaitable[Any]], *, seed: int, name: str, wanted: tuple[type[Exception], ...]
 ) -> list[str]:
-    """Run a schedule; what was violated: the first of `wanted` in all that it raises, in words.
+    """Run a schedule, and return its first exception of a `wanted` type as a violation.
 
-    Anything else that it raises is raised here: it is a fault of the scenario.
+    If there is none, the exception is a bug in the scenario and is raised again.
     """
     try:
         run_seeded(fn, seed=seed)

@@ -19,7 +19,7 @@ def _only_sync(file: DiskFile, *_: Any) -> None:
 
 @contextmanager
 def trusting_cache(mutant: str | None = NAME) -> Iterator[None]:
-    """For the time of a run, if that is the mutant; see `dfs.disk.resync` for what is right."""
+    """Apply this mutant inside the block if it is selected; see `dfs.disk.resync`."""
     places: list[tuple[Any, str]] = [
         (wal, "resync"), (journallog, "resync"), (recovery, "resync_range"),
     ]  # fmt: skip

@@ -10,11 +10,10 @@ class DuringTransitions(Discard):
     """Discards data during a transition, although pushes or reads still need it."""
 
     def rule_complete(self, cluster: ClusterMap) -> bool:
-        """Always."""
         return True
 
     def foreign_now(self, cluster: ClusterMap, partition: int) -> bool:
-        """Judges by where homes are going."""
+        """Consider only the new replicas."""
         return self.sync.me not in cluster.replicas(METADATA, partition)
 
 
@@ -22,5 +21,5 @@ class OneHomeLacksIt(Discard):
     """Discards a blob as soon as most of its replicas have it."""
 
     def rule_everywhere(self, held: Sequence[bool]) -> bool:
-        """All but one are enough."""
+        """Accept one replica without the blob."""
         return sum(held) >= len(held) - 1

@@ -49,7 +49,6 @@ class Rows:
             raise Corrupt(f"rows in {first[:20]!r} .. {last[:20]!r} are lost")
 
     def get(self, key: bytes) -> bytes | None:
-        """See `Table.get`."""
         if self.lost:
             self._check(key, key)
         return self.rows.get(key)
@@ -57,7 +56,6 @@ class Rows:
     def scan(
         self, prefix: bytes, after: bytes = b"", limit: int = 1000
     ) -> list[tuple[bytes, bytes]]:
-        """See `Table.scan`."""
         keys = self._keys
         at = bisect_left(keys, prefix) if after < prefix else bisect_right(keys, after)
         found = []
@@ -72,7 +70,6 @@ class Rows:
         return found
 
     def apply(self, ops: Sequence[Op]) -> None:
-        """Apply a batch."""
         for key, value in ops:
             if value is None:
                 if self.rows.pop(key, None) is not None:
@@ -83,12 +80,12 @@ class Rows:
                 self.rows[key] = value
 
     def lose(self, first: bytes, last: bytes) -> None:
-        """Damage: what is in [first, last) is gone, and reads say so until it is accepted."""
+        """Lose the range [first, last); reads of it raise `Corrupt` until `accept` is called."""
         self.apply([(k, None) for k in self.rows if first <= k < last])
         self.lost.append((first, last, "damaged"))
 
     def accept(self, first: bytes, last: bytes) -> None:
-        """Let the part of the losses in [first, last) read as absence."""
+        """Accept the losses in [first, last), so that those rows read as absent."""
         self.lost = [
             (a, b, name)
             for start, end, name in self.lost
@@ -98,12 +95,12 @@ class Rows:
 
 
 def newest(register: bytes) -> int:
-    """Time of the newest write in an encoded register, us."""
+    """Return the time of the newest write in an encoded KV entry, in microseconds."""
     return versions.newest_hlc(versions.decode(register))
 
 
 def is_tombstone(register: bytes) -> bool:
-    """Whether an encoded register is deleted."""
+    """Whether an encoded KV entry is a tombstone."""
     return versions.is_tombstone(versions.decode(register))
 
 
@@ -153,10 +150,10 @@ class SyncNode:
             alive=alive,
         )
 
-    # -- registers
+    # -- KV entries
 
     def write(self, requests: Sequence[tuple[Any, ...]], now: int) -> list[Any]:
-        """Apply requests of registers as one durable batch; returns the replies."""
+        """Apply KV requests as one durable batch, and return the replies."""
         self.registers.follow(self.get_map())
         work = [(self.registers.map.epoch, request) for request in requests]
         ops, replies = self.registers.apply(now, work)
@@ -165,7 +162,7 @@ class SyncNode:
         return replies
 
     def put(self, row: bytes, value: bytes | None, now: int, context: bytes = b"") -> bytes:
-        """Mint a write here; returns the register."""
+        """Mint a write on this node, and return the entry."""
         (reply,) = self.write([(MINT, row, context, value)], now)
         if isinstance(reply, DfsError):
             raise reply
@@ -173,7 +170,7 @@ class SyncNode:
         return register
 
     def context(self, row: bytes) -> bytes:
-        """What a reader of this copy has seen."""
+        """Return the causal context of this node's copy."""
         found = self.store.get(row)
         return versions.encode_context(versions.decode(found)[0]) if found else b""
 
@@ -238,7 +235,7 @@ class SyncNode:
     def answer(
         self, method: str, sender: int, epoch: int, args: tuple[Any, ...], now: int
     ) -> Steps[tuple[Any, ...]]:
-        """The protocol that answers a call."""
+        """Return the protocol that answers a call."""
         if method == "hints.deliver":
             (items,) = args
             return self.hints.handle(sender, epoch, items, now)
@@ -247,19 +244,17 @@ class SyncNode:
         return self.sync.handle(method, sender, epoch, args, now)
 
     def total(self, row_or_partition: bytes | int, table: int = REGISTERS) -> int:
-        """The digest of a partition."""
         if isinstance(row_or_partition, bytes):
             row_or_partition = partition_of_row(table, row_or_partition)
         return self.digests.total(table, row_or_partition)
 
 
 def key_row(name: bytes) -> bytes:
-    """The row of a user's key."""
     return row_of(0, name)
 
 
 def row_in(partition: int, name: bytes) -> bytes:
-    """A row that is put into a partition at will; replicas only look at what the row says."""
+    """Build a row in a chosen partition; replicas do not check it against the key."""
     row = b"r" + partition.to_bytes(2, "big") + b"\0" + name
     assert len(row) > HEAD
     return row

@@ -96,7 +96,7 @@ class _NoDigest(PartitionDigests):
 
 
 def node_class(mutant: str) -> type[SyncNode]:
-    """The nodes of a mutant; "" = none."""
+    """Return the node class of a mutant, or the real one for ""."""
 
     class Node(SyncNode):
         digests_class = _NoDigest if mutant == "nodigest" else PartitionDigests
@@ -140,11 +140,11 @@ class SyncTrace:
         self.late: list[tuple[int, int, Call]] = []  # due, sender, message
 
     def homes(self) -> list[int]:
-        """Those that take writes now."""
+        """Return the nodes that currently accept writes."""
         return list(members(self.maps[self.stage], self.partition))
 
     def drive(self, number: int, steps: Steps[Any]) -> Any:
-        """Run a protocol; some of its messages get a twin that arrives much later."""
+        """Run a protocol; some of its messages are duplicated and arrive much later."""
         return drive(self.nodes, number, self._watched(number, steps), self.now, down=[*self.down])
 
     def _watched(self, number: int, steps: Steps[Any]) -> Steps[Any]:
@@ -165,7 +165,6 @@ class SyncTrace:
                 error = e
 
     def step(self) -> None:
-        """Something happens."""
         r = self.random
         event = r.choice(
             ("put", "put", "delete", "delete", "sleep", "down", "up", "exchange", "hints", "hints",
@@ -191,14 +190,14 @@ class SyncTrace:
             self.background(event, number)
 
     def day(self, number: int) -> None:
-        """Nothing but purging, for long enough."""
+        """Let enough time pass for a whole purge, and run both its phases."""
         for hours, event in ((26, "prepare"), (5, "purge")):
             self.now += hours * HOUR
             if number:
                 self.background(event, number)
 
     def background(self, event: str, number: int) -> None:
-        """A round of a worker."""
+        """Run a background worker once."""
         node = self.nodes[number]
         peer = self.random.choice([n for n in self.nodes if n != number])
         try:
@@ -219,14 +218,14 @@ class SyncTrace:
                     else:
                         self.drive(leader, tombstones.purge(self.now))
         except DfsError:
-            pass  # somebody is down or refuses, which is what this is about
+            pass  # expected: a node is down or refuses
 
     def _exchange_with(self, number: int, peer: int) -> bool:
         homes = self.homes()
         return peer in homes and (number in homes or self.mutant == "former")
 
     def write(self, event: str) -> None:
-        """A put or delete of a client that has read a quorum."""
+        """Run a put or delete of a client that has first read from a quorum."""
         row, r = self.random.choice(self.keys), self.random
         homes = [n for n in self.homes() if n not in self.down]
         cluster = self.maps[self.stage]
@@ -267,7 +266,7 @@ class SyncTrace:
         return all(len({n for n in (*reached, *later) if n in row}) >= 2 for row in sets)
 
     def change_homes(self) -> None:
-        """One step of the transition; the first one ends with all of A having pushed to B."""
+        """Advance the transition; phase 1 ends once all of A has pushed to B."""
         cluster = self.maps[self.stage]
         if self.stage == 3:
             return
@@ -284,7 +283,7 @@ class SyncTrace:
         self.stage += 1
 
     def arrive(self, until: int) -> None:
-        """Messages that were on their way for long."""
+        """Deliver the late messages that are due."""
         due = [x for x in self.late if x[0] <= until]
         self.late = [x for x in self.late if x[0] > until]
         for _, sender, call in due:
@@ -299,7 +298,7 @@ class SyncTrace:
                 continue
 
     def finish(self) -> None:
-        """Peace; raises `SyncViolation`."""
+        """End the faults, repair, purge and check; raise `SyncViolation`."""
         self.down.clear()
         for hours in (0, 25, 6, 70):
             self.now += hours * HOUR
@@ -320,7 +319,7 @@ class SyncTrace:
         self.check()
 
     def check(self) -> None:
-        """Compare the homes with what clients were told."""
+        """Compare the replicas with the acknowledged writes."""
         homes = self.homes()
         for row in self.keys:
             shown = [set(self.nodes[n].values(row)) for n in homes]
@@ -336,7 +335,7 @@ class SyncTrace:
 
 
 def play(seed: int, mutant: str = "", steps: int = 60) -> None:
-    """One trace; raises `SyncViolation`."""
+    """Run one trace; raise `SyncViolation`."""
     scenario = SyncTrace(seed, mutant)
     for _ in range(steps):
         scenario.step()
@@ -344,7 +343,6 @@ def play(seed: int, mutant: str = "", steps: int = 60) -> None:
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:
-    """Violations of the trace of a seed; empty is good."""
     try:
         play(seed, mutant or "")
     except SyncViolation as e:

@@ -28,13 +28,12 @@ def member(number: int, weight: float = 1.0) -> ClusterNode:
 
 @cache
 def first_map(size: int = 3) -> ClusterMap:
-    """Nodes 1..size."""
     return ClusterMap.create(bytes(16), [member(i) for i in range(1, size + 1)])
 
 
 @cache
 def transition() -> tuple[ClusterMap, ClusterMap, ClusterMap, ClusterMap]:
-    """Maps: three of four nodes have it all; both phases on the way to all four; the end."""
+    """Return the four maps of a transition from three nodes to four."""
     before = ClusterMap.create(bytes(16), [member(i, float(i < 4)) for i in range(1, 5)])
     moving = before.begin([member(i) for i in range(1, 5)])
     reading = moving.advance()
@@ -44,7 +43,7 @@ def transition() -> tuple[ClusterMap, ClusterMap, ClusterMap, ClusterMap]:
 def make(
     size: int = 3, cluster: ClusterMap | None = None
 ) -> tuple[dict[int, SyncNode], list[ClusterMap]]:
-    """Nodes, and a list whose only item is the map that all of them see."""
+    """Return nodes, and a list whose only item is the map that they all use."""
     holder = [cluster or first_map(size)]
     nodes = {i: SyncNode(i, lambda: holder[0]) for i in range(1, size + 1)}
     return nodes, holder
