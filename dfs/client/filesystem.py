@@ -22,7 +22,6 @@ import trio
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
 from dfs.base.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
-from dfs.client.capacity import ClusterWatch
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
@@ -72,7 +71,6 @@ class FileSystem:
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
     - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
-    - `cluster_watch`: lets writes wait while the garbage collector frees space in a full cluster.
     - `recorder`, `purge_after`: for crash recovery; see `ChangeRecorder` and `OrphanPurger.run`.
     """
 
@@ -87,14 +85,13 @@ class FileSystem:
         copy_writes: bool = True,
         hash_bits: int = items.HASH_BITS,
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
-        cluster_watch: ClusterWatch | None = None,
         recorder: ChangeRecorder | None = None,
         purge_after: trio.Event | None = None,
     ) -> None:
         self.session = session
         self.read_only = session.mode != "rw"
         self.loss: BaseException | None = None  # the last error that `shut_down` raised
-        self.quota = Quota(session.params, session, cluster_watch)
+        self.quota = Quota(session.params, session)
         self.namespace = Namespace(session.params["salt"], bits=hash_bits, quota=self.quota)
         self.handles = HandleTable()
         self.files = Files(

@@ -171,7 +171,6 @@ async def open_volume(
         if mode != "ro" if watch is None else watch:
             cluster_watch = await stack.enter_async_context(watching(cluster))
             options.setdefault("capacity", cluster_watch.capacity)
-            options["cluster_watch"] = cluster_watch
         info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
         clients: list[ChunkClient] = []  # both are created once the session is open
         factors: list[ReplicationFactor] = []
@@ -219,6 +218,8 @@ async def open_volume(
             if cluster_watch is not None:
                 cluster_watch.use_copies(factor)
         if cluster_watch is not None:
+            # COMPAT(0.2): no constructor argument, which a caller's own `make` would not accept.
+            fs.quota.use_cluster_watch(cluster_watch)
             await cluster_watch.tell_now(info.volume_id, fs.refuse)
         yield Volume(fs, clients[0])
 

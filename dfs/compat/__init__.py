@@ -60,6 +60,12 @@ class _StandIn(ModuleType):
         else:
             setattr(*_locate(self.__name__, name), value)
 
+    def __delattr__(self, name: str) -> None:
+        delattr(*_locate(self.__name__, name))
+
+    def __dir__(self) -> list[str]:
+        return [*vars(self), *self.__all__]
+
 
 class MovedModuleImporter:
     """The finder and loader for `moved.txt`.  The package `dfs` puts it into `sys.meta_path`."""

@@ -137,7 +137,7 @@ def _flag(name: str, text: str) -> bool:
 
 def _number(name: str, text: str) -> int:
     with contextlib.suppress(InvalidArgument):  # its message suggests `none`, which is not allowed
-        if 0 < (number := parse_number(text)) < 2**62:
+        if text.isascii() and 0 < (number := parse_number(text)) < 2**62:
             return number
     raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
 

@@ -6,11 +6,13 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import released
 from localcluster import LocalCluster
 
+import dfs
 from dfs.cli import runner
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -101,6 +103,10 @@ def test_a_moved_module_shares_its_state_and_can_be_run(monkeypatch):
 
     monkeypatch.setattr(committer, "ASK_AFTER", 99)
     assert (committer.ASK_AFTER, lease_holder.ASK_AFTER) == (99, 99)
+    with mock.patch("dfs.client.committer.ASK_AFTER", 7):
+        assert lease_holder.ASK_AFTER == 7
+    assert lease_holder.ASK_AFTER == 99
+    assert {"ASK_AFTER", "Committer"} <= set(dir(committer))
     # A running daemon of a release starts its job processes by this name.
     command = [sys.executable, "-m", "dfs.rpc.worker", str(os.getpid())]
     done = subprocess.run(command, input=b"", capture_output=True, check=False)
@@ -147,7 +153,7 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
     from dfs.client import chunkio
     from dfs.client.capacity import ClusterWatch
     from dfs.client.connect import ClusterRef, connect
-    from dfs.client.filesystem import open_filesystem
+    from dfs.client.filesystem import FileSystem, open_filesystem
     from dfs.client.paths import read_path, remove_tree, write_path
     from dfs.client.registry import open_volume_by_name
     from dfs.client.session import Session, open_session
@@ -173,6 +179,12 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
             assert session.name == "reader"
             assert session.homes.numbers() == Homes(c, volume).numbers()
         assert Homes(c, volume).no_quorum(3).startswith("no quorum")
+
+        def make(session, client, *, capacity):  # all that the second release passes
+            return FileSystem(session, client, capacity=capacity)
+
+        async with dfs.open_volume(c, "old", make=make) as opened:
+            await opened.write_bytes("made", b"x")
 
         told, watch = [], ClusterWatch(c)
         watch.tell(volume, lambda full, full_of_data: told.append((full, full_of_data)))

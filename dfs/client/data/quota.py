@@ -33,16 +33,17 @@ class Quota(VolumeLimits):
 
     __slots__ = ("_reserving", "_session", "_space_changed", "_watch")
 
-    def __init__(
-        self, params: dict[str, Any], session: Session, watch: ClusterWatch | None = None
-    ) -> None:
-        """`watch` tracks the cluster's free space. Without one, writes do not wait for space."""
+    def __init__(self, params: dict[str, Any], session: Session) -> None:
         super().__init__(params)
         self._session = session
-        self._watch = watch
+        self._watch: ClusterWatch | None = None
         self._space_changed = trio.Event()
         self._reserving: dict[int, OpenFile] = {}
         session.on_change(self._on_change)
+
+    def use_cluster_watch(self, watch: ClusterWatch) -> None:
+        """Let writes wait while the garbage collector frees space in a full cluster."""
+        self._watch = watch
 
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
         if keys is None or items.QUOTA_KEY in keys:

@@ -274,7 +274,8 @@ async def test_writes_wait_while_the_collector_makes_room():
 async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_room():
     home = new_home()
     looks = []
-    async with filesystem(home, cluster_watch=SimpleNamespace(look=lambda: looks.append(1))) as fs:
+    async with filesystem(home) as fs:
+        fs.quota.use_cluster_watch(SimpleNamespace(look=lambda: looks.append(1)))
         _, fh = await fs.create(1, b"a", 0o644)
         home.chunks.full = True
         async with trio.open_nursery() as nursery:
@@ -293,7 +294,8 @@ async def test_a_chunk_that_finds_no_room_is_told_though_some_seem_to_have_it():
     """A server is full, one is down, and the collector says that it makes room."""
     home = new_home()
     watch = SimpleNamespace(look=lambda: None)
-    async with filesystem(home, flush=False, cluster_watch=watch) as fs:
+    async with filesystem(home, flush=False) as fs:
+        fs.quota.use_cluster_watch(watch)
         _, fh = await fs.create(1, b"a", 0o644)
         fs.refuse("", "", coming=True)
         home.chunks.full = True
