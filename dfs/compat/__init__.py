@@ -1,8 +1,8 @@
 """Keeps the import paths of earlier releases working.
 
 `moved.txt` lists every released module that has moved or whose names have changed.  One import hook
-serves that list, so that no other module contains old names.  The hook imports the target of an old
-name only when a program asks for it.
+serves that list, so that no other module contains old names.  Nothing is imported before a program asks
+for it.
 """
 
 import importlib
@@ -41,30 +41,29 @@ def _locate(old: str, name: str) -> tuple[ModuleType, str]:
     return importlib.import_module(module), name
 
 
+def _public_names(old: str) -> list[str]:
+    """What `from old import *` imports.  The moved submodules of a package are left out."""
+    module, names = lookup(old)
+    found = (*vars(importlib.import_module(module)), *names)
+    return [name for name in found if name[0] != "_" and f"{old}.{name}" not in _TABLE]
+
+
 def _get(old: str, name: str) -> object:
     """The `__getattr__` of the released module `old`."""
     if name == "__all__":
-        module, names = lookup(old)
-        return [each for each in (*vars(sys.modules[module]), *names) if each[0] != "_"]
-    if name.startswith("__"):
+        return _public_names(old)
+    if name.startswith("__") or f"{old}.{name}" in _TABLE:  # Python then imports the submodule
         raise AttributeError(f"module {old!r} has no attribute {name!r}")
     return getattr(*_locate(old, name))
 
 
 class _StandIn(ModuleType):
-    """A moved module under its released name.  Setting an attribute sets it in today's module."""
+    """A moved module under its released name.  Setting an attribute also sets it in today's."""
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name.startswith("__") or isinstance(value, _StandIn):
-            super().__setattr__(name, value)
-        else:
+        super().__setattr__(name, value)
+        if not (name.startswith("__") or isinstance(value, _StandIn)):
             setattr(*_locate(self.__name__, name), value)
-
-    def __delattr__(self, name: str) -> None:
-        delattr(*_locate(self.__name__, name))
-
-    def __dir__(self) -> list[str]:
-        return [*vars(self), *self.__all__]
 
 
 class MovedModuleImporter:
@@ -92,8 +91,9 @@ class MovedModuleImporter:
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """Import the module that a stand-in stands for."""
-        importlib.import_module(lookup(module.__name__)[0])
+        """Fill a stand-in with the objects of today's modules."""
+        old = module.__name__
+        vars(module).update({name: _get(old, name) for name in _public_names(old)})
 
     def get_code(self, name: str) -> CodeType:
         """The code that `python -m` runs for a moved module.

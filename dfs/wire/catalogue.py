@@ -755,7 +755,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (),
             "(run, machine, socket, token)",
             "Describes the socket that passes file descriptors to readers on the same host. `machine` identifies the "
-            'host (`dfs.rpc.descriptors.machine`), and is b"" if there is no such socket. `socket` is its abstract '
+            'host (`dfs.rpc.descriptors.boot_id`), and is b"" if there is no such socket. `socket` is its abstract '
             "name, and `token` is the value that a reader must present.",
         ),
         "chunk.locate": RpcMethod(

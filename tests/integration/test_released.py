@@ -97,6 +97,13 @@ def test_every_entry_of_the_table_of_moved_names_resolves():
             assert not released.missing_names(f"module {old} {names}")
 
 
+def test_a_module_of_a_moved_package_has_its_released_names():
+    from dfs.metadata.leader.core import LeaderCore  # noqa: I001 - today's package is loaded first
+    from dfs.metadata.home import core
+
+    assert core.HomeCore is LeaderCore
+
+
 def test_a_moved_module_shares_its_state_and_can_be_run(monkeypatch):
     from dfs.client import committer  # a moved module
     from dfs.client.session import lease_holder
