@@ -1,13 +1,12 @@
 """Keeps the import paths of earlier releases working.
 
 `moved.txt` lists every released module that has moved or whose names have changed.  One import hook
-serves that list, so that no other module contains old names.  Nothing is imported before a program asks
-for it.
+serves that list, so that no other module contains old names.  Nothing is imported before a
+program asks for it.
 """
 
 import importlib
 import os
-import sys
 from collections.abc import Sequence
 from functools import partial
 from importlib.machinery import ModuleSpec, PathFinder
