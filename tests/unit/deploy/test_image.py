@@ -85,9 +85,8 @@ def test_every_module_is_in_the_wheel(image):
     modules = sorted(
         ".".join(p.with_suffix("").parts).removesuffix(".__init__")
         for p in everything
-        if p.name != "__main__.py"
-        and p.parent.name != "launchers"
-        and not p.name.startswith("contract")  # tests
+        # The contracts are tests, and need pytest.
+        if p.name != "__main__.py" and p.parent.name not in ("launchers", "contracts")
     )
     run(image / "python", "-P", "-c", "import " + ", ".join(modules))
 
