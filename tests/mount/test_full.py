@@ -50,20 +50,18 @@ class SmallDisks:
         """Leave so many bytes free on the disks of a role."""
         for (node, which), where in self.disks.items():
             if which == role and node in (nodes or self.cluster.nodes):
-                wait_until(lambda at=where: self._filled(at, room), 10, f"{where} is filled")
+                self._fill(where, room)
 
-    def _filled(self, where, room):
-        s = os.statvfs(where)
-        fd = os.open(where / "ballast", os.O_CREAT | os.O_WRONLY)
-        try:
-            os.posix_fallocate(fd, 0, s.f_bavail * s.f_frsize - room)
-        except OSError as e:
-            if e.errno != errno.ENOSPC:  # the node took some since we looked
-                raise
-            return False
-        finally:
-            os.close(fd)
-        return True
+    def _fill(self, where, room):
+        """Grow the ballast in small steps, because the node may take space at the same time."""
+        with open(where / "ballast", "ab") as ballast:
+            fd = ballast.fileno()
+            while (excess := (s := os.statvfs(where)).f_bavail * s.f_frsize - room) > 0:
+                try:
+                    os.posix_fallocate(fd, os.fstat(fd).st_size, min(excess, 4 * MIB))
+                except OSError as e:
+                    if e.errno != errno.ENOSPC:
+                        raise
 
     def leave(self):
         """Take what was filled away."""
