@@ -66,5 +66,5 @@ VIOLATED = {
 def test_a_broken_rule_shows(mutant):
     assert mutant in MUTANTS
     (invariant,) = (name for name, mutants in VIOLATED.items() if mutant in mutants)
-    with violates(f"ViolationError: {invariant}: "):
+    with violates(f"KvViolation: {invariant}: "):
         SCHEDULES[mutant](mutant)
