@@ -34,7 +34,7 @@ def test_large_buffers_are_kept_for_reuse():
 
 HOLES = """
 from pathlib import Path
-from dfs.system.allocator import give_back, tune_allocator
+from dfs.system.allocator import trim_heap, tune_allocator
 assert tune_allocator()
 def resident():
     return int(Path("/proc/self/statm").read_text().split()[1]) * 4096
@@ -42,7 +42,7 @@ made = [bytes(4000 + n % 100) for n in range(40_000)]
 full = resident()
 made = made[::40]
 kept = resident()
-given = give_back()
+given = trim_heap()
 print(given, full >> 20, kept >> 20, resident() >> 20)
 """
 

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(
 
 def of(program):
     """What a new process prints."""
-    program = f"from dfs import timeslice as t; {program}"
+    program = f"from dfs.system import timeslice as t; {program}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     return done.stdout.split()
 
