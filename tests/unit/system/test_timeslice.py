@@ -40,10 +40,15 @@ async def test_a_worker_process_does_not_have_the_wish_of_its_daemon():
 
 
 def test_a_wish_holds_for_threads_and_children_until_it_is_taken_back():
-    shown = "import threading; x = threading.Thread(target=lambda: print(t.wished())); x.start()"
-    assert of(f"assert t.wish(t.SHORT); {shown}") == [b"%d" % timeslice.SHORT]
-    before, after = of("import os; print(os.nice(3)); t.wish(t.SHORT); print(os.nice(0))")
+    shown = (
+        "import threading; x = threading.Thread(target=lambda: print(t.get_timeslice())); x.start()"
+    )
+    assert of(f"assert t.set_timeslice(t.SHORT); {shown}") == [b"%d" % timeslice.SHORT]
+    before, after = of("import os; print(os.nice(3)); t.set_timeslice(t.SHORT); print(os.nice(0))")
     assert before == after
-    usual = of("print(t.wished())")
+    usual = of("print(t.get_timeslice())")
     assert usual != [b"%d" % timeslice.SHORT]
-    assert of("t.wish(t.SHORT); t.wish(t.USUAL); print(t.wished())") == usual
+    assert (
+        of("t.set_timeslice(t.SHORT); t.set_timeslice(t.DEFAULT); print(t.get_timeslice())")
+        == usual
+    )
