@@ -138,6 +138,7 @@ class ChunkNode:
             "ping": self._ping,
             "map.get": self._get_map,
             "node.status": self._get_status,
+            "node.space": self._get_space,
             **self.chunk_handlers.table(),
             **self.short_circuit.handlers(),
             **self.cycles.handlers(),
@@ -220,6 +221,9 @@ class ChunkNode:
 
     def _get_status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (status_for(ctx.grants, self.status()),), b""
+
+    def _get_space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return (status_for(ctx.grants, self._status.space()),), b""
 
     async def _gossip_while_writable(self, presence: ChunkPresence) -> None:
         """Leave the gossip when the disk fails, so that the cluster treats this server as dead.

@@ -41,9 +41,20 @@ class ChunkserverStatus:
         """Count the chunks that this server has yet to hand over or to pull."""
         return self.hand_over.foreign() + self.catch_up.waiting
 
+    def space(self) -> dict[str, Any]:
+        """Return the fields of `node.space`."""
+        total, free = self.env.disk.usage()
+        return {
+            "disk_total": total,
+            "disk_free": free,
+            "disk_level": self.store.disk_watch.level().label,
+            "disk_room": self.store.disk_watch.room(),
+            "disk_path": self.env.disk.path(),
+            "used": self.store.index.stored_bytes,
+        }
+
     def fields(self, metrics_address: str) -> dict[str, Any]:
         """Return the fields of `node.status`."""
-        total, free = self.env.disk.usage()
         node_map = self.peers.map()
         store = self.store
         errors = [*(Counter(store.recovery.errors) + self.repair.errors).items()]
@@ -64,13 +75,8 @@ class ChunkserverStatus:
             "version": VERSION,
             "commit": COMMIT,
             "uptime": self.env.clock.monotonic() - self.started,
-            "disk_total": total,
-            "disk_free": free,
-            "disk_level": store.disk_watch.level().label,
-            "disk_room": store.disk_watch.room(),
-            "disk_path": self.env.disk.path(),
+            **self.space(),
             "lenient": credential_rollout.is_lenient(self.env.rpc),
-            "used": store.index.stored_bytes,
             "errors": tuple(errors),
             "unhealthy": str(self.health),
             "metrics": metrics_address,

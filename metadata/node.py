@@ -54,7 +54,7 @@ from dfs.version import VERSION
 
 # Served before a majority has recorded this start, because the other nodes may still have to join.
 EARLY = (
-    "ping", "map.get", "node.status", "node.boot", "node.lineage",
+    "ping", "map.get", "node.status", "node.space", "node.boot", "node.lineage",
     "auth.authority", "auth.invite", "auth.join",
 )  # fmt: skip
 LEAST_RESERVE = 8 << 20  # bytes
@@ -163,6 +163,7 @@ class MetadataNode:
             "ping": self._ping,
             "map.get": self._map_get,
             "node.status": self._status,
+            "node.space": self._space,
             "node.lsm": self._lsm,
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(env.disk, env.rpc),
@@ -349,8 +350,25 @@ class MetadataNode:
             return isinstance(e, DiskFull)
         return False
 
-    def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def _space_fields(self) -> dict[str, Any]:
+        """The fields of `node.space`. Every mount polls them, so none may visit all volumes."""
         total, free = self._env.disk.usage()
+        return {
+            "disk_total": total,
+            "disk_free": free,
+            "disk_level": self._disk_watch.level().label,
+            "disk_room": self._disk_watch.room(),
+            "disk_path": self._env.disk.path(),
+            "journals_full": self._journals_full(),
+            "gives_back": self.collector.can_free_space,
+            "searched": self.collector.searched,
+            "reclaimable": self.collector.reclaimable,
+        }
+
+    def _space(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        return (status_for(ctx.grants, self._space_fields()),), b""
+
+    def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         node_map = self._get_map()
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
         errors += [(f"table {name} is quarantined", 1) for name in self.store.quarantined]
@@ -370,21 +388,13 @@ class MetadataNode:
             "commit": COMMIT,
             "uptime": self._env.clock.monotonic() - self._started,
             "time_ns": self._env.clock.time_ns(),
-            "disk_total": total,
-            "disk_free": free,
+            **self._space_fields(),
             "used": used,
             "errors": tuple(errors),
             "unhealthy": str(self.health),
             "workers": lines(self.workers),
             "metrics": self.metrics_address,
-            "disk_level": self._disk_watch.level().label,
             "forks": tuple(map(tuple, self.journals.forks.open())),
-            "journals_full": self._journals_full(),
-            "gives_back": self.collector.can_free_space,
-            "searched": self.collector.searched,
-            "reclaimable": self.collector.reclaimable,
-            "disk_room": self._disk_watch.room(),
-            "disk_path": self._env.disk.path(),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
             "store": statistics,

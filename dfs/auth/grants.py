@@ -25,6 +25,7 @@ _UNRESTRICTED = frozenset(
         "ping",
         "map.get",
         "node.status",
+        "node.space",
         "gc.wanted",
         "auth.volumes",
         "blob.get",

@@ -16,6 +16,7 @@ import contextlib
 import inspect
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Any, Protocol
 
 import trio
@@ -25,7 +26,7 @@ from dfs.client.connect import Cluster
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.env import Priority
-from dfs.errors import DfsError
+from dfs.errors import DfsError, UnknownMethod
 from dfs.rpc.hedging import all_answers
 from dfs.rpc.latency import latencies_of
 
@@ -38,7 +39,7 @@ SELDOM = 4  # while nodes are slow, the first two intervals grow by up to this f
 TIMEOUT = 5.0
 STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they can write
 LOOK_PATIENCE = 0.5  # seconds that `tell_now` waits for the first poll
-# Fields of `node.status`: whether the node's garbage collector is freeing space (None: it runs on
+# Fields of `node.space`: whether the node's garbage collector is freeing space (None: it runs on
 # another node), and (GC cycles started, the last cycle that found nothing).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
 ENOUGH = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
@@ -51,7 +52,7 @@ class Refuse(Protocol):
         """`coming`: the garbage collector is freeing space."""
 
 
-Statuses = dict[tuple[str, int], dict[str, Any]]  # (role, node number) -> `node.status`
+Statuses = dict[tuple[str, int], dict[str, Any]]  # (role, node number) -> `node.space`
 
 
 def _accepting_coming(refuse: Callable[..., None]) -> Refuse:
@@ -185,7 +186,7 @@ class ClusterWatch:
 
     async def _poll(self, known: ClusterMap, node: ClusterNode, role: str, found: Statuses) -> None:
         if node.chunk_addr if role == CHUNK else node.metadata_addr:
-            await _fetch_status(self._cluster, known, node, role, found, TIMEOUT)
+            await _fetch_space(self._cluster, known, node, role, found, TIMEOUT)
 
     def _update_refusal(self, known: ClusterMap) -> None:
         """Decide whether the volume may grow, and notify the subscriber of a change."""
@@ -256,7 +257,7 @@ class ClusterWatch:
         )
 
 
-async def _fetch_status(
+async def _fetch_space(
     cluster: Cluster,
     known: ClusterMap,
     node: ClusterNode,
@@ -264,13 +265,14 @@ async def _fetch_status(
     found: Statuses,
     timeout: float,
 ) -> None:
+    """Put a server's report of its free space into `found` if it replies."""
+    address = known.address(role, node.number)
+    ask = partial(cluster.rpc.call, address, timeout=timeout, priority=Priority.BACKGROUND)
     try:
-        (status,), _ = await cluster.rpc.call(
-            known.address(role, node.number),
-            "node.status",
-            timeout=timeout,
-            priority=Priority.BACKGROUND,
-        )
+        try:
+            (status,), _ = await ask("node.space")
+        except UnknownMethod:  # COMPAT(0.2): its daemons have these fields only in `node.status`.
+            (status,), _ = await ask("node.status")
     except DfsError as e:
         log.debug("node %s did not report its free space: %s", node.name, e)
     else:
@@ -301,7 +303,7 @@ async def stalled_by_disks(cluster: Cluster, volume: bytes) -> str:
         for number in replicas:
             timeout = latencies.of(known.address(METADATA, number)).stretch(STALL_TIMEOUT)
             nursery.start_soon(
-                _fetch_status, cluster, known, known.node(number), METADATA, found, timeout
+                _fetch_space, cluster, known, known.node(number), METADATA, found, timeout
             )
     full = [n for n in replicas if found.get((METADATA, n), {}).get("journals_full")]
     if len(replicas) - len(full) > len(replicas) // 2:

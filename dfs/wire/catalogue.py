@@ -116,6 +116,17 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "server), to_move (misplaced chunks), single (misplaced chunks with replication factor 1, which would be "
             "lost with this server) and incomplete (incoming partitions that still lack chunks).",
         ),
+        "node.space": RpcMethod(
+            ANYBODY,
+            (),
+            "({name: value},)",
+            "Returns only the fields of `node.status` that describe free space. Every mount polls this method, so "
+            "the size and cost of the reply do not depend on the number of volumes. Older daemons reply with "
+            "UnknownMethod.\n"
+            "All daemons return disk_total, disk_free, disk_room, disk_level and disk_path. Chunkservers add used. "
+            "Metadata nodes add journals_full, and the garbage collector's gives_back, searched and reclaimable; see "
+            "`dfs.client.capacity`.",
+        ),
         "node.workers": RpcMethod(
             ANYBODY,
             (),

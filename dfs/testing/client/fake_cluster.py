@@ -178,7 +178,8 @@ class FakeLeader:
             v.delegate(0, v.holder)
 
     def status(self, number: int) -> tuple[dict[str, Any]]:
-        self.calls["node.status"] = self.calls.get("node.status", 0) + 1
+        """`node.space` of a node."""
+        self.calls["node.space"] = self.calls.get("node.space", 0) + 1
         return ({"journals_full": number in self.full, "disk_path": f"/disk{number}"},)
 
     async def handle(self, method: str, args: tuple[Any, ...]) -> Any:
@@ -434,7 +435,7 @@ class FakeRpc:
         with trio.move_on_after(timeout):
             await trio.sleep(self.home.latency + self.delay)
             self._maybe_break(to, self.lose_request)
-            if method == "node.status":
+            if method == "node.space":
                 return self.home.status(int(to.rsplit(":", 1)[1])), b""
             result = unpack(pack(await self.home.handle(method, unpack(pack(args)))))
             self._maybe_break(to, self.lose_answer)

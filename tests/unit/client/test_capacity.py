@@ -71,7 +71,7 @@ class Nodes:
         if method == "gc.wanted":
             self.wanted.append(to)
             return (), b""
-        assert method == "node.status"
+        assert method == "node.space"
         return (self.status[to],), b""
 
 

@@ -221,13 +221,13 @@ async def dirty_without_create(fs):
 async def test_nobody_looks_for_a_reason_while_commits_are_answered():
     home = delegating()
     async with holder(home) as fs:
-        before = home.calls.get("node.status", 0)
+        before = home.calls.get("node.space", 0)
         for i in range(20):
             await write_file(fs, ROOT_INO, b"f%d" % i, b"x")
             await fs.session.commit_pending()
             await trio.sleep(stall.STALLED / 3)
         await trio.sleep(60)
-        assert home.calls.get("node.status", 0) == before
+        assert home.calls.get("node.space", 0) == before
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
