@@ -135,6 +135,11 @@ class JournalHandle:
         """Whether this node leads, as far as it knows. `confirm` proves it."""
         return self.replica.is_leader and not self._deleted
 
+    @property
+    def handed_over(self) -> bool:
+        """Whether `hand_over` has nothing to announce until another entry is chosen."""
+        return self.replica.learner.handed_over
+
     def entries(self, after: int, limit_bytes: int = READ_BYTES) -> list[tuple[int, bytes]]:
         """Return chosen entries after `after` in order, at least one if there is any.
 

@@ -71,6 +71,7 @@ class JournalHost:
         self.failed: StoreFailed | None = None
         self.deleted: Collection[bytes] = ()  # deleted volumes whose journals are removed
         self._forget_listeners: list[Callable[[bytes], None]] = []
+        self._change_listeners: list[Callable[[bytes], None]] = []
         self._get_map = get_map
         self._map: ClusterMap | None = None
         self._addresses: dict[int, str] = {}
@@ -103,6 +104,13 @@ class JournalHost:
         if journal.replica.state.blank:
             journal.genesis_entry(entry)
         return journal
+
+    def after_change(self, listener: Callable[[bytes], None]) -> None:
+        """Call `listener(volume)` for each chosen entry or snapshot, except in the map journal.
+
+        This includes the first entry of a new journal, and every change of its members.
+        """
+        self._change_listeners.append(listener)
 
     def before_forget(self, listener: Callable[[bytes], None]) -> None:
         """Call `listener(volume)` just before `forget` removes a journal."""
@@ -215,7 +223,7 @@ class JournalHost:
         self._states = None
         for text in self.log.cut:
             self.report(text)
-        self._journals = {v: self.journal_class(self, v, s) for v, s in states.items()}
+        self._journals = {v: self._make_journal(v, s) for v, s in states.items()}
         self.deleted = self.log.deleted.keys()
         self._running = True
         self.active.update(self._journals.values())
@@ -390,7 +398,17 @@ class JournalHost:
         return self.number in current.volume_replicas(volume)
 
     def _blank(self, volume: bytes) -> JournalHandle:
-        journal = self._journals[volume] = self.journal_class(self, volume, RecoveredState())
+        journal = self._journals[volume] = self._make_journal(volume, RecoveredState())
+        return journal
+
+    def _make_journal(self, volume: bytes, state: RecoveredState) -> JournalHandle:
+        def changed(*_: object) -> None:
+            for listener in self._change_listeners:
+                listener(volume)
+
+        journal = self.journal_class(self, volume, state)
+        if volume != MAP_JOURNAL:
+            journal.subscribe(changed, changed)
         return journal
 
     async def _on_genesis(

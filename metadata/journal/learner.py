@@ -199,6 +199,11 @@ class Learner:
             if idle:
                 self.inform(sorted(self.uninformed))
 
+    @property
+    def handed_over(self) -> bool:
+        """On a former member, whether all members have acknowledged the last chosen entry."""
+        return self.handed == self.state.chosen and not self.uninformed
+
     def hand_over(self) -> None:
         """On a former member, announce the last chosen entry until all members acknowledge it."""
         state = self.state

@@ -5,6 +5,7 @@ records the new root in the journal.
 """
 
 import logging
+from math import inf
 
 import trio
 
@@ -52,24 +53,29 @@ class Checkpointer:
             return
         if term.core.deletion is None and term.core.sessions:
             self._in_use_at = now
-        if not self._building and self._due(term.core, now):
+        if not self._building and now >= self.next_tick():
             self._building = True
             self._nursery.start_soon(self._checkpoint, term)
 
-    def _due(self, core: LeaderCore, now: float) -> bool:
+    def next_tick(self) -> float:
+        """The monotonic time at which a checkpoint is due, or `inf`.
+
+        Only a chosen entry or a new term can bring that time forward.
+        """
         replica, tail = self._replica, self._replica.tail
-        if not tail.uncovered or now < self._throttle.retry_at:
-            return False
-        return (
+        if replica.term is None or not tail.uncovered:
+            return inf
+        core = replica.term.core
+        if (
             core.marked > core.covered
-            or now - replica.checkpoint_at >= CHECKPOINT_AGE
             or tail.uncovered_bytes >= checkpoint_bytes(core)
             or core.window_names > WINDOW_NAMES
-            or (
-                now - max(self._in_use_at, replica.control_entry_at) >= REST_AFTER
-                and tail.uncovered_bytes >= REST_BYTES
-            )
-        )
+        ):
+            return self._throttle.retry_at
+        at = replica.checkpoint_at + CHECKPOINT_AGE
+        if tail.uncovered_bytes >= REST_BYTES:
+            at = min(at, max(self._in_use_at, replica.control_entry_at) + REST_AFTER)
+        return max(at, self._throttle.retry_at)
 
     async def _next_entries(self, core: LeaderCore) -> tuple[int, int, list[bytes]]:
         """Read the entries for the next checkpoint: (last seq, total bytes, DATA entries).

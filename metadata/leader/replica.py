@@ -5,6 +5,7 @@ answers its requests within that call, so no other task ever sees the core behin
 """
 
 import logging
+from collections.abc import Callable
 
 import trio
 
@@ -53,8 +54,12 @@ class VolumeReplica:
         nursery: trio.Nursery,
         seal: Seal,
         quorum: Latency,
+        on_term_began: Callable[[], None],
     ) -> None:
-        """Subscribe to the journal. `number` is this node's; for `quorum` see `LeaderTerm`."""
+        """Subscribe to the journal. `number` is this node's; for `quorum` see `LeaderTerm`.
+
+        `on_term_began` is called after each take-over, which need not add an entry to the journal.
+        """
         self.volume = volume
         self.journal = journal
         self.number = number
@@ -67,6 +72,7 @@ class VolumeReplica:
         self._nursery = nursery
         self._seal = seal
         self._quorum = quorum
+        self._on_term_began = on_term_began
         self._watchers: dict[AnswerWaiter, SessionId] = {}
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
@@ -215,6 +221,7 @@ class VolumeReplica:
                 )
                 self.take_overs += 1
                 self.checkpoint_at = self.control_entry_at = self._clock.monotonic()
+                self._on_term_began()
         except DfsError as e:
             attempt.error = e
             if isinstance(e, NoQuorum):  # the others may be slow: give the next attempt more time

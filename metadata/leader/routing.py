@@ -41,6 +41,7 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.deletion import answer_for_deleted
@@ -140,6 +141,7 @@ class VolumeDispatcher:
         self._usage_reader = UsageReader(blobs)
         self._services: dict[bytes, VolumeService] = {}
         self._routes: dict[bytes, _Route] = {}
+        self._ticks = VolumeSchedule(journals)
         self._nursery: trio.Nursery | None = None
         self._closed: dict[bytes, DeleteOnlyVolume] = {}  # delete-only volumes
         self.forwarded = 0
@@ -151,10 +153,12 @@ class VolumeDispatcher:
             self._nursery = nursery
             task_status.started()
             while True:
-                for volume in self._journals.volumes():
+                for volume in self._ticks.take_due(self._env.clock.monotonic()):
+                    # Every replica needs its service, which trims the journal after checkpoints.
                     service = self._find(volume)
                     if service is not None:
                         service.tick(self._env.clock.monotonic())
+                        self._ticks.visit_at(volume, service.next_tick())
                 await trio.sleep(TICK)
 
     def handlers(self) -> dict[str, Handler]:
@@ -539,8 +543,9 @@ class VolumeDispatcher:
             if self._nursery is None:
                 raise OwnershipLost(f"node {self._number} is still starting")
             clock, nursery = self._env.clock, self._nursery
+            tick_soon = partial(self._ticks.visit_soon, volume)
             replica = VolumeReplica(
-                volume, journal, self._number, clock, nursery, self._seal, self.quorum
+                volume, journal, self._number, clock, nursery, self._seal, self.quorum, tick_soon
             )
             checkpoints = Checkpointer(replica, clock, nursery, self._builder)
             service = VolumeService(replica, checkpoints, clock, nursery)

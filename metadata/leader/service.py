@@ -491,6 +491,11 @@ class VolumeService:
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)
 
+    def next_tick(self) -> float:
+        """When `tick` may next have work, unless an entry is chosen or a term begins before."""
+        term, at = self.replica.term, self._checkpoints.next_tick()
+        return min(at, self._expiry_check_at) if term is not None and term.core.sessions else at
+
     async def _expire(self, term: LeaderTerm) -> None:
         sids = _expired(term, self._clock.monotonic())
         if term.ended or not sids:

@@ -7,6 +7,9 @@ otherwise be unavailable until they arrive.
 
 A former member announces its last entry until all new members acknowledge it, and redirects clients
 to them. `progress` reports this node's journals during a transition.
+
+A new map makes the task check all volumes. Otherwise it checks only those whose journal has changed
+or whose move is unfinished (`VolumeSchedule`).
 """
 
 import logging
@@ -20,6 +23,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
 from dfs.errors import ConfigError, DfsError
 from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.rpc.mapkeeper import MapKeeper
 
@@ -59,30 +63,36 @@ class JournalMoves:
 
     async def run(self) -> None:
         """Move volumes until cancelled."""
+        schedule, seen = VolumeSchedule(self._journals), self._keeper().epoch
         async with trio.open_nursery() as nursery:
             while True:
-                seen = self._keeper().epoch
-                self._look(nursery)
+                if self._keeper().epoch != seen:
+                    seen = self._keeper().epoch
+                    schedule.visit_all()
+                self._look(nursery, schedule)
                 with trio.move_on_after(LOOK):
                     await self._keeper.wait_for(seen + 1)
 
-    def _look(self, nursery: trio.Nursery) -> None:
+    def _look(self, nursery: trio.Nursery, schedule: VolumeSchedule) -> None:
         now = self._env.clock.monotonic()
         current = self._keeper()
         telling = now >= self._handed + HAND_OVER
         if telling:
             self._handed = now
         wrong: dict[bytes, float] = {}
-        for volume in self._journals.volumes():
+        for volume in schedule.take_due(now):
             journal = self._journals.get(volume)
             if journal is None:
                 continue
             if self._number not in journal.members:
                 if telling:
                     journal.hand_over()
+                if not journal.handed_over:
+                    schedule.visit_soon(volume)
                 continue
             if set(journal.members) == set(current.volume_replicas(volume)):
                 continue
+            schedule.visit_soon(volume)
             since = wrong[volume] = self._since.get(volume, now)
             rank = journal.members.index(self._number)
             mine = journal.is_leader or now - since > LEADER_TIMEOUT * (1 + rank)

@@ -1,16 +1,25 @@
 """The regular work of mounts and nodes does not grow with the number of volumes."""
 
+import contextlib
 from collections import Counter
 from random import Random
 
 import pytest
 import trio
 
+from dfs.base.clock import SystemClock
 from dfs.base.codec import pack
 from dfs.client.capacity import SPACE_INTERVAL, ClusterWatch, stalled_by_disks, watching
 from dfs.client.registry import open_registry
-from dfs.errors import UnknownMethod
+from dfs.errors import NoQuorum, UnknownMethod
+from dfs.metadata.journal import schedule
+from dfs.metadata.leader import checkpointer, service
+from dfs.testing.clusters.changing_cluster import MapCluster, member
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.network import SimNetwork
+from tests.unit.metadata.leader import test_routing as routing
+
+VOLUMES = [bytes([n]) * 16 for n in range(1, 9)]
 
 
 async def add_volumes(world, numbers, **params):
@@ -62,3 +71,105 @@ async def test_daemons_of_both_releases_report_their_free_space(unknown):
         rooms = [node.status()["disk_room"] for node in world.nodes("chunk")]
         assert watch.capacity()[1] == sum(rooms) // 3 > 0
         assert set(sizes) == {"node.status" if unknown else "node.space"}
+
+
+@pytest.fixture
+def no_full_scans(monkeypatch):
+    """Disable the safety net, which would hide a missing request for a visit."""
+    monkeypatch.setattr(schedule, "FULL_SCAN", 1e9)
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_volumes():
+    async with SimNetwork(Random(1), SystemClock()) as network, trio.open_nursery() as nursery:
+        cluster, operator = MapCluster(1, network, nursery), network.endpoint("operator")
+        await cluster.start()
+        for volume in VOLUMES:
+            await cluster.create(volume, operator)
+            await operator.call(cluster.machines[1].address, "vol.sync", (volume,), timeout=10)
+        await trio.sleep(2)
+        yield cluster, operator
+        nursery.cancel_scope.cancel()
+
+
+async def count_visits(cluster, seconds):
+    """Count how often the nodes look up the journal of one of `VOLUMES` or tick its service."""
+    counts = Counter()
+
+    def counting(name, function, volume_of):
+        def counted(*args):
+            counts[name] += volume_of(*args) in VOLUMES
+            return function(*args)
+
+        return counted
+
+    with pytest.MonkeyPatch.context() as patch:
+        for machine in cluster.live():
+            journals = machine.node.journals
+            patch.setattr(journals, "get", counting("lookups", journals.get, lambda v: v))
+        tick = counting("ticks", service.VolumeService.tick, lambda s, _: s.replica.volume)
+        patch.setattr(service.VolumeService, "tick", tick)
+        await trio.sleep(seconds)
+    return counts["lookups"], counts["ticks"]
+
+
+async def test_idle_volumes_are_visited_only_by_the_full_scan(monkeypatch):
+    monkeypatch.setattr(schedule, "FULL_SCAN", 20.0)
+    async with cluster_with_volumes() as (cluster, _):
+        assert await count_visits(cluster, 10) == (0, 0)
+        assert await count_visits(cluster, 15) == (3 * len(VOLUMES), 3 * len(VOLUMES))
+
+
+@pytest.mark.usefixtures("no_full_scans")
+async def test_a_new_map_moves_idle_journals_and_then_the_visits_stop():
+    async with cluster_with_volumes() as (cluster, operator):
+        old = cluster.newest
+        assert await cluster.propose(operator, old.begin([*old.nodes, member(4)]))
+        await trio.sleep(1)  # the first attempts find the new node down
+        await cluster.add_machine(4)
+        for _ in range(120):
+            await trio.sleep(1)
+            if cluster.newest.transition is None:
+                break
+        assert cluster.newest.transition is None
+        await trio.sleep(15)  # a former member that missed the move notices it after timeouts
+        replicas = {volume: cluster.newest.volume_replicas(volume) for volume in VOLUMES}
+        assert any(4 in numbers for numbers in replicas.values())
+        for volume, numbers in replicas.items():
+            for number in numbers:
+                journal = cluster.machines[number].node.journals.get(volume)
+                assert set(journal.members) == set(numbers)
+        assert await count_visits(cluster, 5) == (0, 0)
+
+
+@pytest.mark.usefixtures("no_full_scans")
+@pytest.mark.parametrize("event", ["nothing", "failover", "failed checkpoint"])
+async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, event):
+    monkeypatch.setattr(checkpointer, "CHECKPOINT_AGE", 8.0)
+    monkeypatch.setattr(service, "SESSION_TTL", 15.0)
+    async with routing.cluster() as c:
+        client = await routing.opened(c)
+        seq, _ = await client.commit(routing.txn([routing.put(5)]))
+        await trio.sleep(3)
+        first, second, _ = routing.homes(c)
+        volumes = c.nodes[second if event == "failover" else first].node.homes
+        replica = volumes.find(routing.VOLUME)
+        if event == "failover":
+            c.nodes[first].crash()
+            await replica.take_over()
+        elif event == "failed checkpoint":
+            checkpoints = volumes._find(routing.VOLUME)._checkpoints
+            builder = checkpoints._builder
+
+            async def fail_once(*_):
+                checkpoints._builder = builder
+                raise NoQuorum("for the test")
+
+            checkpoints._builder = fail_once
+        core = replica.term.core
+        assert core.covered < seq
+        await trio.sleep(9.5)
+        assert core.covered >= seq
+        assert core.sessions
+        await trio.sleep(20)
+        assert not core.sessions
