@@ -24,11 +24,17 @@ from dfs.client.states import State
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Priority
-from dfs.errors import DfsError, UnknownMethod, VolumeDeleted, VolumeNotFound
+from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
 from dfs.metadata.gc import accounts, deleted_volumes, orphans, reclaimable
 from dfs.metadata.gc import refcounts as table
 from dfs.metadata.gc.counting import RootCounter, Unreadable
-from dfs.metadata.gc.history import WRITERS, history_transaction, inherit_writers
+from dfs.metadata.gc.history import (
+    WRITERS,
+    HistoryChange,
+    batch_transaction,
+    batches,
+    inherit_writers,
+)
 from dfs.metadata.gc.quotas import QuotaEnforcer, writable
 from dfs.metadata.gc.refcounts import AT_REPLICAS, Garbage, RefCounts
 from dfs.metadata.gc.report import GcReport
@@ -40,7 +46,7 @@ log = logging.getLogger(__name__)
 ANNOUNCE_TIMEOUT = 5.0  # seconds for a daemon to acknowledge a new cycle
 CHECKPOINT_TIMEOUT = 600.0  # seconds for a volume's checkpoint up to its MARK
 ANSWER = 30.0  # seconds for any reply from its replicas
-VOLUMES = 16  # marked at once
+VOLUMES = 16  # asked at once
 PAGE = 1000  # names in one request
 REQUEST = 30.0  # seconds for one
 DAY = 24 * 3600 * 10**9  # grace period in ns of never referenced objects, unless space is low
@@ -271,27 +277,55 @@ class GcCycle:
             """Whether no other collector, which could delete these trees, has begun a cycle."""
             return gc_cycle_of(session.min_gc_epoch) < self.report.round
 
+        histories: dict[bytes, list[State]] = {}
+        changed: list[bytes] = []
         for info in volumes:
-            found = marks.get(info.volume_id)
-            kept = await session.read(partial(states.history, volume_id=info.volume_id))
-            new: list[State] = []
+            volume, found = info.volume_id, marks.get(info.volume_id)
+            kept = histories[volume] = await session.read(partial(states.history, volume_id=volume))
             last = kept[-1].root if kept else b""
             if found is not None and info.state == CREATED and found.root not in (b"", last):
-                names, _ = await recent_writers(self._cluster, info.volume_id)
-                new = [
-                    State(found.seq, now, found.root, made_by=tuple(dict.fromkeys(names))[:WRITERS])
-                ]
-            gone = self._surplus(info, [*kept, *new], expiry)
+                changed.append(volume)
+        writers = await self._writers(changed)
+
+        changes: list[HistoryChange] = []
+        for info in volumes:
+            volume, kept = info.volume_id, histories[info.volume_id]
+            new: list[State] = []
+            if volume in writers:
+                new = [State(marks[volume].seq, now, marks[volume].root, made_by=writers[volume])]
+            try:
+                gone = self._surplus(info, [*kept, *new], expiry)
+            except InvalidArgument as e:  # this release cannot read its retention policy
+                self.report.held_up.append(f"history of volume {info.name}: {e}")
+                self.report.states += len(kept)
+                continue
             gone_seqs = {state.seq for state in gone}
             new = [state for state in new if state.seq not in gone_seqs]
             gone = [state for state in gone if state in kept]
-            pins = await session.read(partial(expired, volume_id=info.volume_id, now=expiry))
+            pins = await session.read(partial(expired, volume_id=volume, now=expiry))
             if new or gone or pins:
                 heirs = inherit_writers([*kept, *new], gone_seqs)
-                change = history_transaction(info.volume_id, [*new, *heirs], gone, pins, in_round)
-                await session.transact(change)
+                changes.append(HistoryChange(info, [*new, *heirs], gone, pins))
             self.report.states += len(kept) + len(new) - len(gone)
             self.report.dropped += len(gone)
+        # A failed commit ends the cycle: it may still take effect after the roots have been read.
+        for batch in batches(changes):
+            await session.transact(batch_transaction(batch, in_round))
+
+    async def _writers(self, volumes: Sequence[bytes]) -> dict[bytes, tuple[str, ...]]:
+        """The names of each volume's recent writers; empty for a volume that does not respond."""
+        found: dict[bytes, tuple[str, ...]] = {}
+        slots = trio.Semaphore(VOLUMES)
+
+        async def one(volume: bytes) -> None:
+            async with slots:
+                names, _ = await recent_writers(self._cluster, volume)
+            found[volume] = tuple(dict.fromkeys(names))[:WRITERS]
+
+        async with trio.open_nursery() as nursery:
+            for volume in volumes:
+                nursery.start_soon(one, volume)
+        return found
 
     def _surplus(self, info: VolumeInfo, kept: Sequence[State], now: int) -> list[State]:
         times = [state.time for state in kept]

@@ -1,13 +1,45 @@
-"""The changes that a GC cycle makes to a volume's list of restore points."""
+"""The changes that a GC cycle makes to the volumes' lists of restore points."""
 
-from collections.abc import Callable, Container, Sequence
-from typing import Any
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 from dfs.client import states
+from dfs.client.registry import VolumeInfo
 from dfs.client.states import State
-from dfs.volume.items import ROUND_KEY
+from dfs.volume.items import ROUND_KEY, decode_volume, volume_key
+from dfs.volume.view import Txn
 
 WRITERS = 8  # writer names that a restore point records
+# Rows that one transaction changes. A row has at most 9 KiB, so a commit stays below `MAX_REQUEST`.
+MAX_ROWS = 512
+
+
+class HistoryChange(NamedTuple):
+    """The rows that a GC cycle changes for one volume."""
+
+    info: VolumeInfo
+    new: Sequence[State]  # restore points to add or to rewrite
+    gone: Sequence[State]  # restore points to remove
+    pins: Sequence[str]  # names of the snapshots to remove
+
+    @property
+    def rows(self) -> int:
+        """The number of rows."""
+        return len(self.new) + len(self.gone) + len(self.pins)
+
+    def parts(self) -> Iterator["HistoryChange"]:
+        """Split this into changes of 1 to `MAX_ROWS` rows.
+
+        Additions come first, so an interruption loses no writer name of a removed restore point.
+        """
+        info, new, gone, pins = self
+        while new or gone or pins:
+            first_new, new = new[:MAX_ROWS], new[MAX_ROWS:]
+            room = MAX_ROWS - len(first_new)
+            first_gone, gone = gone[:room], gone[room:]
+            room -= len(first_gone)
+            first_pins, pins = pins[:room], pins[room:]
+            yield HistoryChange(info, first_new, first_gone, first_pins)
 
 
 def inherit_writers(kept: Sequence[State], gone: Container[int]) -> list[State]:
@@ -50,5 +82,38 @@ def history_transaction(
             states.drop_history(txn, volume_id, state.seq)
         for name in pins:
             states.drop_snapshot(txn, volume_id, name)
+
+    return op
+
+
+def batches(changes: Iterable[HistoryChange]) -> Iterator[list[HistoryChange]]:
+    """Group changes, in order, into batches of at most `MAX_ROWS` rows."""
+    batch: list[HistoryChange] = []
+    rows = 0
+    for change in changes:
+        for part in change.parts():
+            if rows + part.rows > MAX_ROWS:
+                yield batch
+                batch, rows = [], 0
+            batch.append(part)
+            rows += part.rows
+    if batch:
+        yield batch
+
+
+def batch_transaction(
+    batch: Sequence[HistoryChange], in_round: Callable[[], bool]
+) -> Callable[[Txn], None]:
+    """Return the transaction that runs `history_transaction` for each change of a batch.
+
+    It skips a volume that has lost its name, because nothing would remove new rows of a deleted
+    volume. A renamed volume gets its changes in the next cycle.
+    """
+
+    def op(txn: Txn) -> None:
+        for info, new, gone, pins in batch:
+            row = txn.get(volume_key(info.name.encode()))
+            if row is not None and decode_volume(row)[0] == info.volume_id:
+                history_transaction(info.volume_id, new, gone, pins, in_round)(txn)
 
     return op

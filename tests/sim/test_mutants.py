@@ -40,7 +40,7 @@ PINS = {
         "trust-cache": (10, "C1a:"),
     },
     "collect": {
-        "late_commit": (4, "C4:"),
+        "late_commit": (5, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
         "no_recheck": (3, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
