@@ -39,6 +39,7 @@ _OPENS = frozenset(("vol.open", "vol.succeed"))
 _READS = _OPENS | {
     "vol.watch",
     "vol.follow",
+    "vol.tail",
     "vol.held",
     "vol.sync",
     "vol.close",

@@ -251,7 +251,7 @@ class FileSystem:
     async def statfs(self) -> FsStats:
         """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
         quota = self.quota
-        value, limits = await self.session.read(
+        value, limits = await self.session.read_committed(
             lambda txn: (txn.get(items.USAGE_KEY), quota.limits(txn.get))
         )
         used, inodes = items.decode_usage(value) if value is not None else (0, 0)

@@ -420,6 +420,15 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "with UnknownMethod.",
             needed=5,
         ),
+        "vol.tail": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)), _HOPS),
+            "as `vol.watch`",
+            "Like `vol.follow`, but it does not recall the write lease. If the reply names another session as the "
+            "holder, it lacks what that session has not committed yet, so it does not make the caller's view fresh. "
+            "Older nodes reply with UnknownMethod.",
+            needed=5,
+        ),
         "vol.held": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("seq", COUNT), _HOPS),

@@ -156,8 +156,9 @@ class CacheValidity:
     def _seconds(self) -> float:
         left = 0.0 if self._brief else self._session.lease_remaining
         if left < SHORT + 1:
-            # A slow reply is valid for its own request, but too old for later ones.
-            return SHORT if self._session.fresh else 0.0
+            # A slow reply is valid for its own request, but too old for later ones. So is a reply
+            # from before another session got the lease.
+            return SHORT if self._session.fresh and not self._session.leased_elsewhere else 0.0
         if self._only_writer:
             return min(left, LONGEST) // 1
         now = self._now()

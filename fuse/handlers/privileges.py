@@ -110,7 +110,8 @@ class PrivilegeDropper:
         Such pages may be older than capabilities that were set on this mount, so those stay. A
         write that the kernel did not flag is accepted even while the cluster is unreachable.
         """
-        if not (forced or self._fs.session.fresh):
+        session = self._fs.session
+        if not (forced or session.fresh or (session.leased_elsewhere and session.in_touch)):
             return
         capability = ctx is not None or not self._xattrs
         # Added before the wait, so that a change during the wait removes the inode again.

@@ -22,6 +22,7 @@ _OF_SESSIONS = frozenset(
         "vol.commit",
         "vol.watch",
         "vol.follow",
+        "vol.tail",
         "vol.held",
         "vol.delegate",
         "vol.return",

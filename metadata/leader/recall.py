@@ -17,6 +17,7 @@ from dfs.base.ids import SessionId
 from dfs.errors import DfsError
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.requests import Request, RevokeLease
+from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import BACKOFF_MIN, SESSION_TIMEOUT, LeaseTimers, lease_busy
 
@@ -55,6 +56,10 @@ class LeaseRecall:
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""
         self.timers.touch(sid, self._clock.monotonic())
+
+    def heartbeat(self, sid: SessionId) -> None:
+        """Like `touch`, for a passive watch."""
+        self.timers.heartbeat(sid, self._clock.monotonic())
 
     def succeeded(self, sid: SessionId) -> None:
         """Record that `sid` has a successor, whose lease its late requests must not recall."""
@@ -101,7 +106,9 @@ class LeaseRecall:
         """Seconds until `sid` may get the lease if no other session sends a request."""
         if self._core.claimant:
             return SESSION_TIMEOUT
-        wait = self.timers.grant_delay(sid, self._core.sessions, self._clock.monotonic())
+        sessions = self._core.sessions
+        exclusive = sessions[sid].mode == EXCLUSIVE
+        wait = self.timers.grant_delay(sid, sessions, self._clock.monotonic(), exclusive=exclusive)
         return max(wait, BACKOFF_MIN) if self._waiting else wait
 
     def may_answer(self, sid: SessionId) -> bool:
@@ -109,20 +116,23 @@ class LeaseRecall:
         core = self._core
         return not self._ended and core.claimant in (0, sid) and not core.is_being_fenced(sid)
 
-    async def wait_may_answer(self, sid: SessionId, deadline: float) -> None:
+    async def wait_may_answer(
+        self, sid: SessionId, deadline: float, *, passive: bool = False
+    ) -> None:
         """Wait until `sid` may see the current state, and recall the lease if necessary.
 
         No other session may hold or be about to get the lease, and `sid` must not be about to be
         fenced. There is no await after the successful check. Also returns when the term ends.
-        Raises `Busy` at the monotonic time `deadline`.
+        A `passive` request needs only the journal, so it disregards the lease. Raises `Busy` at the
+        monotonic time `deadline`.
         """
         core = self._core
         while not self._ended:
-            claimant = core.claimant
+            claimant = sid if passive else core.claimant
             if claimant in (0, sid) and not core.is_being_fenced(sid):
                 return
             if claimant != sid and sid not in self._succeeded:
-                self._begin_recall()
+                self._begin_recall(sid)
             left = deadline - self._clock.monotonic()
             if left <= 0:
                 raise lease_busy(claimant)
@@ -153,9 +163,9 @@ class LeaseRecall:
         session = self._core.sessions.get(self._core.holder)
         return 0 if session is None else session.no
 
-    def _begin_recall(self) -> None:
+    def _begin_recall(self, by: SessionId) -> None:
         core = self._core
-        if core.holder and self.timers.begin_recall(self._progress(), self._clock.monotonic()):
+        if core.holder and self.timers.begin_recall(self._progress(), self._clock.monotonic(), by):
             self._alert(core.holder)
             if not self._revoking:
                 self._revoking = True

@@ -169,6 +169,7 @@ class VolumeDispatcher:
             "vol.commit": self._commit,
             "vol.watch": self._watch,
             "vol.follow": self._follow,
+            "vol.tail": partial(self._follow, passive=True),
             "vol.held": self._held,
             "vol.sync": self._sync,
             "vol.delegate": self._delegate,
@@ -282,15 +283,23 @@ class VolumeDispatcher:
 
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
-    async def _follow(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _follow(
+        self,
+        ctx: RequestContext,
+        args: tuple[Any, ...],
+        _data: memoryview,
+        *,
+        passive: bool = False,
+    ) -> Reply:
         volume, own, hops = _parse(args, 4)
         sid, have, wait, held = own
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, waits, held)
+            return await service.watch(sid, have, waits, held, passive=passive)
 
-        return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
+        method = "vol.tail" if passive else "vol.follow"
+        return await self._serve(ctx, method, volume, own, hops, local, waits=waits)
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch. Older releases forward long watches with a short deadline."""

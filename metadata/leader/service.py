@@ -2,6 +2,7 @@
 
 Each method builds its reply at its end, with no await after these checks: this node has led since
 the request arrived, no other session holds the write lease, and the caller is not being fenced.
+Only a passive watch is answered while another session holds the lease.
 """
 
 import logging
@@ -297,29 +298,37 @@ class VolumeService:
         return True
 
     async def watch(
-        self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
+        self,
+        sid: SessionId,
+        have: int,
+        wait: float,
+        held: tuple[int, ...] | None = None,
+        *,
+        passive: bool = False,
     ) -> tuple[Any, ...]:
         """Serve `vol.watch` and `vol.follow`: wait up to `wait` seconds for entries after `have`.
 
         `held` lists the orphans that the session has open, or is None if it does not report them.
+        A `passive` watch (`vol.tail`) is also answered while another session holds the write lease.
         """
         replica, term = self.replica, self.replica.current_term()
         core, recall = term.core, term.recall
-        recall.touch(sid)
+        touch = recall.heartbeat if passive else recall.touch
+        touch(sid)
         if held is not None and sid in core.sessions:
             term.open_orphans.report(sid, have, held, core.sessions)
         mark, start = core.batches_proposed, self._clock.monotonic()
         if sid in core.sessions:
-            await term.wait_may_answer(sid, start + MAX_WATCH)
+            await term.wait_may_answer(sid, start + MAX_WATCH, passive=passive)
             if have >= core.seq and wait > 0 and not recall.has_notice(sid):
                 await replica.wait_for_entry(sid, wait)
         if core.batches_chosen <= mark:  # see `_proven`
             await term.confirm_leadership()
         if sid in core.sessions:
-            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH)
+            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, passive=passive)
         if sid not in core.sessions:
             raise deletion.session_ended(sid, core.params, core.deletion)
-        recall.touch(sid)
+        touch(sid)
         if self._holder_has[0] == sid:  # the holder has its own commits since this request
             have = max(have, self._holder_has[1])
         found = replica.entries_after(have, core.seq)
@@ -347,7 +356,7 @@ class VolumeService:
         return term.core.seq, self.replica.number
 
     async def grant_lease(self, sid: SessionId) -> tuple[Any, ...]:
-        """Serve `vol.delegate`: grant the write lease if all other sessions have timed out."""
+        """Serve `vol.delegate`: grant the write lease if no other session is active."""
         replica, term = self.replica, self.replica.current_term()
         core, recall = term.core, term.recall
         recall.touch(sid)

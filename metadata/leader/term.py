@@ -116,6 +116,8 @@ class LeaderTerm:
 
     def submit(self, request: Request) -> None:
         """Queue a request whose token is set, and propose it at once if no batch is in flight."""
+        if type(request) is Commit and not request.epoch:
+            self.recall.timers.note_write(request.sid, self._clock.monotonic())
         self.core.submit(request)
         self._propose_next()
 
@@ -131,9 +133,11 @@ class LeaderTerm:
             self._quorum.note(self._clock.monotonic() - began)
         self._raise_if_ended()
 
-    async def wait_may_answer(self, sid: SessionId, deadline: float) -> None:
+    async def wait_may_answer(
+        self, sid: SessionId, deadline: float, *, passive: bool = False
+    ) -> None:
         """Wait until `sid` may see the current state; see `LeaseRecall.wait_may_answer`."""
-        await self.recall.wait_may_answer(sid, deadline)
+        await self.recall.wait_may_answer(sid, deadline, passive=passive)
         self._raise_if_ended()
 
     def _raise_if_ended(self) -> None:

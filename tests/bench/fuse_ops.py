@@ -49,6 +49,7 @@ class FakeFileSystem:
             exclusive=False,
             lease_remaining=0.0,
             fresh=True,
+            leased_elsewhere=False,
             view_is_current=True,
             read=self.privileges,
         )

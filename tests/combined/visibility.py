@@ -7,6 +7,7 @@ as a correct program has to, and no more: where dfs promises a change at once, n
 A `mount` of None stands for a `dfs` command.
 """
 
+import itertools
 import os
 
 from tests.combined.compare import eventually, expect, expect_names, read_all
@@ -21,6 +22,7 @@ class Visibility:
         self._unsynced = {}  # (volume, file id) -> the mount that has written and not synced
         self._old_data = set()  # (mount, file id): the mount's kernel may cache older data
         self._old_names = set()  # mounts whose kernel may cache older names
+        self._probes = itertools.count()
 
     def before_names(self, mount):
         """The mount is about to use a path."""
@@ -29,6 +31,8 @@ class Visibility:
                 if other.exclusive:
                     self._fsync_path(self._rig.path(other))
             root, tree = self._rig.path(mount), mount.volume.tree
+            # A file that was replaced has the same name and mode.  An absent name updates the view.
+            os.path.lexists(os.path.join(root, f"absent-{next(self._probes)}"))
             eventually(expect_names, f"mount {mount.name}", root, tree, tolerate=GONE)
             self._old_names.remove(mount.name)
 

@@ -26,8 +26,13 @@ PINS = {
         "nocalm": (0, "have no power, as many others"),
     },
     "appends": {
-        "again": (4, "A2:"),
+        "again": (1, "A2:"),
         "fixed": (0, "A1:"),
+    },
+    "bursts": {
+        "following_is_fresh": (0, "B2:"),
+        "passive_refresh": (0, "B1:"),
+        "statfs_recalls": (0, "B3:"),
     },
     "chunks": {
         "ack-before-sync": (0, "C1a:"),
@@ -42,7 +47,7 @@ PINS = {
     "collect": {
         "late_commit": (5, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
-        "no_recheck": (3, "C4:"),
+        "no_recheck": (0, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
     },
     "delegation": {
@@ -151,12 +156,12 @@ PINS = {
         "writeb": (1, "copies: "),
     },
     "locks": {
-        "forgetful": (1, "got a lock that somebody else has"),
-        "unfenced": (6, " where only "),
-        "kept_book": (17, "got a lock that somebody else has"),
+        "forgetful": (2, "got a lock that somebody else has"),
+        "unfenced": (0, " where only "),
+        "kept_book": (5, "got a lock that somebody else has"),
         "unlock_first": (0, " where only "),
-        "blind": (12, " where only "),
-        "data_kept": (6, " where only "),
+        "blind": (1, " where only "),
+        "data_kept": (0, " where only "),
     },
     "maps": {
         "phase_early": (0, "is not at"),
@@ -167,7 +172,7 @@ PINS = {
     },
     "orphans": {
         "deaf": (0, "O1:"),
-        "trusting": (8, "O1:"),
+        "trusting": (1, "O1:"),
         "silent": (1, "O1:"),
     },
     "recovery": {
@@ -219,7 +224,7 @@ PINS = {
         "no_barrier": (16, "C1:"),
         "fold_drops": (2, "C3:"),
         "wrong_nlink": (4, "has nlink"),
-        "newest_first": (2, "liveness: after the faults the volume is not usable"),
+        "newest_first": (3, "liveness: after the faults the volume is not usable"),
         "early_sync": (4, "V4:"),
     },
 }

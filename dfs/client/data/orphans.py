@@ -113,7 +113,8 @@ class OrphanPurger:
             try:
                 if now >= self._scan_at:
                     self._scan_at = now + INTERVAL * self._random.uniform(1.0, 1.4)
-                    if self._scan_needed or self._session.has_peers:
+                    wanted = self._scan_needed or self._session.has_peers
+                    if wanted and not self._session.leased_elsewhere:  # the holder scans itself
                         self._scan_needed = False
                         await self.scan()
                 if await self.purge() and (self._scan_cursor or self._scan_needed):
@@ -196,8 +197,10 @@ class OrphanPurger:
         """After EDQUOT, purge orphans, which still count as usage. Returns whether to retry."""
         if error.errno != errno.EDQUOT:
             return False
+        if behind := self._session.leased_elsewhere:  # the holder may have freed space
+            await self._session.refresh()
         closed = [await listener.close_unlinked() for listener in self._table.listeners]
-        return await self._purge_now() or any(closed)
+        return await self._purge_now() or any(closed) or behind
 
     async def _purge_now(self) -> bool:
         now = self._clock.monotonic()

@@ -14,11 +14,14 @@ class Freshness:
     The view is fresh for `limit` seconds after the *sending* of the last request whose reply a
     majority confirmed, so the bound holds however long the reply took. For an operation that has
     to wait, the seconds count back from its start (`covers`), so even a slow reply serves it.
+
+    While another session holds the write lease, replies still bring the journal, but the view lacks
+    that session's pending changes. It is then only *following*, and not fresh.
     """
 
     __slots__ = (
-        "_clock", "_confirmed", "_ended", "_news", "_refresh_wanted", "_refreshes", "denied",
-        "limit",
+        "_clock", "_confirmed", "_ended", "_followed", "_news", "_refresh_wanted", "_refreshes",
+        "denied", "limit",
     )  # fmt: skip
 
     def __init__(self, clock: Clock) -> None:
@@ -26,7 +29,7 @@ class Freshness:
         self._clock = clock
         self.limit = FRESH_SECONDS
         self.denied = ""  # why access is denied, until the next confirmed reply
-        self._confirmed = float("-inf")
+        self._confirmed = self._followed = float("-inf")
         self._ended = False
         self._news = trio.lowlevel.ParkingLot()
         self._refreshes: list[ResultWaiter] = []
@@ -46,6 +49,26 @@ class Freshness:
         """Seconds since the last confirmed request was sent."""
         return self._clock.monotonic() - self._confirmed
 
+    @property
+    def is_following(self) -> bool:
+        """Whether the view is not fresh only because another session holds the write lease."""
+        return self._followed > self._confirmed
+
+    @property
+    def journal_age(self) -> float:
+        """Seconds since the last request was sent that brought the whole journal."""
+        return self._clock.monotonic() - max(self._confirmed, self._followed)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a task waits for the view to be confirmed or to advance."""
+        return bool(self._news)
+
+    def follow(self, asked_at: float) -> None:
+        """Like `confirm`, for a reply that names another session as the lease holder."""
+        self._followed = max(self._followed, asked_at)
+        self.denied = ""
+
     def confirm(self, asked_at: float) -> None:
         """Record a confirmed reply to a request that was sent at `asked_at`."""
         self._confirmed = max(self._confirmed, asked_at)
@@ -55,7 +78,7 @@ class Freshness:
 
     def invalidate(self) -> None:
         """Make the view stale until the next confirmed reply."""
-        self._confirmed = float("-inf")
+        self._confirmed = self._followed = float("-inf")
 
     def end(self) -> None:
         """End all current and future waits, because the view will never be fresh again."""

@@ -53,10 +53,14 @@ class LeaseHolder:
         if not state.active:
             return
         renewed = self._note_status(*status)
-        if state.active and (renewed or not self._lease.held):
+        if renewed:
             state.freshness.confirm(asked_at)
-            if renewed:
-                self._locality.check()
+            self._locality.check()
+        elif state.active and not self._lease.held:
+            if status[1] in (0, state.sid):
+                state.freshness.confirm(asked_at)
+            else:
+                state.freshness.follow(asked_at)
 
     def _note_status(self, epoch: int, holder: int, wanted: bool) -> bool:
         """Act on a `LeaseStatus`; returns whether it renews this session's lease."""

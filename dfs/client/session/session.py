@@ -20,6 +20,7 @@ from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.committer import Committer
 from dfs.client.session.flushing import FlushResponder
 from dfs.client.session.follower import JournalFollower
+from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.hooks import BeforeCommit, OnChange, OnClosed, OnFenced, OnRecall, Renew
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
@@ -242,9 +243,10 @@ class Session(OldSessionNames):
 
     @property
     def in_touch(self) -> bool:
-        """Whether the leader responds: the view is fresh, or a slow leader answered recently."""
+        """Whether the leader responds: the view has the journal of a moment ago."""
         freshness = self._freshness
-        return freshness.is_fresh or (self._watcher.sparse and freshness.age <= LEASE_SECONDS)
+        limit = LEASE_SECONDS if self._watcher.sparse else FRESH_SECONDS
+        return freshness.is_fresh or freshness.journal_age <= limit
 
     # ------------------------------------------------------------------ other sessions
 
@@ -273,6 +275,11 @@ class Session(OldSessionNames):
         lease = self._lease
         protected = self.exclusive or (lease.excludes_others and not lease.wanted)
         return LEASE_SECONDS - self._freshness.age if protected and self._state.active else 0.0
+
+    @property
+    def leased_elsewhere(self) -> bool:
+        """Whether another session holds the write lease, so that `read` would soon recall it."""
+        return self._freshness.is_following
 
     @property
     def is_only_writer(self) -> bool:
@@ -308,6 +315,18 @@ class Session(OldSessionNames):
                 return op(LocalTxn(self._feed.view))
             except Missing as e:
                 await self._follower.fetch(e.hashes)
+
+    async def read_committed(self, op: Callable[[Txn], T]) -> T:
+        """Like `read`, but without the changes that another session has pending under its lease.
+
+        This does not recall the lease, which suits figures that programs poll.
+        """
+        while self.leased_elsewhere and self.in_touch:
+            try:
+                return op(LocalTxn(self._feed.view))
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+        return await self.read(op)
 
     async def transact(
         self,

@@ -3,6 +3,9 @@
 A *watch* is a long poll for entries, and also the session's heartbeat. A *refresh* is a watch that
 returns at once. A majority confirms each reply, so both keep the view fresh.
 
+Beside other sessions, watches are *passive*: they leave the write lease with its holder, and then
+do not keep the view fresh. A refresh recalls the lease.
+
 Watches cannot keep the view fresh when the leader is slow, and those of idle sessions would take
 its CPU time from busy ones. A session then sends fewer and longer watches and refreshes on demand.
 """
@@ -41,7 +44,8 @@ LONG_WAIT = 3.0  # the same for a slow leader; two of these fit well into a leas
 VERY_SLOW = 1.0  # seconds of latency above which even watches without entries are spaced out
 FRAME = 0.02  # seconds between watches that bring new entries
 DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
-NO_FOLLOW_SECONDS = 10.0  # seconds until a leader without `vol.follow` is tried again
+NO_FOLLOW_SECONDS = 10.0  # seconds until a request that the leader did not know is tried again
+PASSIVE_PAUSE = 0.1  # seconds between watches that bring the entries of a lease holder
 QUIET = 0.05  # seconds between watches whose entries the view already had
 
 
@@ -67,7 +71,7 @@ class Watcher:
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
         self._nonce = b""  # of an open request whose outcome is still unknown
-        self._no_follow_until = float("-inf")
+        self._unknown_until = dict.fromkeys(("vol.tail", "vol.follow"), float("-inf"))
 
     # ------------------------------------------------------------------ opening
 
@@ -213,6 +217,8 @@ class Watcher:
         idle = not state.lease.held and state.view.seq >= reply.seq
         if idle and latency > (SLOW if reply.received else VERY_SLOW):
             await self._yield_to_others()
+        elif reply.received and idle and state.freshness.is_following:
+            await trio.sleep(PASSIVE_PAUSE)
         elif reply.received:
             # Let entries accumulate, for longer if commit replies had already brought them all.
             await trio.sleep(QUIET if reply.known >= reply.seq else FRAME)
@@ -286,15 +292,16 @@ class Watcher:
         """
         state, router = self._state, self._state.router
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
-        if (
-            state.open_sessions.has_peers(state.sid)
-            and self._clock.monotonic() >= self._no_follow_until
-        ):
-            args = (state.volume, state.sid, state.view.seq, wait, self._open_orphans())
-            try:
-                return await ask("vol.follow", args, timeout=timeout, waits=wait)
-            except UnknownMethod:
-                self._no_follow_until = self._clock.monotonic() + NO_FOLLOW_SECONDS
+        if state.open_sessions.has_peers(state.sid):
+            passive = wait > 0 and not state.freshness.is_awaited
+            for method in ("vol.tail", "vol.follow") if passive else ("vol.follow",):
+                if self._clock.monotonic() < self._unknown_until[method]:
+                    continue
+                args = (state.volume, state.sid, state.view.seq, wait, self._open_orphans())
+                try:
+                    return await ask(method, args, timeout=timeout, waits=wait)
+                except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
+                    self._unknown_until[method] = self._clock.monotonic() + NO_FOLLOW_SECONDS
         request = (state.volume, state.sid, state.view.seq, wait)
         return await ask("vol.watch", request, timeout=timeout, waits=wait)
 
