@@ -117,7 +117,7 @@ PINS = {
         "lone": (0, "I1:"),
         "few": (0, "I3:"),
         "unsealed": (0, "I3:"),
-        "unsynced": (3, "I3:"),
+        "unsynced": (19, "I3:"),
         "closing": (0, "I3:"),
         "succeeding": (0, "I3:"),
         "marking": (0, "I3:"),
