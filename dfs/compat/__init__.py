@@ -85,7 +85,7 @@ class MovedModuleImporter:
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """An empty module that resolves the released names."""
-        module = _StandIn(spec.name) if spec.loader is self else ModuleType(spec.name)  # type: ignore[comparison-overlap]
+        module = _StandIn(spec.name) if spec.loader is self else ModuleType(spec.name)  # type: ignore[comparison-overlap]  # see `find_spec`
         vars(module)["__getattr__"] = partial(_get, spec.name)
         return module
 

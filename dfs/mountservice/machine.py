@@ -241,7 +241,7 @@ class LocalMountBackend:
         mounted = mounts_at(target)
         if not mounted or mounted[-1].kind != KIND:
             return GONE
-        child = self._probes.pop(target, None) or subprocess.Popen(  # noqa: S603 - likewise
+        child = self._probes.pop(target, None) or subprocess.Popen(  # noqa: S603 - no shell
             ["stat", "--file-system", "--", target],  # noqa: S607 - the system's
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

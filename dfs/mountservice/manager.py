@@ -34,13 +34,13 @@ REMOUNT_TIMEOUT = 30.0  # seconds for one attempt to restore a dead mount
 class MountBackend(Protocol):
     """The operations of `LocalMountBackend`, which documents them.  Tests supply a fake."""
 
-    async def canonical(self, target: str) -> str: ...  # noqa: D102 - see there, as for the others
-    async def find(self, target: str) -> ProcessHandle | None: ...  # noqa: D102
-    async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle: ...  # noqa: D102
-    async def probe(self, target: str) -> str: ...  # noqa: D102
-    async def end(self, target: str) -> None: ...  # noqa: D102
-    def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102
-    def forget_secret(self, target: str) -> None: ...  # noqa: D102
+    async def canonical(self, target: str) -> str: ...  # noqa: D102 - see the implementation
+    async def find(self, target: str) -> ProcessHandle | None: ...  # noqa: D102 - see the implementation
+    async def start(self, target: str, mount: MountRequest, timeout: float) -> ProcessHandle: ...  # noqa: D102 - see the implementation
+    async def probe(self, target: str) -> str: ...  # noqa: D102 - see the implementation
+    async def end(self, target: str) -> None: ...  # noqa: D102 - see the implementation
+    def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102 - see the implementation
+    def forget_secret(self, target: str) -> None: ...  # noqa: D102 - see the implementation
 
 
 class MountManager:

@@ -54,13 +54,13 @@ class JournalServices(Protocol):
     replica_class: type[PaxosReplica]
     now: Callable[[], float]
 
-    def check(self, *, writes: bool = True) -> None: ...  # noqa: D102
-    def ticket(self) -> Ticket: ...  # noqa: D102
-    def fetch(self, volume: bytes, seq: int) -> tuple[bytes, bytes]: ...  # noqa: D102
-    def send(self, to: int, volume: bytes, message: Message) -> None: ...  # noqa: D102
-    def report(self, text: str) -> None: ...  # noqa: D102
-    def request_cleanup(self) -> None: ...  # noqa: D102
-    def watch_timers(self, journal: "JournalHandle") -> None: ...  # noqa: D102
+    def check(self, *, writes: bool = True) -> None: ...  # noqa: D102 - see the implementation
+    def ticket(self) -> Ticket: ...  # noqa: D102 - see the implementation
+    def fetch(self, volume: bytes, seq: int) -> tuple[bytes, bytes]: ...  # noqa: D102 - see the implementation
+    def send(self, to: int, volume: bytes, message: Message) -> None: ...  # noqa: D102 - see the implementation
+    def report(self, text: str) -> None: ...  # noqa: D102 - see the implementation
+    def request_cleanup(self) -> None: ...  # noqa: D102 - see the implementation
+    def watch_timers(self, journal: "JournalHandle") -> None: ...  # noqa: D102 - see the implementation
 
 
 class _Waiter:

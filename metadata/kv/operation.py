@@ -58,16 +58,16 @@ class OperationOwner(Protocol):
     replans: int
     failures: int
 
-    def send(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None: ...  # noqa: D102
-    def offer(self, data: bytes) -> None: ...  # noqa: D102
-    def finish(self, operation: "KvOperation", result: Any) -> None: ...  # noqa: D102
-    def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan: ...  # noqa: D102
-    def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102
-    def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102
-    def changed_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102
-    def wake(self, operation: "KvOperation", when: float) -> None: ...  # noqa: D102
-    def minted(self, now: float, operation: "KvOperation") -> None: ...  # noqa: D102
-    def unminted(self, operation: "KvOperation") -> None: ...  # noqa: D102
+    def send(self, node: int, epoch: int, request: Request, ticket: Ticket) -> None: ...  # noqa: D102 - see the implementation
+    def offer(self, data: bytes) -> None: ...  # noqa: D102 - see the implementation
+    def finish(self, operation: "KvOperation", result: Any) -> None: ...  # noqa: D102 - see the implementation
+    def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan: ...  # noqa: D102 - see the implementation
+    def order(self, members: Row) -> tuple[int, ...]: ...  # noqa: D102 - see the implementation
+    def hedge_delay(self, nodes: Iterable[int]) -> float: ...  # noqa: D102 - see the implementation
+    def changed_since(self, operation: "KvOperation") -> bool: ...  # noqa: D102 - see the implementation
+    def wake(self, operation: "KvOperation", when: float) -> None: ...  # noqa: D102 - see the implementation
+    def minted(self, now: float, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
+    def unminted(self, operation: "KvOperation") -> None: ...  # noqa: D102 - see the implementation
 
 
 class KvOperation:

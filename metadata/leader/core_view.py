@@ -22,8 +22,8 @@ class CoreView(Protocol):
     deletion: SessionRecord | None
 
     @property
-    def control_pending(self) -> bool: ...  # noqa: D102
-    def is_current_root(self, root: bytes) -> bool: ...  # noqa: D102
-    def needs_mark(self, request: Mark) -> bool: ...  # noqa: D102
-    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]: ...  # noqa: D102
-    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]: ...  # noqa: D102
+    def control_pending(self) -> bool: ...  # noqa: D102 - see the implementation
+    def is_current_root(self, root: bytes) -> bool: ...  # noqa: D102 - see the implementation
+    def needs_mark(self, request: Mark) -> bool: ...  # noqa: D102 - see the implementation
+    def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]: ...  # noqa: D102 - see the implementation
+    def control_state(self, tree_bytes: int, timeline: int = 0) -> tuple[Any, ...]: ...  # noqa: D102 - see the implementation

@@ -200,7 +200,7 @@ class StreamReader:
     async def head(self) -> StreamHead:
         """The head of the first part."""
         frame = await self.next()
-        assert isinstance(frame, StreamHead)  # noqa: S101 - `_check` sees to it
+        assert isinstance(frame, StreamHead)  # noqa: S101 - `_check` has verified it
         return frame
 
     async def next(self) -> Frame:

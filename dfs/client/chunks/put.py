@@ -29,10 +29,10 @@ class PutSender(Protocol):
     get_map: Callable[[], ClusterMap]
     clock: Clock
 
-    def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102
-    def has_room(self, node: int) -> bool: ...  # noqa: D102
-    def sent(self, node: int, size: int) -> None: ...  # noqa: D102
-    def put_ended(self, put: "ChunkPut") -> None: ...  # noqa: D102
+    def quorum(self, cluster: ClusterMap, chunk_id: bytes) -> int: ...  # noqa: D102 - see the implementation
+    def has_room(self, node: int) -> bool: ...  # noqa: D102 - see the implementation
+    def sent(self, node: int, size: int) -> None: ...  # noqa: D102 - see the implementation
+    def put_ended(self, put: "ChunkPut") -> None: ...  # noqa: D102 - see the implementation
 
 
 class ChunkPut:

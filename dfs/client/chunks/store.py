@@ -60,7 +60,7 @@ class ChunkStore(Protocol):
     def encrypts(self) -> bool:
         """Whether it has the key of an encrypted volume."""
 
-    async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...  # noqa: D102
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None: ...  # noqa: D102 - see the implementation
 
     async def prepare(self, data: Buffers) -> PreparedChunk:
         """Hash and encode a chunk, so that its ID is known before it is sent.

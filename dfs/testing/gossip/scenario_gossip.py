@@ -33,7 +33,7 @@ class GossipWorld:
         )
         self.size = size or random.choice(SIZES)
         self.expected: dict[int, str] = {}  # number -> status that all should see
-        self.excused: set[int] | None = set()  # who may be declared dead; None = any member
+        self.excused: set[int] | None = set()  # members allowed to appear dead; None = all
         self.may_suspect: set[int] | None = set()
         self._fell: dict[tuple[int, int], tuple[int, int]] = {}  # (process, key): boot, incarnation
         self.deaths = self.suspicions = 0

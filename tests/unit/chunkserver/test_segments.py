@@ -406,7 +406,7 @@ async def test_a_segment_is_not_sealed_by_a_sync_beside_one_that_failed(seed):
         nursery.start_soon(attempt, store.seal, 1)
     disk.kill()
     store = await kit.open()
-    assert store.has(chunk_id)  # so who puts it again is told that it is here
+    assert store.has(chunk_id)  # a second put would report it as present
     await store.sync()
     await kit.crash()
     await kit.check(chunk_id)

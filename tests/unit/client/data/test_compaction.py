@@ -26,7 +26,7 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
     monkeypatch.setattr(contents, "INLINE_SHARE", share)
     monkeypatch.setattr(
         compaction, "SESSION_IDLE_TIMEOUT", 0.3
-    )  # often, though somebody always writes
+    )  # often, although the writes never pause
     home = new_home()
     async with filesystem(home) as fs:
         data = random.Random(1).randbytes(700 * PAGE)
