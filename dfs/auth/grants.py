@@ -40,6 +40,7 @@ _READS = _OPENS | {
     "vol.watch",
     "vol.follow",
     "vol.tail",
+    "vol.lease",
     "vol.held",
     "vol.sync",
     "vol.close",
@@ -52,6 +53,7 @@ _READS = _OPENS | {
 _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")
 )
+_WRITE_LEASE = 2  # `LeaseStep.WRITE`
 _KEYS = frozenset(("kv.get", "kv.put", "kv.scan"))
 _USER_STATUS_FIELDS = frozenset(
     [
@@ -123,6 +125,7 @@ class Grants:
             if not name:
                 return "the user has no grant for this volume"
             changes = method in _CHANGES or (method in _OPENS and args[1] != "ro")
+            changes = changes or (method == "vol.lease" and args[3] == _WRITE_LEASE)
             if changes and not writes:
                 return (
                     f"the user has a read-only grant for volume {name}: use `dfs mount --read-only`"

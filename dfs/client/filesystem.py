@@ -251,10 +251,9 @@ class FileSystem:
     async def statfs(self) -> FsStats:
         """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
         quota = self.quota
-        value, limits = await self.session.read_committed(
-            lambda txn: (txn.get(items.USAGE_KEY), quota.limits(txn.get))
+        (used, inodes), limits = await self.session.read_committed(
+            lambda txn: (quota.usage(txn.get), quota.limits(txn.get))
         )
-        used, inodes = items.decode_usage(value) if value is not None else (0, 0)
         total, free = self._capacity()
         if limits[0]:
             room = max(0, limits[0] - used - quota.reserved)
@@ -320,11 +319,14 @@ class FileSystem:
         try:
             attr = await session.read(lambda txn: lookup(txn, parent, name))
         except FsError as e:
-            if e.errno != errno.ENOENT or session.view_is_current:
+            if e.errno != errno.ENOENT or session.is_current(parent):
                 raise
             attr = None
-        if (attr is None or self._just_created_elsewhere(attr)) and not session.view_is_current:
-            await session.refresh()
+        doubted = (parent,) if attr is None else (parent, attr.ino)
+        if (attr is None or self._just_created_elsewhere(attr)) and not session.is_current(
+            *doubted
+        ):
+            await session.refresh(*doubted)
             attr = await session.read(lambda txn: lookup(txn, parent, name))
         return self.files.overlay(attr) if attr is not None else None
 
@@ -545,7 +547,7 @@ class FileSystem:
         if writable or truncate:
             self._require_data_writable(ino)
         if not refreshed:
-            await self.session.refresh()
+            await self.session.refresh(ino)
         while True:
             attr = await self.session.read(lambda txn: attributes.get_attr(txn, ino))
             removal = self._removals.deleting.get(ino)

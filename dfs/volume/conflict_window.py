@@ -13,13 +13,14 @@ from collections.abc import Iterable, Sequence
 from operator import itemgetter
 
 from dfs.volume.effects import DELETE_RANGE, PATCH, PUT, Effect, commutes
-from dfs.volume.items import COMPANY_KEY, GROUP_SIZE, ROUND_KEY
+from dfs.volume.items import COMPANY_KEY, GROUP_SIZE, LEASES_KEY, ROUND_KEY
 
 WAITING = 512  # the most effects that stay unindexed
 HELD = 1 << 20  # the most bytes of values in unindexed effects
 _operand = itemgetter(-1)
 _MARKED = ((PUT, ROUND_KEY, b""),)
 _OPENED = ((PUT, COMPANY_KEY, b""),)
+_LEASED = ((PUT, LEASES_KEY, b""),)
 
 
 class ConflictWindow:
@@ -74,6 +75,10 @@ class ConflictWindow:
     def opened(self, seq: int) -> None:
         """Record a new session, which conflicts with transactions that assume no other writer."""
         self.record(seq, _OPENED)
+
+    def leased(self, seq: int) -> None:
+        """Record a new subtree lease, which conflicts with transactions that did not know of it."""
+        self.record(seq, _LEASED)
 
     def _index(self) -> None:
         keys: dict[bytes, int] = {}

@@ -12,6 +12,9 @@ is used for timestamps. Effects are applied after they are committed, and all re
 the same state, so no effect can fail. A PATCH does nothing if the item is absent or the field does
 not fit, and sums saturate at 64 bits.
 
+A request under a subtree lease may also contain (CHARGE, USAGE key, ((operation, bytes, inodes),
+...)). The leader turns it into a PATCH (`settle`), so it never enters the journal.
+
 `apply` is the only interpreter; transactions, views and checkpoints all use it.
 """
 
@@ -20,14 +23,16 @@ from typing import Any, Protocol
 
 from dfs.base.codec import pack, unpack
 from dfs.volume import entries
-from dfs.volume.items import GROUP_SIZE
+from dfs.volume.items import F_USAGE_BYTES, F_USAGE_INODES, GROUP_SIZE, USAGE_KEY
 
-PUT, PATCH, DELETE, DELETE_RANGE = range(4)
+PUT, PATCH, DELETE, DELETE_RANGE, CHARGE = range(5)
 SET, ADD, LAST = range(3)
 INT_MIN, INT_MAX = -(1 << 63), (1 << 64) - 1
+_NO_CHANGE = ((F_USAGE_BYTES, ADD, 0),)
 
 Effect = tuple[Any, ...]
 Change = tuple[int, int, Any]  # (field, op, operand)
+Charge = tuple[int, int, int]  # an operation's number, and the bytes and inodes that it adds
 
 
 class EffectTarget(Protocol):
@@ -80,6 +85,27 @@ def patched(value: bytes, changes: Sequence[Change]) -> bytes:
         else:
             fields[field] = operand
     return pack(tuple(fields))
+
+
+def usage_changes(size: int, inodes: int) -> tuple[Change, ...]:
+    """The changes of a PATCH that adds bytes and inodes to the USAGE item."""
+    sums = (F_USAGE_BYTES, size), (F_USAGE_INODES, inodes)
+    return tuple((field, ADD, min(max(n, INT_MIN), -INT_MIN - 1)) for field, n in sums if n)
+
+
+def settle(effects: tuple[Effect, ...], counted: int) -> tuple[Effect, ...]:
+    """Replace the CHARGE effects by one PATCH for the operations after number `counted`.
+
+    The commits and intents of a lease holder overlap. Final values can be applied twice, but a sum
+    must count each operation once.
+    """
+    charges = {op: sums for e in effects if e[0] == CHARGE for op, *sums in e[2]}
+    if not charges:
+        return effects
+    due = [sums for op, sums in charges.items() if op > counted]
+    changes = usage_changes(sum(size for size, _ in due), sum(inodes for _, inodes in due))
+    # Even an empty PATCH stays, because a request without effects would get no entry.
+    return (*(e for e in effects if e[0] != CHARGE), (PATCH, USAGE_KEY, changes or _NO_CHANGE))
 
 
 def writes(effects: Iterable[Effect]) -> tuple[list[bytes], list[bytes]]:

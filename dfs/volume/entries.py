@@ -16,11 +16,13 @@ acceptors, the log files and the clients. It is a tuple that starts with
     CHECKPOINT  (..., covered_seq, root, control)  the tree `root` holds all up to covered_seq;
                 control: the leader's control state, so that a failover reads no tree. If its
                 parameter "timeline" is this entry's number, the volume is rolled back to `root`
-    DELEGATION  (..., epoch, sid or 0, closed)     the write lease is granted to sid, or it ends;
+    DELEGATION  (..., epoch, sid or 0, closed)     the write lease on `/` goes to sid, or ends;
                 closed: optionally the session that the revocation ends, whose successor is sid
+                (..., epoch, 0, closed or 0, (sid, step, roots))   subtree leases of sid change
+                (`dfs.volume.leases`); closed: the predecessor whose leases sid inherits
 
 MARK, FLUSH and succession are encoded as CLOSE, so that older releases can read them. The lease
-epoch grows with each grant, return, revocation and close of the holder. `stamp_ns` is the leader's
+epoch grows with each grant, return, revocation and close of a holder. `stamp_ns` is the leader's
 wall clock, adjusted to increase strictly along the journal.
 """
 
@@ -91,6 +93,6 @@ def closed(entry: JournalEntry) -> tuple[SessionId, ...]:
     kind, _, body = entry
     if kind == CLOSE:
         return tuple(body[0])
-    if kind == DELEGATION and len(body) > 2:
+    if kind == DELEGATION and len(body) > 2 and body[2]:
         return (body[2],)
     return ()

@@ -20,6 +20,7 @@ as a directory's entries. A value is a canonical msgpack tuple that starts with 
     SECRET    -                           (1, salt, cost, sealed key)     on ino 0: encryption key
     ROUND     -                           never stored; reading it depends on the GC cycle
     COMPANY   -                           never stored; reading it depends on the open sessions
+    LEASES    -                           never stored; reading it depends on the subtree leases
     VOLUME    name                        (1, volume_id, state, params)   on ino 2, system volume
     STATE     volume_id, seq u64          (1, time, root, (writer, ...))  on ino 2: restore point
     SNAPSHOT  volume_id, name             (1, seq, time, root, made_by)   on ino 2: named snapshot
@@ -49,7 +50,7 @@ ADMIN_INO = 0  # ORPHAN, USAGE, QUOTA, COPIES and SECRET
 REGISTRY_INO = 2  # VOLUME, STATE and SNAPSHOT, in the system volume
 
 INODE, ENTRY, SYMLINK, XATTR, BACKLINK, EXTENT = range(6)
-ORPHAN, USAGE, QUOTA, ROUND, COPIES, SECRET, COMPANY = 16, 17, 18, 19, 20, 21, 22
+ORPHAN, USAGE, QUOTA, ROUND, COPIES, SECRET, COMPANY, LEASES = range(16, 24)
 VOLUME, STATE, SNAPSHOT = 32, 33, 34
 
 FIFO, CHR, DIR, BLK, REG, LNK, SOCK = 1, 2, 4, 6, 8, 10, 12
@@ -145,6 +146,7 @@ USAGE_KEY = _head.pack(ADMIN_INO, USAGE)
 QUOTA_KEY = _head.pack(ADMIN_INO, QUOTA)
 ROUND_KEY = _head.pack(ADMIN_INO, ROUND)
 COMPANY_KEY = _head.pack(ADMIN_INO, COMPANY)
+LEASES_KEY = _head.pack(ADMIN_INO, LEASES)
 COPIES_KEY = _head.pack(ADMIN_INO, COPIES)
 SECRET_KEY = _head.pack(ADMIN_INO, SECRET)
 

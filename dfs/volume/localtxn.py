@@ -7,8 +7,8 @@ instead of effects. Operations use it exactly like a `Txn`.
 from collections.abc import Sequence
 from itertools import islice
 
-from dfs.volume import tree
-from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Change, Effect, patched
+from dfs.volume import items, tree
+from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, SET, Change, Effect, patched
 from dfs.volume.overlay import Overlay
 from dfs.volume.view import Txn, View
 
@@ -84,3 +84,47 @@ class LocalTxn(Txn):
             if start <= key < end:
                 self.changes[key] = None
         self.ranges.append((start, end))
+
+
+class TrackedTxn(LocalTxn):
+    """A `LocalTxn` that also lists what it reads, so that the leases on that can be checked."""
+
+    __slots__ = ("read",)
+
+    def __init__(self, view: View) -> None:
+        """See `LocalTxn`."""
+        super().__init__(view)
+        self.read: list[bytes] = []  # keys and groups
+
+    def get(self, key: bytes) -> bytes | None:
+        """Value of an item, or None."""
+        self.read.append(key)
+        return super().get(key)
+
+    def get_ancestor(self, key: bytes) -> bytes | None:
+        """See `Txn.get_ancestor`."""
+        return super().get(key)
+
+    def _scan(
+        self, group: bytes, start: bytes, end: bytes, limit: int | None
+    ) -> list[tuple[bytes, bytes]]:
+        self.read.append(group)
+        return super()._scan(group, start, end, limit)
+
+    def detach(self, root: int) -> tuple[int, int]:
+        """Prepare the changes for the subtree lease on `root`; returns the (bytes, inodes) added.
+
+        Several sessions change USAGE at once, so it leaves the changes and is sent as a sum. New
+        orphans stay in the lease even if their directory is removed. Raises `Missing`.
+        """
+        changes = self.changes
+        for key in [
+            k for k, value in changes.items() if k[8] == items.ORPHAN and value is not None
+        ]:
+            self.patch(items.inode_key(items.suffix_u64(key)), ((items.F_PARENT, SET, root),))
+        if (after := changes.get(items.USAGE_KEY)) is None:
+            return 0, 0
+        before = self.view.get(items.USAGE_KEY)
+        del changes[items.USAGE_KEY]
+        new, old = items.decode_usage(after), items.decode_usage(before) if before else (0, 0)
+        return new[0] - old[0], new[1] - old[1]

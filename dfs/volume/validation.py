@@ -15,6 +15,7 @@ from dfs.errors import DfsError, InvalidArgument
 from dfs.volume import items
 from dfs.volume.effects import (
     ADD,
+    CHARGE,
     DELETE,
     DELETE_RANGE,
     INT_MAX,
@@ -47,23 +48,24 @@ def sets_limits(effects: Sequence[Effect]) -> bool:
     return all(effect[:2] == (PUT, items.QUOTA_KEY) for effect in effects)
 
 
-def validate(effects: Any, *, system: bool = False) -> None:
+def validate(effects: Any, *, system: bool = False, leased: bool = False) -> None:
     """Check the shape, keys, sizes and values of one transaction's effects.
 
-    `system` admits items of the system volume.  Raises `InvalidArgument`.
+    `system` admits items of the system volume, and `leased` the CHARGE effects of a lease holder.
+    Raises `InvalidArgument`.
     """
     if type(effects) is not tuple or len(effects) > MAX_EFFECTS:
         raise InvalidArgument(f"effects must be a tuple of at most {MAX_EFFECTS}")
     for effect in effects:
         try:
-            _check(effect, system)
+            _check(effect, system, leased)
         except InvalidArgument:
             raise
         except (TypeError, ValueError, IndexError, AttributeError, OverflowError, DfsError) as e:
             raise InvalidArgument(f"malformed effect {repr(effect)[:80]}: {e}") from e
 
 
-def _check(effect: Effect, system: bool) -> None:
+def _check(effect: Effect, system: bool, leased: bool) -> None:
     if type(effect) is not tuple or not effect:
         raise InvalidArgument(f"effect is not a tuple: {repr(effect)[:80]}")
     op = effect[0]
@@ -85,6 +87,9 @@ def _check(effect: Effect, system: bool) -> None:
                 raise InvalidArgument(f"items of this type are not deleted by range: {start!r}")
             if not start <= end <= items.group_end(prefix):
                 raise InvalidArgument(f"range leaves its group: {start!r} to {end!r}")
+        case (op, items.USAGE_KEY, tuple(charges)) if op == CHARGE and leased and charges:
+            if any(type(c) is not tuple or [*map(type, c)] != [int] * 3 for c in charges):
+                raise InvalidArgument(f"a charge is three integers: {repr(charges)[:80]}")
         case _:
             raise InvalidArgument(f"unknown effect: {repr(effect)[:80]}")
 

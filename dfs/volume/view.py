@@ -3,9 +3,9 @@
 A view is a tree, whose nodes are fetched on demand, plus an overlay of the later journal entries.
 No method waits. One that needs an uncached node raises `Missing` and changes nothing.
 
-The holder of the write lease commits to its own view first (`commit_local`), in batches that it
-sends later. `confirm_local` records which entry a batch became. No other session's entry may be
-applied in between.
+The holder of a write lease commits to its own view first (`commit_local`), in batches that it sends
+later. `confirm_local` records which entry a batch became. Entries that are applied in between must
+not change the same items.
 
 An operation is a function on a `Txn`. It runs without yielding, so it sees one state, and after
 `Missing` it runs again with a new `Txn`. The transaction records its reads and its effects. The
@@ -96,6 +96,10 @@ class View:
     def mark(self, seq: int) -> None:
         """Record that entry `seq`, which was just applied, is a MARK."""
         self._window.mark(seq)
+
+    def note_lease_granted(self, seq: int) -> None:
+        """Record that entry `seq`, which was just applied, grants a subtree lease."""
+        self._window.leased(seq)
 
     def missing_for(self, wanted: Sequence[Effect]) -> tuple[bytes, ...]:
         """Return the uncached tree nodes that these effects need. Fetching may reveal more."""
@@ -189,8 +193,8 @@ class View:
     def jump(self, root: bytes, seq: int) -> None:
         """Like `reset`, but keep the local changes that are not in the journal yet.
 
-        They remain valid because no other session has written. The checkpoint may already contain a
-        batch, with the same values.
+        They remain valid because no other session has written those items. The checkpoint may
+        already contain a batch, with the same values.
         """
         overlay = self._overlay
         overlay.drop(LOCAL - 1)
@@ -262,6 +266,14 @@ class Txn:
         if key in self._patches:
             self._apply_patches(key, own)
         return own.get(key)
+
+    def get_ancestor(self, key: bytes) -> bytes | None:
+        """`get`, for an INODE that is only read to rule out a loop of directories.
+
+        An operation under a subtree lease may do that beyond the lease: its directories cannot be
+        among the ancestors of the lease's root.
+        """
+        return self.get(key)
 
     def reads(self, group: bytes) -> None:
         """Record a dependency on a group without reading it."""

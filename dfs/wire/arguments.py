@@ -64,6 +64,13 @@ def many(what: str, of: ArgumentType | None = None) -> ArgumentType:
     return ArgumentType(f"a tuple of {what}", lambda v: v.__class__ is tuple and all(map(test, v)))
 
 
+def counts(*sizes: int) -> ArgumentType:
+    """A tuple of integers that are not negative, with one of these lengths."""
+    test = many("integers", number()).test
+    words = f"a tuple of {' or '.join(map(str, sizes))} integers"
+    return ArgumentType(words, lambda v: test(v) and len(v) in sizes)
+
+
 def or_none(kind: ArgumentType) -> ArgumentType:
     """A value of this type, or None."""
     test = kind.test

@@ -19,6 +19,7 @@ from dfs.wire.arguments import (
     RpcMethod,
     blob,
     checker,
+    counts,
     many,
     number,
     one_of,
@@ -386,7 +387,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "`oldest` describes the oldest chunk put or touch that the effects rely on. 0 means none. A negative "
             "value is its negated age in nanoseconds, by a clock that can run slow but cannot jump. A positive value "
             "is its wall-clock time. `epoch` is that of the caller's write lease, under which reads are not "
-            "validated; 0 means an ordinary commit.\n"
+            "validated; 0 means an ordinary commit. A transaction whose last key is LEASES stays out of all subtree "
+            "leases as of `base`. Any other ordinary commit recalls them all.\n"
             "`verdicts` has one bool per transaction: True for committed or valid, False for a conflict. `seq` is the "
             "entry that holds the committed transactions, or the last chosen entry if there are none. The reply "
             "carries all entries in (have, seq], so it is never ahead of the caller's view. `delegation` is as in "
@@ -422,12 +424,19 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
         ),
         "vol.tail": RpcMethod(
             PROGRAM,
-            (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)), _HOPS),
-            "as `vol.watch`",
-            "Like `vol.follow`, but it does not recall the write lease. If the reply names another session as the "
-            "holder, it lacks what that session has not committed yet, so it does not make the caller's view fresh. "
-            "Older nodes reply with UnknownMethod.",
-            needed=5,
+            (_VOLUME, _SID, ("have", COUNT), ("wait", SECONDS), ("held", many("inodes", COUNT)),
+             ("echo", counts(0, 2)), ("needs", many("needs", counts(3))), _HOPS),
+            "as `vol.watch`, followed by (ticket, ((root, wanted inode, need), ...))",
+            "Like `vol.follow`, but it recalls no lease by itself, so the reply lacks what the holders of write leases "
+            "have not committed yet. The reply waits for the `needs`, each of which is (root, wanted inode or 0, "
+            "need) and concerns the leases of other sessions on that root. With need 0, the holder of a write lease "
+            "commits what it has acknowledged. With need 1, it also returns the lease if a smaller one would do. With "
+            "need 2, all holders return their leases.\n"
+            "The last field of the reply lists the needs 1 and 2 of other sessions. A holder answers a new ticket with "
+            "`echo`, which is (ticket, number of its last acknowledged operation that the journal may lack, or 0). A "
+            "reply without need 2 renews the caller's subtree leases for 12 s from the sending of the request. Errors: "
+            "Busy (a holder has not answered within a second). Older nodes reply with UnknownMethod.",
+            needed=7,
         ),
         "vol.held": RpcMethod(
             PROGRAM,
@@ -444,7 +453,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             PROGRAM,
             (_VOLUME, _SID, _HOPS),
             "(epoch, seq, wait, owner)",
-            "Grants the write lease to the only active session. Once its view has reached `seq`, the holder may "
+            "Grants the write lease on `/` to the only active session. Once its view has reached `seq`, the holder may "
             "answer reads and acknowledge changes locally. The lease lasts until 12 s after the holder *sent* the "
             "last `vol.watch`, `vol.commit` or `vol.delegate` whose reply named it with this epoch. Epoch 0 is a "
             "refusal: ask again in `wait` seconds. A repeated request of the holder returns the current epoch. A "
@@ -456,9 +465,28 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             PROGRAM,
             (_VOLUME, _SID, ("epoch", COUNT), _HOPS),
             "(seq, owner)",
-            "Returns the write lease. Idempotent. The holder loses the changes that it has not committed. The request "
+            "Returns the write lease on `/`. Idempotent. The holder loses the changes that it has not committed. The request "
             "does not count as a heartbeat. Errors: Fenced (the session has ended, for example by a revocation).",
             needed=3,
+        ),
+        "vol.lease": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("have", COUNT), ("step", COUNT), ("roots", many("inodes", number(1))),
+             ("proof", many("keys or epochs")), _HOPS),
+            "(wait, seq, ((seq, entry), ...), owner)",
+            "Changes the session's subtree leases. Step 1 requests a read lease on one root, and step 2 a write lease. "
+            "`proof` then lists the INODE keys from which the client has concluded, as of entry `have`, that the lease "
+            "conflicts with no other. Step 0 returns leases, and `proof` lists the epochs of their grants.\n"
+            "The outcome is in the entries, which are those after `have`. `wait` is the seconds for which the session "
+            "should request no lease. Errors: Fenced, InvalidArgument. Older nodes reply with UnknownMethod.",
+            needed=6,
+        ),
+        "vol.features": RpcMethod(
+            NODE,
+            (),
+            "((name, ...),)",
+            "Names what this node could continue as a volume's leader. A leader grants subtree leases only if all "
+            "replicas name `subtree-leases`. Older nodes reply with UnknownMethod.",
         ),
         "vol.lead": RpcMethod(
             PROGRAM,
@@ -493,7 +521,10 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "then sends all its locks, and sets `whole` to the number returned in place of the epoch. `whole` is 0 in "
             "other requests. When `vol.watch` asks for the locks, the session starts with `whole` = 1.\n"
             "An epoch above 0 is that of the session's write lease. No other session has a lock then, and the session "
-            "handles locks locally until it returns the lease.\n"
+            "handles locks locally until it returns the lease. A holder of subtree write leases may get a tuple of "
+            "inodes instead. It then handles the locks of all other files in its leases, and reports its locks before "
+            "it returns one. A session that uses `vol.tail` first recalls the write leases on the files, and gets Busy "
+            "if one was granted after `have`.\n"
             "The entries are those after `have`, up to `seq`. If some are missing, the session catches up with a "
             "watch before it uses the lock.",
             needed=6,

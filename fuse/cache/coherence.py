@@ -130,7 +130,7 @@ class KernelCache:
 
     def _name_displaced(self, parent: int, name: bytes) -> None:
         """Expire a name that the inode table has dropped, since its changes would go unnoticed."""
-        if not self._fs.session.view_is_current and self.validity.can_expire():
+        if not self._fs.session.is_current(parent) and self.validity.can_expire():
             self.invalidator.queue_entry(parent, name)
 
     def evicted(self, ino: int) -> None:

@@ -1,10 +1,14 @@
 """The time for which the kernel may cache names and attributes.
 
-The default is one second, about as long as the session's view is valid. While the mount holds the
-write lease, replies are valid until the lease ends, which is safe even if this process is stopped.
-If the leader recalls the lease earlier, the mount expires every name with a long validity before it
-returns the lease. It keeps serving meanwhile, because the kernel accepts such a notification only
-when all requests that change the directory are answered.
+The default is one second, about as long as the session's view is valid. Replies about what the
+mount's leases cover are valid until the leases end, which is safe even if this process is stopped.
+Before the mount returns a lease earlier, it expires every name with a long validity. It keeps
+serving meanwhile, because the kernel accepts such a notification only when all requests that change
+the directory are answered.
+
+For the same reason, a subtree lease that blocks such a request is returned before the names have
+expired. Names that exist are then invalidated like those without a lease. Absent names are not
+tracked, so a writable mount does not let the kernel cache them under a subtree lease.
 
 One FUSE_NOTIFY_INC_EPOCH for all names would be cheaper, but it detaches submounts and makes open
 files appear deleted.
@@ -92,7 +96,8 @@ class CacheValidity:
         self._period_end = -inf  # when the names of the previous period have expired
         self._pages = 0  # of listings that are being filled
         self._idle = trio.Event()
-        self._return_lease: Callable[[], None] | None = None
+        self._recalls: list[Callable[[], None]] = []  # each lets a lease be returned
+        self._serving: list[Callable[[], None]] = []  # those that the running expiry covers
         self._recalled = trio.Event()
         self._now = session.cluster.clock.monotonic
         session.on_fenced(lambda _held, _inos: self._recalled.set())
@@ -106,9 +111,11 @@ class CacheValidity:
 
         For attributes without a name, `parent` is the inode and `name` is empty.
         """
-        valid = self._seconds()
+        valid = self._seconds(parent, ino) if ino else self._seconds(parent)
         if valid > SHORT and not self._only_writer:
-            current = self._current
+            current, session = self._current, self._session
+            if not (ino or session.mode == "ro" or session.lease_remaining):
+                return SHORT
             if (
                 ino >= HISTORY_INO
                 or parent >= HISTORY_INO
@@ -120,7 +127,13 @@ class CacheValidity:
 
     def for_listing(self, parent: int, entries: Entries) -> float:
         """Return the seconds of validity for a page of entries; call it inside `filling`."""
-        valid = self._seconds()
+        if self._session.lease_remaining:
+            valid = self._seconds(parent)
+        else:  # An entry may be the root of another lease, or a hard link from one.
+            leased = self._session.is_current(parent)
+            valid = self._seconds(
+                parent, *(a.ino for _, _, a in entries if a.nlink > 1 or not leased)
+            )
         if valid > SHORT and not self._only_writer and entries:
             current, count = self._current, len(entries)
             page = parent, entries[0][0], count
@@ -144,7 +157,7 @@ class CacheValidity:
 
         Once the names have expired, a new listing is the cheapest way to refresh them.
         """
-        if self._seconds() <= SHORT or ino >= HISTORY_INO:
+        if self._seconds(ino) <= SHORT or ino >= HISTORY_INO:
             return ListingCache.NOTHING
         return ListingCache.OLD if self._now() < self._listed.get(ino, -inf) else ListingCache.NEXT
 
@@ -153,12 +166,15 @@ class CacheValidity:
         if old in self._current or old in self._previous or old in self._expiring:
             self._current.names[new] = ino
 
-    def _seconds(self) -> float:
-        left = 0.0 if self._brief else self._session.lease_remaining
+    def _seconds(self, *inos: int) -> float:
+        session = self._session
+        left = 0.0 if self._brief else session.lease_remaining_for(*inos)
         if left < SHORT + 1:
             # A slow reply is valid for its own request, but too old for later ones. So is a reply
             # from before another session got the lease.
-            return SHORT if self._session.fresh and not self._session.leased_elsewhere else 0.0
+            if session.others_write_behind and any(map(session.is_leased_elsewhere, inos)):
+                return 0.0
+            return SHORT if session.fresh or session.is_current(*inos) else 0.0
         if self._only_writer:
             return min(left, LONGEST) // 1
         now = self._now()
@@ -180,28 +196,29 @@ class CacheValidity:
                 self._idle.set()
 
     async def run(self) -> None:
-        """Expire the long-lived names whenever the lease is recalled or lost, until cancelled."""
+        """Expire the long-lived names whenever a lease is recalled or lost, until cancelled."""
         self._session.on_lease_recall(self._on_recall)
         try:
             while True:
                 await self._recalled.wait()
                 self._recalled = trio.Event()
+                self._serving, self._recalls = self._recalls, []
                 with trio.move_on_after(LEASE_SECONDS):  # then nothing is valid any more
                     await self._expire_all()
                 self._expiring = {}
                 self._finish_recall()
         finally:
             self._session.on_lease_recall(None)
+            self._serving += self._recalls
             self._finish_recall()
 
     def _on_recall(self, return_lease: Callable[[], None]) -> None:
-        self._return_lease = return_lease
+        self._recalls.append(return_lease)
         self._recalled.set()
 
     def _finish_recall(self) -> None:
-        return_lease, self._return_lease = self._return_lease, None
-        if return_lease is not None:
-            return_lease()
+        while self._serving:
+            self._serving.pop()()
 
     async def _expire_all(self) -> None:
         while self._pages:

@@ -184,7 +184,9 @@ class Operations(binding.Operations):
                 and self._sizes.names_uncached
                 and not ctx.pid
             ):
-                await self._fs.session.refresh()  # its OPEN will be accepted without a retry
+                await self._fs.session.refresh(
+                    parent, attr.ino
+                )  # its OPEN will be accepted without a retry
                 attr = await self._inside(find(parent, name), parent)
         except FsError as e:
             self._note_estale(e, ctx)
@@ -199,7 +201,7 @@ class Operations(binding.Operations):
             self._sizes.looked_up(ctx.pid, attr.ino, change)
         entry = self._entry(parent, name, attr)
         session = self._fs.session
-        if self._fs.files.is_open(attr.ino) and session.locks and not session.view_is_current:
+        if self._fs.files.is_open(attr.ino) and session.locks and not session.is_current(parent):
             # The caller's thread may apply this reply late, after the name was invalidated. The
             # next owner of a lock would then find a lock file that has been removed.
             entry.entry_timeout = 0.0
@@ -322,7 +324,8 @@ class Operations(binding.Operations):
             with suppress(FsError):  # it is gone already
                 replaced = await fs.getattr(other)
         is_retry = bool(self._sizes) and self._sizes.take_retry(ctx.pid, 0)
-        known = (0, 0) if is_retry or fs.session.commits_locally else (moved, other)
+        leased = fs.session.has_write_lease(parent) and fs.session.has_write_lease(new_parent)
+        known = (0, 0) if is_retry or leased else (moved, other)
         victim = 0 if flags else other or await self.cache.find_inherited(new_parent, new_name)
         self.cache.lingering.pin(victim)
         work = fs.rename(parent, name, new_parent, new_name, flags, known)
@@ -477,7 +480,7 @@ class Operations(binding.Operations):
         try:
             if flags & os.O_TRUNC:
                 if not refreshed:  # another mount may just have set set-ID bits
-                    await self._fs.session.refresh()
+                    await self._fs.session.refresh(ino)
                     refreshed = True
                 if ino in self._sizes and not is_retry:  # the name may refer to another file
                     raise self.cache.reject_open(ctx.pid, ino)
@@ -541,7 +544,7 @@ class Operations(binding.Operations):
                 self.cache.opened(handle, attr.ino, flags)
                 return FileInfo(fh=handle, keep_cache=True), self._entry(parent, name, attr)
             self.cache.pins.open_failed()
-            await self._fs.session.refresh()
+            await self._fs.session.refresh(parent)
             found = await self.cache.pins.look_up(parent, name) if is_retry else None
             self._sizes.expect_retry(ctx.pid)
             if not is_retry or (found is not None and not self._may_open(found, flags, ctx)):

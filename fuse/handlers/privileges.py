@@ -111,7 +111,9 @@ class PrivilegeDropper:
         write that the kernel did not flag is accepted even while the cluster is unreachable.
         """
         session = self._fs.session
-        if not (forced or session.fresh or (session.leased_elsewhere and session.in_touch)):
+        if not (
+            forced or session.is_fresh(ino) or (session.others_write_behind and session.in_touch)
+        ):
             return
         capability = ctx is not None or not self._xattrs
         # Added before the wait, so that a change during the wait removes the inode again.

@@ -48,7 +48,7 @@ class IntentRing:
     """The open ring, which `run` drives. `intents` has each volume's intents, oldest first."""
 
     def __init__(self, disk: Disk, file: DiskFile, size: int, salt: bytes) -> None:
-        self.intents: dict[bytes, deque[StoredIntent]] = {}
+        self.intents: dict[tuple[bytes, int], deque[StoredIntent]] = {}
         self.bytes = 0  # of those, with their `OVERHEAD`
         self.frames = 0  # written since the start
         self._disk, self._file, self._size, self._salt = disk, file, size, salt
@@ -151,16 +151,16 @@ class IntentRing:
         return later
 
     def _keep(self, kept: StoredIntent) -> None:
-        its = self.intents.get(kept.volume)
+        its = self.intents.get(key := (kept.volume, kept.intent.epoch))
         if its is None:
-            its = self.intents[kept.volume] = deque()
+            its = self.intents[key] = deque()
         its.append(kept)
         self._order.append(kept)
         self.bytes += OVERHEAD + len(kept.intent.effects)
 
-    def forget(self, volume: bytes, done: Callable[[Intent], bool]) -> None:
-        """Discard a volume's oldest intents for as long as `done` accepts them."""
-        its = self.intents.get(volume)
+    def forget(self, volume: bytes, epoch: int, done: Callable[[Intent], bool]) -> None:
+        """Discard the oldest intents of a lease holder for as long as `done` accepts them."""
+        its = self.intents.get((volume, epoch))
         if its is None:
             return
         while its and done(its[0].intent):
@@ -168,7 +168,13 @@ class IntentRing:
             kept.volume = b""
             self.bytes -= OVERHEAD + len(kept.intent.effects)
         if not its:
-            del self.intents[volume]
+            del self.intents[volume, epoch]
+
+    def held(self, volume: bytes) -> list[Intent]:
+        """The intents of all lease holders of a volume."""
+        return [
+            kept.intent for key, its in self.intents.items() if key[0] == volume for kept in its
+        ]
 
     @property
     def spent(self) -> bool:

@@ -5,7 +5,7 @@ The handlers that store an intent and seal a generation never await, so they can
 
 import logging
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 import trio
 
@@ -23,12 +23,8 @@ log = logging.getLogger(__name__)
 
 POLL = 1.0  # seconds between checks; intents that survive two checks are replayed
 ASK = 1.0  # seconds for a member to show that it supports intents
+MAX_PERMITS = 256  # of one volume; a holder whose permit was dropped asks again
 ROOM = 8  # times the size of a ring that must be free for one to be made
-
-
-class _Permit(NamedTuple):
-    number: int  # of the generation
-    epoch: int
 
 
 class _Asking:
@@ -63,7 +59,7 @@ class Witness:
         self._ring: IntentRing | None = None
         self._making = trio.Lock()
         self._nursery: trio.Nursery
-        self._permits: dict[bytes, _Permit] = {}
+        self._permits: dict[bytes, dict[int, int]] = {}  # volume -> generation -> commit epoch
         self._asking: list[_Asking] = []
         self._replaying = {number}  # nodes that are known to support intents
         self._intent_stored = trio.Event()
@@ -111,8 +107,10 @@ class Witness:
             raise Busy(f"the intents of volume {volume.hex()} are being replayed")
         ended = self._journals.deleted
         self._permits = {v: permit for v, permit in self._permits.items() if v not in ended}
-        permit = _Permit(generation, epoch)
-        self._permits[volume] = max(permit, self._permits.get(volume, permit))
+        permits = self._permits.setdefault(volume, {})
+        permits[generation] = epoch
+        if len(permits) > MAX_PERMITS:
+            del permits[min(permits)]
         return (generation, members, collector_round), b""
 
     async def _have_ring(self) -> None:
@@ -148,67 +146,68 @@ class Witness:
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply | Deferred:
         volume, node, generation, after, upto, journaled, effects = args
-        permit, ring = self._permits.get(volume), self._ring
-        if permit is None or ring is None or (node, generation) != (self._number, permit.number):
+        permits, ring = self._permits.get(volume), self._ring
+        epoch = permits and permits.get(generation)
+        if not epoch or ring is None or node != self._number:
             raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")
         self._journals.check()
         if ctx.grants is not None:
             self._volumes.check_user(volume, (((), (), unpack(effects)),))
-        epoch = permit.epoch
-        held = ring.intents.get(volume)
+        held = ring.intents.get((volume, epoch))
         if held is None:
             self._intent_stored.set()
-        elif (first := held[0].intent).upto <= journaled or first.epoch < epoch:
-            ring.forget(volume, lambda old: old.upto <= journaled or old.epoch < epoch)
+        elif held[0].intent.upto <= journaled:
+            ring.forget(volume, epoch, lambda old: old.upto <= journaled)
         self._taken += 1
         return ring.append(volume, Intent(epoch, generation, after, upto, effects))
 
     def _seal(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, generation = args
-        if volume in self._permits and self._permits[volume].number <= generation:
-            del self._permits[volume]
+        permits = self._permits.pop(volume, {})
+        if later := {number: epoch for number, epoch in permits.items() if number > generation}:
+            self._permits[volume] = later
         for asking in self._asking:
             if asking.volume == volume:
                 asking.sealed = max(asking.sealed, generation)
-        held = self._ring.intents.get(volume, ()) if self._ring else ()
-        found = tuple(kept.intent for kept in held if kept.intent.generation <= generation)
+        held = self._ring.held(volume) if self._ring else ()
+        found = tuple(intent for intent in held if intent.generation <= generation)
         return (self._number, found), b""
 
     # ---------------------------------------------------------------------------- leftover intents
 
     async def _replay_leftovers(self, ring: IntentRing) -> None:
         """Request the replay of intents that stay in the ring, until cancelled."""
-        asking: set[bytes] = set()
+        asking: set[tuple[bytes, int]] = set()
         while True:
             if ring.spent:
                 self._intent_stored = trio.Event()
                 await self._intent_stored.wait()
             written = ring.frames
-            before = {volume: its[-1] for volume, its in ring.intents.items()}
+            before = {holder: its[-1] for holder, its in ring.intents.items()}
             await trio.sleep(self._volumes.quorum.stretch(POLL))  # under load commits are late
-            for volume, last in before.items():
-                if last.volume and volume not in asking:
-                    asking.add(volume)
-                    self._nursery.start_soon(self._replay_and_discard, ring, volume, asking)
+            for holder, last in before.items():
+                if last.volume and holder not in asking:
+                    asking.add(holder)
+                    self._nursery.start_soon(self._replay_and_discard, ring, *holder, asking)
             if ring.frames == written:
                 ring.mark()
 
     async def _replay_and_discard(
-        self, ring: IntentRing, volume: bytes, asking: set[bytes]
+        self, ring: IntentRing, volume: bytes, epoch: int, asking: set[tuple[bytes, int]]
     ) -> None:
-        """Discard a volume's intents, after the leader has replayed those that are needed."""
-        held = [kept.intent for kept in ring.intents.get(volume, ())]
+        """Discard a holder's intents, after the leader has replayed those that are needed."""
+        held = [kept.intent for kept in ring.intents.get((volume, epoch), ())]
         generation = max((intent.generation for intent in held), default=0)
-        last = max(((intent.epoch, intent.upto) for intent in held), default=(0, 0))
+        last = max((intent.upto for intent in held), default=0)
         try:
             if held and not self._has_left(volume, generation):
-                await self._volumes.replay(volume, *last)
+                await self._volumes.replay(volume, epoch, last)
         except DfsError as e:
             log.info("volume %s: intents are not replayed yet: %s", volume.hex(), e)
         else:
-            ring.forget(volume, lambda i: i.generation <= generation and (i.epoch, i.upto) <= last)
+            ring.forget(volume, epoch, lambda i: i.generation <= generation and i.upto <= last)
         finally:
-            asking.discard(volume)
+            asking.discard((volume, epoch))
 
     def _has_left(self, volume: bytes, generation: int) -> bool:
         """Whether the volume was deleted or has moved away. A replay precedes both."""

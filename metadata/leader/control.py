@@ -21,6 +21,7 @@ from dfs.metadata.leader.requests import (
     Delete,
     Flush,
     GrantLease,
+    GrantSubtree,
     LeaseChange,
     Mark,
     Open,
@@ -65,8 +66,11 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
         found = _succession(core, request)
         return None if found is None else ControlPlan(*found)
     if isinstance(request, LeaseChange):
-        body = lease_entry(request, core.epoch, core.holder, core.sessions)
-        return None if body is None else ControlPlan(body[0], entries.DELEGATION, body)
+        body = lease_entry(request, core)
+        if body is not None:
+            return ControlPlan(body[0], entries.DELEGATION, body)
+        # A refused subtree lease says nothing about the current state.
+        return ControlPlan(0) if isinstance(request, GrantSubtree) else None
     if isinstance(request, Checkpoint):
         if request.covered <= core.covered:
             return ControlPlan(())
@@ -105,7 +109,7 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
     if sid is None and (rivals := core.conflicting_sessions(request)):
         return ControlPlan(Excluded(rivals))  # checked first, so a rejected open recalls no lease
     if _held_by_others(core, request, sid):
-        return ControlPlan(lease_busy(core.holder))
+        return ControlPlan(lease_busy(core.leases.holder))
     if sid is not None:
         return None
     if len(core.sessions) >= MAX_SESSIONS:
@@ -115,14 +119,15 @@ def _plan_open(core: CoreView, request: Open) -> ControlPlan | None:
 
 
 def _held_by_others(core: CoreView, request: Open, sid: SessionId | None) -> bool:
-    return core.holder not in (0, sid) and not replaces(request, core.holder, core.sessions)
+    holder = core.leases.holder
+    return holder not in (0, sid) and not replaces(request, holder, core.sessions)
 
 
 def _succession(core: CoreView, request: Succeed) -> tuple[Answer, int, tuple[Any, ...]] | None:
     old = core.nonces.get(request.nonce)
     if old is None or core.deletion is not None:  # a deletion closes all sessions
         return None
-    return hand_over(request, old, core.sessions, core.epoch, core.holder)
+    return hand_over(request, old, core.sessions, core.leases)
 
 
 def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
@@ -137,7 +142,9 @@ def _plan_rollback(core: CoreView, request: Rollback) -> ControlPlan | None:
     others = tuple(s for s in core.sessions.values() if s is not session)
     if others:
         return ControlPlan(Excluded(others))
-    if session.mode != EXCLUSIVE or core.holder:  # a lease holder's commits are not validated
+    if (
+        session.mode != EXCLUSIVE or core.leases.holder
+    ):  # a lease holder's commits are not validated
         return ControlPlan(InvalidArgument(_NOT_ALONE))
     control = core.control_state(core.tree_bytes, timeline=core.seq + 1)
     return ControlPlan((), entries.CHECKPOINT, (core.seq, request.root, control))
@@ -147,13 +154,13 @@ def confirmed_answer(core: CoreView, request: Request) -> Answer:
     """Answer a request that had no plan, after confirming. None means: plan it again."""
     if isinstance(request, Open):
         sid = core.nonces.get(request.nonce)
-        return lease_busy(core.holder) if _held_by_others(core, request, sid) else sid
+        return lease_busy(core.leases.holder) if _held_by_others(core, request, sid) else sid
     if isinstance(request, Succeed):
         return None if _succession(core, request) else predecessor_outcome(request, core.sessions)
     if isinstance(request, LeaseChange):
-        if lease_entry(request, core.epoch, core.holder, core.sessions) is not None:
+        if lease_entry(request, core) is not None:
             return None
-        return Busy(_NOT_NOW) if isinstance(request, GrantLease) else core.epoch
+        return Busy(_NOT_NOW) if isinstance(request, GrantLease) else core.leases.epoch
     if isinstance(request, Close):
         return None if _closing(core, request) else ()
     if isinstance(request, Rollback):

@@ -18,10 +18,11 @@ Three rules follow. Each has a mutant in the simulator that breaks it.
 - A statement about the current state (a read is still valid, a session is unknown) needs a
   confirmation of leadership that began after the request arrived (`FormedBatch.confirm`).
 
-Commits under the write lease (`write_lease.py`) are not validated, because no other session can
-have written. Other sessions must wait for the lease. `form_batch` and `answer_confirmed` check
-this, since the holder can change while a request waits. The holder's synced changes may exist only
-on witnesses, so a request that needs them waits in `intents` for a replay.
+Commits under a write lease (`write_lease.py`) are not validated, because no other session can have
+written what the lease covers. Other commits must wait for the leases that they may touch.
+`form_batch` and `answer_confirmed` check this, since the leases can change while a request waits. A
+holder's synced changes may exist only on witnesses, so a request that needs them waits in `intents`
+for a replay.
 
 At most one batch is in flight. `apply_entry` must see every chosen entry, in order, before the next
 batch is formed. Nothing here waits or does I/O; `term.py` does that.
@@ -58,8 +59,10 @@ from dfs.metadata.leader.requests import (
 )
 from dfs.metadata.leader.sessions import DELETED, ControlState, SessionRecord
 from dfs.metadata.leader.write_lease import lease_rejection
-from dfs.volume import entries
+from dfs.volume import entries, leases
 from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.effects import settle
+from dfs.volume.leases import LeaseTable
 from dfs.volume.validation import sets_limits
 
 BATCH_BYTES = 1 << 20  # of effects in one entry; a larger request has an entry to itself
@@ -91,8 +94,7 @@ class LeaderCore:
         self.previous_writers: dict[SessionId, str] = {}  # the same for the previous cycle
         self.tree_bytes = 0
         self.sessions: dict[SessionId, SessionRecord] = {}
-        self.epoch = 0  # of the write lease
-        self.holder = 0  # the session that holds the write lease, or 0
+        self.leases = LeaseTable()
         self.deletion: SessionRecord | None = None  # the marker session of a deleted volume
         self.batches_proposed = 0
         self.batches_chosen = 0  # number of the last proposed batch that was chosen
@@ -159,15 +161,18 @@ class LeaderCore:
                 f"journal entry {seq} is of kind {kind}, which this program does not know:"
                 " a newer version wrote it, upgrade this node"
             )
-        elif not self.complete:
-            return  # the next checkpoint repeats the result of earlier control entries
-        elif kind == entries.CLOSE:
+        else:
+            if leases.grants_subtree(kind, body):
+                self._window.leased(seq)  # as with a mark
+            if self.complete:  # otherwise the next checkpoint repeats the result
+                self._apply_control(seq, kind, body)
+
+    def _apply_control(self, seq: int, kind: int, body: tuple[Any, ...]) -> None:
+        self.leases.apply(seq, kind, body)
+        if kind == entries.CLOSE:
             self._close_sessions(body[0], *body[2:])
-            if self.holder in body[0]:
-                self.epoch, self.holder = self.epoch + 1, 0
         elif kind == entries.DELEGATION:
-            self.epoch, self.holder, *closed = body
-            self._close_sessions(closed, self.holder)
+            self._close_sessions(body[2:3], body[3][0] if len(body) > 3 else body[1])
         elif kind == entries.GENESIS:
             self._set_gc_cycle(body[0].get("round", 0), body[0])
             self.root = body[0].get("root", b"")
@@ -189,8 +194,9 @@ class LeaderCore:
     def _apply_checkpoint(self, covered: int, root: bytes, control: Any) -> None:
         if not self.complete:
             state = ControlState.decode(control)
-            self._set_gc_cycle(state.params.get("round", 0), state.params)
-            self.epoch, self.holder = state.epoch, state.holder
+            self.leases.restore(self.seq, state.params, state.epoch, state.holder)
+            params = {k: v for k, v in state.params.items() if k != leases.PARAMETER}
+            self._set_gc_cycle(params.get("round", 0), params)
             for session in state.sessions:
                 self._add(session)
             self.complete = True
@@ -253,11 +259,21 @@ class LeaderCore:
                     for listener in self.on_succeeded:
                         listener(sid, successor_id)
 
-    # ----------------------------------------------------------------------------- the write lease
+    # ---------------------------------------------------------------------------------- leases
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the lease table."""
+        return self.leases.epoch
+
+    @property
+    def holder(self) -> SessionId:
+        """The session that holds the write lease on `/`, or 0."""
+        return self.leases.holder
 
     @property
     def claimant(self) -> SessionId:
-        """The session that holds the write lease or has a pending grant, or 0."""
+        """The session that holds the write lease on `/` or has a pending grant, or 0."""
         if self.holder:
             return self.holder
         return next((r.sid for r in self._pending_control() if isinstance(r, GrantLease)), 0)
@@ -399,6 +415,8 @@ class LeaderCore:
                 continue
             effects = accepted_effects(request, results)
             if effects:
+                if request.epoch:
+                    effects = settle(effects, session.no)
                 batch.record(1, effects)
                 parts.append((request.sid, request.no, results, effects))
                 answers.append((request, results))
@@ -418,7 +436,7 @@ class LeaderCore:
             return None
         if request.no == session.no:
             return session.seq, session.results
-        if request.epoch and request.epoch == self.epoch:  # a replay may have overtaken it
+        if request.epoch == self.leases.writers.get(session.sid):  # a replay may have overtaken it
             return session.seq, (True,) * len(request.txns)
         return InvalidArgument(
             f"request {request.no} of session {request.sid} was answered before its"
@@ -443,7 +461,7 @@ class LeaderCore:
                 f"the oldest chunk of this commit was put or touched {age // 10**9} s ago,"
                 f" more than {MAX_CHUNK_AGE // 10**9}: touch its chunks again"
             )
-        return lease_rejection(request, self.epoch, self.holder)
+        return lease_rejection(request, self.leases)
 
     def _validate(self, request: Commit, batch: ConflictWindow) -> CommitResults | None:
         """Return one result per transaction, or None if one depends on an unchosen entry.
@@ -454,7 +472,7 @@ class LeaderCore:
         """
         if request.epoch:
             return (True,) * len(request.txns)
-        base, changed, clashes = request.base, self._changed, batch.changed_since
+        base, changed, clashes = request.base, self.changed_since, batch.changed_since
         own: ConflictWindow | None = None
         results = []
         for keys, groups, effects in request.txns:
@@ -470,7 +488,7 @@ class LeaderCore:
             results.append(ok)
         return tuple(results)
 
-    def _changed(self, base: int, keys: Iterable[bytes], groups: Iterable[bytes]) -> bool:
+    def changed_since(self, base: int, keys: Iterable[bytes], groups: Iterable[bytes]) -> bool:
         """Whether a chosen entry after `base` wrote what was read, or `base` is too old to tell."""
         return self._window.changed_since(base, keys, groups)
 
@@ -484,10 +502,10 @@ class LeaderCore:
             if session is None:
                 return session_ended(request.sid, self.params, self.deletion)
             known = self._known_result(session, request)
-            known = known or lease_rejection(request, self.epoch, self.holder)
+            known = known or lease_rejection(request, self.leases)
             if known is not None:
                 return known
-            changed, base, guarded = self._changed, request.base, request.epoch
+            changed, base, guarded = self.changed_since, request.base, request.epoch
             results = tuple(bool(guarded) or not changed(base, t[0], t[1]) for t in request.txns)
             if accepted_effects(request, results):
                 self.submit(request)
@@ -523,6 +541,7 @@ class LeaderCore:
         `timeline` is the seq of that entry if it is a rollback.
         """
         params = {**self.params, entries.TIMELINE: timeline} if timeline else self.params
+        params = self.leases.save(self.seq + 1, params)
         state = ControlState(params, self.sessions.values(), self.epoch, self.holder, tree_bytes)
         return state.encode()
 

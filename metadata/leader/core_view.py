@@ -1,10 +1,12 @@
 """The part of `LeaderCore` that `control.py` and `generations.py` read."""
 
+from collections.abc import Iterable
 from typing import Any, Protocol
 
 from dfs.base.ids import SessionId
 from dfs.metadata.leader.requests import Mark, Open
 from dfs.metadata.leader.sessions import SessionRecord
+from dfs.volume.leases import LeaseTable
 
 
 class CoreView(Protocol):
@@ -14,8 +16,7 @@ class CoreView(Protocol):
     covered: int
     tree_bytes: int
     gc_cycle: int
-    epoch: int
-    holder: SessionId
+    leases: LeaseTable
     params: dict[str, Any]
     sessions: dict[SessionId, SessionRecord]
     nonces: dict[bytes, SessionId]
@@ -23,6 +24,7 @@ class CoreView(Protocol):
 
     @property
     def control_pending(self) -> bool: ...  # noqa: D102 - see the implementation
+    def changed_since(self, base: int, keys: Iterable[bytes], groups: Iterable[bytes]) -> bool: ...  # noqa: D102 - see the implementation
     def is_current_root(self, root: bytes) -> bool: ...  # noqa: D102 - see the implementation
     def needs_mark(self, request: Mark) -> bool: ...  # noqa: D102 - see the implementation
     def conflicting_sessions(self, request: Open) -> tuple[SessionRecord, ...]: ...  # noqa: D102 - see the implementation

@@ -26,6 +26,7 @@ _OF_SESSIONS = frozenset(
         "vol.held",
         "vol.delegate",
         "vol.return",
+        "vol.lease",
         "vol.lock",
         "vol.granted",
         "vol.rollback",

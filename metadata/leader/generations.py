@@ -14,54 +14,60 @@ from dfs.metadata.leader.requests import (
 
 
 class IntentGenerations:
-    """Tracks whether witnesses may hold intents that the journal lacks. It does no I/O."""
+    """Tracks for which commit epochs witnesses may hold intents that the journal lacks."""
 
-    __slots__ = ("_begun", "_epoch", "_floor", "replaying", "waiting")
+    __slots__ = ("_begun", "_floor", "_logging", "replaying", "waiting")
 
     def __init__(self) -> None:
         self.waiting: list[Request] = []  # requests that need a replay first
         self.replaying = False
-        self._epoch = -1  # the lease epoch for which witnesses may hold intents
-        self._begun = 0  # the generation that this leader has begun in that epoch, or 0
+        self._logging: set[int] = set()  # the commit epochs for which witnesses may hold intents
+        self._begun: dict[int, int] = {}  # commit epoch -> the generation that this leader began
         self._floor = 0  # a new generation must be above this one
 
     def inherit(self, core: CoreView) -> None:
         """Start a term. The previous leader may have issued permits."""
-        self._epoch, self._floor = core.epoch, core.seq
+        self._logging, self._floor = set(core.leases.writers.values()), core.seq
 
     def permit(self, core: CoreView, epoch: int) -> int:
-        """Return the generation in which the lease holder may log intents; raises `Busy`."""
-        if not core.holder or epoch != core.epoch:
+        """Return the generation in which a lease holder may log intents; raises `Busy`."""
+        current = core.leases.writers.values()
+        if epoch not in current:
             raise Busy(f"the volume has no write lease in epoch {epoch}")
         if self.replaying or core.control_pending:
             raise Busy("the volume's sessions or members may be about to change: try again")
-        if not self._begun or self._epoch != epoch:
+        if epoch not in self._begun:
             if core.seq <= self._floor:
                 raise Busy(
                     "the volume's leader has not committed an entry yet: commit, and try again"
                 )
-            self._epoch, self._begun = epoch, core.seq
-        return self._begun
+            self._logging = {epoch, *self._logging.intersection(current)}
+            self._begun = {e: g for e, g in self._begun.items() if e in self._logging}
+            self._begun[epoch] = self._floor = (
+                core.seq
+            )  # Each holder's generation has its own name.
+        return self._begun[epoch]
 
     def needs_replay(self, core: CoreView, request: Request) -> bool:
-        """Whether the request must wait until the holder's intents are replayed."""
-        if not core.holder or self._epoch != core.epoch:
+        """Whether the request must wait until the holders' intents are replayed."""
+        holders = [sid for sid, epoch in core.leases.writers.items() if epoch in self._logging]
+        if not holders:
             return False
         if isinstance(request, Close):
-            return core.holder in request.sids
+            return any(sid in request.sids for sid in holders)
         if isinstance(request, Succeed):
-            return core.holder == core.nonces.get(request.nonce)
+            return core.nonces.get(request.nonce) in holders
         return isinstance(request, RevokeLease | Configure | Mark | Replay)
 
     def seal(self, core: CoreView) -> int:
         """Begin a replay, and return the generation up to which witnesses must be sealed."""
-        self.replaying, self._begun, self._floor = True, 0, core.seq
+        self.replaying, self._begun, self._floor = True, {}, core.seq
         return core.seq
 
     def end(self, *, done: bool) -> list[Request]:
         """End the replay, and return the requests that waited for it."""
         self.replaying = False
         if done:
-            self._epoch = -1
+            self._logging = set()
         waiting, self.waiting = self.waiting, []
         return waiting

@@ -2,7 +2,7 @@
 
 `LeaderLockTable` makes the decisions, and this module does the waiting. A grant is returned when:
 
-- no other session holds the write lease;
+- no other session holds a write lease on the file, which a passive session ensures itself;
 - all other sessions have reported their locks;
 - blocking sessions that have timed out are closed, so that their late commits are fenced and cannot
   follow those of the next lock owner;
@@ -21,7 +21,7 @@ from dfs.base.clock import Clock
 from dfs.base.ids import SessionId
 from dfs.errors import Busy
 from dfs.metadata.leader.deletion import session_ended
-from dfs.metadata.leader.recall import RECALL_WAIT
+from dfs.metadata.leader.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm
@@ -63,6 +63,8 @@ class LockService:
             mark = core.batches_proposed
             outcomes = table.known_outcomes(sid, no)
             if outcomes is None:
+                if granting:
+                    _require_current_leases(term, sid, have)
                 if granting and await self._resolve_blockers(term, sid, asks, deadline):
                     continue
                 outcomes = (table.report if whole else table.apply)(sid, no, asks)
@@ -73,14 +75,8 @@ class LockService:
         await self._confirm_decision(term, sid, mark)  # or a new leader could miss an unlock
         if not granting:
             return outcomes, 0, core.seq, (), replica.number
-        lent = (
-            core.holder == sid
-            and not recall.recalled
-            and table.has_reported(sid)
-            and table.lend(sid)
-        )
         missed = replica.entries_after(have, core.seq) or ()
-        return outcomes, core.epoch if lent else 0, core.seq, missed, replica.number
+        return outcomes, _lend(term, sid), core.seq, missed, replica.number
 
     async def granted(
         self, sid: SessionId, have: int, tickets: Sequence[int], wait: float
@@ -116,7 +112,8 @@ class LockService:
         """Wait until `sid` may see the current state, and drop the locks of closed sessions."""
         if sid not in term.core.sessions:
             await term.confirm_leadership()
-        await term.wait_may_answer(sid, deadline)
+        passive = term.recall.timers.is_passive(sid)
+        await term.wait_may_answer(sid, deadline, Access.CHECKED if passive else Access.READ)
         if sid not in term.core.sessions:
             raise session_ended(sid, term.core.params, term.core.deletion)
         term.locks.retain(term.core.sessions)
@@ -167,3 +164,25 @@ class LockService:
         """Wait until the table changes, for at most `timeout` seconds."""
         with trio.move_on_after(timeout):
             await self._changed.wait()
+
+
+def _require_current_leases(term: LeaderTerm, sid: SessionId, have: int) -> None:
+    """Raise `Busy` if the client has checked its request against an outdated table of leases."""
+    leases = term.core.leases
+    if have < leases.write_granted_at and any(other != sid for other in leases.writers):
+        raise Busy("a write lease was granted that may cover the file: try again")
+
+
+def _lend(term: LeaderTerm, sid: SessionId) -> int | tuple[int, ...]:
+    """Let a lease holder decide lock requests itself; returns the `loan` of `vol.lock`.
+
+    The holder of `/` borrows the whole table. A holder of subtrees borrows the locks of the files
+    in them, except those that other sessions use, and reports before it returns a lease.
+    """
+    leases, table = term.core.leases, term.locks
+    if sid not in leases.writers or not table.has_reported(sid):
+        return 0
+    if leases.holder:
+        return leases.epoch if not term.recall.recalled and table.lend(sid) else 0
+    excluded = table.locked_by_others(sid)
+    return 0 if excluded is None else excluded

@@ -15,6 +15,7 @@ from dfs.errors import InvalidArgument
 from dfs.volume.lock_requests import GRANTING, LockRequestTuple, LockResult, apply_request, parts
 from dfs.volume.locks import LockTable
 
+MAX_EXCLUDED = 1000  # files in a reply to a holder of subtree leases
 Outcomes = tuple[LockResult, ...]
 
 
@@ -110,3 +111,9 @@ class LeaderLockTable:
             return False
         self._unreported.add(sid)
         return True
+
+    def locked_by_others(self, sid: SessionId) -> tuple[int, ...] | None:
+        """The files on which other sessions have or await locks; None if unknown or too many."""
+        locks = [*self.table.held(), *(waiter[1:] for waiter in self.table.waiting())]
+        inos = {target.ino for target, lock in locks if lock.owner[0] != sid}
+        return None if self._unreported or len(inos) > MAX_EXCLUDED else tuple(sorted(inos))

@@ -1,4 +1,4 @@
-"""The recall of the write lease: blocks other sessions, notifies the holder, and revokes.
+"""Waiting for lease holders: flushes, recalls and revocations.
 
 `write_lease.py` has the rules and timeouts; this module has the tasks and the waiting. There is no
 await between a check and its consequence, whether the check is that a session may be answered or
@@ -7,19 +7,23 @@ that a session has timed out.
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from enum import Enum, auto
 from typing import Any
 
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SessionId
+from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.errors import DfsError
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.requests import Request, RevokeLease
+from dfs.metadata.leader.notices import HolderNotices, Notice
+from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT
+from dfs.metadata.leader.requests import Close, Request, RevokeLease
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import BACKOFF_MIN, SESSION_TIMEOUT, LeaseTimers, lease_busy
+from dfs.volume.leases import Lease, LeaseNeed
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +31,17 @@ RECALL_WAIT = 1.0  # seconds that a request waits; shorter than a forwarding rep
 POLL = 1.0  # seconds between checks of a recalled lease
 RETRY = 1.0  # seconds after a revocation that failed
 REMEMBERED = 100  # succeeded sessions; their requests wait for only a few seconds
+
+Need = tuple[Ino, Ino, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
+
+
+class Access(Enum):
+    """Which leases of other sessions block a request."""
+
+    JOURNAL = auto()  # None, because the request needs only the journal.
+    CHECKED = auto()  # The write lease on `/`. The client itself respects subtree leases.
+    READ = auto()  # All write leases.
+    WRITE = auto()  # All leases.
 
 
 class LeaseRecall:
@@ -42,7 +57,9 @@ class LeaseRecall:
     ) -> None:
         """`submit` is `LeaderTerm.execute`; `alert` makes a session's watches return at once."""
         self.timers = LeaseTimers(clock.monotonic())
+        self.notices = HolderNotices(clock.time_ns())
         self._core = core
+        self._table = core.leases
         self._clock = clock
         self._nursery = nursery
         self._submit = submit
@@ -50,7 +67,7 @@ class LeaseRecall:
         self._waiting: dict[AnswerWaiter, None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=REMEMBERED)
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
-        self._revoking = False
+        self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
         self._ended = False
 
     def touch(self, sid: SessionId) -> None:
@@ -65,10 +82,12 @@ class LeaseRecall:
         """Record that `sid` has a successor, whose lease its late requests must not recall."""
         self._succeeded.append(sid)
 
+    # ------------------------------------------------------------------ what replies tell
+
     def lease_state(self, sid: SessionId) -> tuple[int, SessionId, bool]:
         """Return (epoch, holder, notice) for a reply to `sid`, and mark the notice as sent.
 
-        The notice asks the holder to return the lease, and other sessions to report their locks.
+        The notice asks the holder of `/` to return it, and other sessions to report their locks.
         """
         core = self._core
         if sid != core.holder:
@@ -76,14 +95,20 @@ class LeaseRecall:
             if wanted:
                 self._report_notified[sid] = True
             return core.epoch, core.holder, wanted
-        if self.recalled:
-            self.timers.recall_sent = True
-        return core.epoch, core.holder, self.recalled
+        recall = self.timers.recalls.get(sid)
+        if recall is not None:
+            recall.sent = True
+        return core.epoch, core.holder, recall is not None
+
+    def notice(self, sid: SessionId) -> Notice:
+        """What a reply to `vol.tail` asks of a lease holder."""
+        recall = self.timers.recalls.get(sid)
+        return self.notices.for_holder(sid, {} if recall is None else recall.roots)
 
     @property
     def recalled(self) -> bool:
-        """Whether the holder must return the lease."""
-        return self.timers.recalled_at is not None
+        """Whether the holder of `/` must return its lease."""
+        return self._core.holder in self.timers.recalls
 
     def request_lock_reports(self, sids: Iterable[SessionId]) -> None:
         """Ask sessions to report their locks; see `lock_service.py`."""
@@ -97,61 +122,153 @@ class LeaseRecall:
         self._report_notified.pop(sid, None)
 
     def has_notice(self, sid: SessionId) -> bool:
-        """Whether `lease_state` has a notice for `sid` that no reply has carried yet."""
+        """Whether a reply to `sid` would carry a notice that the session does not have yet."""
+        if self.notices.is_unanswered(sid):
+            return True
         if sid == self._core.holder:
-            return self.recalled and not self.timers.recall_sent
+            return self.recalled and not self.timers.recalls[sid].sent
         return not self._report_notified.get(sid, True)
 
+    # ------------------------------------------------------------------ grants
+
     def grant_delay(self, sid: SessionId) -> float:
-        """Seconds until `sid` may get the lease if no other session sends a request."""
+        """Seconds until `sid` may get the write lease on `/`, if no other session is active."""
         if self._core.claimant:
             return SESSION_TIMEOUT
         sessions = self._core.sessions
         exclusive = sessions[sid].mode == EXCLUSIVE
         wait = self.timers.grant_delay(sid, sessions, self._clock.monotonic(), exclusive=exclusive)
-        return max(wait, BACKOFF_MIN) if self._waiting else wait
+        return max(wait, BACKOFF_MIN) if self._waiting or self._table.partitioned else wait
 
-    def may_answer(self, sid: SessionId) -> bool:
-        """Whether `sid` may see the current state now; see `wait_may_answer`."""
-        core = self._core
-        return not self._ended and core.claimant in (0, sid) and not core.is_being_fenced(sid)
+    def recall_abandoned(self) -> None:
+        """Recall the subtree leases of long-dead sessions, which block leases above them."""
+        now, table = self._clock.monotonic(), self._table
+        for holder in table.by_session if table.partitioned else ():
+            if self.timers.idle_time(holder, now) > REPORT_TIMEOUT:
+                self._recall(table.of(holder))
 
-    async def wait_may_answer(
-        self, sid: SessionId, deadline: float, *, passive: bool = False
-    ) -> None:
-        """Wait until `sid` may see the current state, and recall the lease if necessary.
+    def may_grant_subtree(self, sid: SessionId, root: Ino, *, write: bool) -> bool:
+        """Whether a subtree lease would not be recalled at once."""
+        sessions = self._core.sessions
+        if any(session.mode == EXCLUSIVE for session in sessions.values()):
+            return False
+        others = [other for other in sessions if other != sid] if write else ()
+        return self.timers.may_grant_subtree(root, others, self._clock.monotonic())
 
-        No other session may hold or be about to get the lease, and `sid` must not be about to be
-        fenced. There is no await after the successful check. Also returns when the term ends.
-        A `passive` request needs only the journal, so it disregards the lease. Raises `Busy` at the
-        monotonic time `deadline`.
+    # ------------------------------------------------------------------ waiting
+
+    def may_answer(self, sid: SessionId, access: Access) -> bool:
+        """Whether `wait_may_answer` would return at once."""
+        blocked = self._ended or self._blocker(sid, access)
+        return not blocked and not self._core.is_being_fenced(sid)
+
+    def _blocker(self, sid: SessionId, access: Access) -> SessionId:
+        """A session whose lease or pending grant blocks the request, or 0."""
+        if access is Access.JOURNAL:
+            return 0
+        claimant = self._core.claimant
+        if claimant not in (0, sid):
+            return claimant
+        if access is Access.CHECKED or not self._table.partitioned:
+            return 0
+        return next((row.sid for row in self._blocking_rows(sid, access)), 0)
+
+    def _blocking_rows(self, sid: SessionId, access: Access) -> list[Lease]:
+        table = self._table
+        if access is Access.CHECKED and not table.holder:
+            return []
+        holders = table.by_session if access is Access.WRITE else table.writers
+        rows = (row for other in holders if other != sid for row in table.of(other))
+        return [row for row in rows if row.write or access is Access.WRITE]
+
+    async def wait_may_answer(self, sid: SessionId, deadline: float, access: Access) -> None:
+        """Wait until no lease blocks `sid`, and recall those that do.
+
+        Also, `sid` must not be about to be fenced. There is no await after the successful check.
+        Returns too when the term ends. Raises `Busy` at the monotonic time `deadline`.
         """
-        core = self._core
+        while not (self._ended or self.may_answer(sid, access)):
+            if (blocker := self._blocker(sid, access)) and sid not in self._succeeded:
+                self._recall(self._blocking_rows(sid, access), sid)
+                if self._table.partitioned:
+                    self.timers.pause_subtree_grants(self._clock.monotonic())
+            await self._wait(deadline, blocker)
+
+    async def satisfy(self, sid: SessionId, needs: Sequence[Need], deadline: float) -> None:
+        """Wait until the other holders of these roots have flushed or returned their leases.
+
+        A flush puts everything into the journal that was acknowledged before this call. A holder
+        that does not flush in time is recalled, which ends in a revocation if it is dead. Returns
+        when the term ends, and raises `Busy` at the monotonic time `deadline`.
+        """
+        table, notices, core = self._table, self.notices, self._core
+        tickets: dict[SessionId, int] = {}  # A successor inherits its predecessor's roots.
+        due: dict[SessionId, int] = {}  # the operation up to which a holder must commit
         while not self._ended:
-            claimant = sid if passive else core.claimant
-            if claimant in (0, sid) and not core.is_being_fenced(sid):
+            late, blocker = self._clock.monotonic() >= deadline, 0
+            for root, want, need in needs:
+                for row in [r for r in table.by_root.get(root, {}).values() if r.sid != sid]:
+                    holder = row.sid
+                    if need != LeaseNeed.RECALL:
+                        if not row.write:
+                            break
+                        if holder in tickets and holder not in due:
+                            due |= notices.answer(holder, tickets[holder])
+                        if holder in due and core.sessions[holder].no >= due[holder]:
+                            continue
+                    blocker = holder
+                    if need == LeaseNeed.RECALL or late or not self._flushes(holder):
+                        if sid not in self._succeeded:
+                            self._recall([row], sid, want)
+                    elif holder not in tickets:
+                        share = (root, want) if need == LeaseNeed.SHARE else None
+                        tickets[holder] = notices.post(holder, share)
+                        self._alert(holder)
+            if not blocker:
                 return
-            if claimant != sid and sid not in self._succeeded:
-                self._begin_recall(sid)
-            left = deadline - self._clock.monotonic()
-            if left <= 0:
-                raise lease_busy(claimant)
-            waiter = AnswerWaiter()
-            self._waiting[waiter] = None
-            try:
-                with trio.move_on_after(left):
-                    await waiter.wait()
-            finally:
-                self._waiting.pop(waiter, None)
+            if late:
+                raise lease_busy(blocker)
+            await self._wait_until(deadline)
+
+    async def flush_all(self, sid: SessionId, deadline: float) -> None:
+        """`satisfy`, for a flush of all subtree write leases."""
+        if self._table.partitioned:
+            rows = self._blocking_rows(sid, Access.READ)
+            await self.satisfy(sid, [(row.root, 0, LeaseNeed.FLUSH) for row in rows], deadline)
+
+    def _flushes(self, holder: SessionId) -> bool:
+        """Whether the holder understands notices. COMPAT(0.2): older ones only know recalls."""
+        return holder != self._table.holder or self.timers.is_passive(holder)
+
+    def acknowledge(self, sid: SessionId, ticket: int, op: int) -> None:
+        """Record a holder's answer to a notice; see `HolderNotices.acknowledge`."""
+        if self.notices.acknowledge(sid, ticket, op):
+            self.wake()
+
+    async def _wait(self, deadline: float, blocker: SessionId) -> None:
+        if deadline <= self._clock.monotonic():
+            raise lease_busy(blocker)
+        await self._wait_until(deadline)
+
+    async def _wait_until(self, deadline: float) -> None:
+        waiter = AnswerWaiter()
+        self._waiting[waiter] = None
+        try:
+            with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):
+                await waiter.wait()
+        finally:
+            self._waiting.pop(waiter, None)
 
     def wake(self) -> None:
         """Make the waiting requests check their condition again."""
         for waiter in self._waiting:
             waiter.set(True)
 
-    def lease_changed(self) -> None:
+    def leases_changed(self) -> None:
         """React to a grant, return or revocation."""
-        self.timers.lease_changed(self._clock.monotonic())
+        held = self._table.by_session
+        self.timers.leases_changed(held, self._clock.monotonic())
+        self.notices.retain(held)
         self.wake()
 
     def end(self) -> None:
@@ -159,41 +276,48 @@ class LeaseRecall:
         self._ended = True
         self.wake()
 
-    def _progress(self) -> int:
-        session = self._core.sessions.get(self._core.holder)
+    # ------------------------------------------------------------------ recall and revocation
+
+    def _progress(self, holder: SessionId) -> int:
+        session = self._core.sessions.get(holder)
         return 0 if session is None else session.no
 
-    def _begin_recall(self, by: SessionId) -> None:
-        core = self._core
-        if core.holder and self.timers.begin_recall(self._progress(), self._clock.monotonic(), by):
-            self._alert(core.holder)
-            if not self._revoking:
-                self._revoking = True
-                self._nursery.start_soon(self._revoke_when_due)
+    def _recall(self, rows: Iterable[Lease], by: SessionId = 0, want: Ino = 0) -> None:
+        now = self._clock.monotonic()
+        for row in rows:
+            holder = row.sid
+            if self.timers.begin_recall(row, self._progress(holder), now, by, want):
+                if holder != self._table.holder:
+                    self.notices.post(holder)
+                self._alert(holder)
+                if holder not in self._revoking:
+                    self._revoking.add(holder)
+                    self._nursery.start_soon(self._revoke_when_due, holder)
 
-    async def _revoke_when_due(self) -> None:
-        """Revoke the lease when its holder times out or makes no progress."""
+    async def _revoke_when_due(self, holder: SessionId) -> None:
+        """Close a recalled holder's session when it times out or makes no progress."""
         core, timers = self._core, self.timers
         try:
-            while not self._ended and timers.recalled_at is not None:
+            while not self._ended and (recall := timers.recalls.get(holder)) is not None:
                 now = self._clock.monotonic()
-                due = timers.revoke_delay(core.holder, self._progress(), now)
+                due = timers.revoke_delay(holder, self._progress(holder), now)
                 if due > 0:
                     # The minimum ensures that the clock advances, or this loop would spin.
                     await trio.sleep(min(max(due, 0.001), POLL))
                     continue
-                idle = timers.idle_time(core.holder, now)
+                whole = holder == core.holder and ROOT_INO in recall.roots
                 log.warning(
-                    "session %x did not return its write lease in %.1f s and was last seen %.1f s"
-                    " ago: closing the session",
-                    core.holder,
-                    now - timers.recalled_at,
-                    idle,
+                    "session %x did not return its %s in %.1f s and was last seen %.1f s ago:"
+                    " closing the session",
+                    holder,
+                    "write lease" if holder in core.leases.writers else "read lease",
+                    now - recall.began_at,
+                    timers.idle_time(holder, now),
                 )
                 try:
-                    await self._submit(RevokeLease(core.epoch))
+                    await self._submit(RevokeLease(core.epoch) if whole else Close((holder,)))
                 except DfsError as e:
-                    log.info("cannot revoke a write lease now: %s", e)
+                    log.info("cannot revoke a lease now: %s", e)
                     await trio.sleep(RETRY)
         finally:
-            self._revoking = False
+            self._revoking.discard(holder)

@@ -90,7 +90,7 @@ def missing_intents(
             continue
         try:
             effects = unpack(intent.effects)
-            validate(effects, system=system)
+            validate(effects, system=system, leased=True)
         except DfsError as e:
             log.warning("the intent up to operation %d is not replayed: %s", intent.upto, e)
             continue

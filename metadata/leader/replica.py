@@ -74,6 +74,7 @@ class VolumeReplica:
         self._quorum = quorum
         self._on_term_began = on_term_began
         self._watchers: dict[AnswerWaiter, SessionId] = {}
+        self._pausing: dict[AnswerWaiter, SessionId] = {}  # watches that no entry wakes
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
@@ -161,6 +162,16 @@ class VolumeReplica:
             await waiter.wait()
         self._watchers.pop(waiter, None)
 
+    async def wait_for_notice(self, sid: SessionId, timeout: float) -> None:
+        """Wait up to `timeout` seconds for a notice to `sid`."""
+        waiter = AnswerWaiter()
+        self._pausing[waiter] = sid
+        try:
+            with trio.move_on_after(timeout):
+                await waiter.wait()
+        finally:
+            del self._pausing[waiter]
+
     def _wake_watchers(self, own: SessionId = 0) -> None:
         """Wake all watches except those of session `own`, whose commit the new entry is."""
         watchers, self._watchers = self._watchers, {}
@@ -172,7 +183,7 @@ class VolumeReplica:
 
     def _wake_session(self, sid: SessionId) -> None:
         """Wake the watches of one session."""
-        for waiter, watching in self._watchers.items():
+        for waiter, watching in (self._watchers | self._pausing).items():
             if watching == sid:
                 waiter.set(True)
 

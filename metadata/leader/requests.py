@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import Ino, SessionId
 from dfs.errors import InvalidArgument
 from dfs.volume.commitsize import MAX_READS, MAX_REQUEST, size_of
 from dfs.volume.effects import Effect
-from dfs.volume.items import GROUP_SIZE, MAX_KEY
+from dfs.volume.items import GROUP_SIZE, LEASES_KEY, MAX_KEY
 from dfs.volume.validation import MAX_EFFECTS, validate
 
 MAX_TXNS = 4096  # in one commit
@@ -53,6 +53,11 @@ class Commit(Request):
         self.writing = any(txn[2] for txn in txns)
         self.size = sum([size_of(txn[2]) for txn in txns]) if self.writing else 0
 
+    @property
+    def checked(self) -> bool:
+        """Whether the client vouches that the transactions stay out of others' subtree leases."""
+        return bool(self.epoch) or all(txn[0][-1:] == (LEASES_KEY,) for txn in self.txns)
+
 
 @dataclass(slots=True, eq=False)
 class Open(Request):
@@ -90,21 +95,21 @@ class Delete(Request):
 
 
 class LeaseChange(Request):
-    """A grant, return or revocation of the write lease."""
+    """A grant, return or revocation of leases."""
 
     __slots__ = ()
 
 
 @dataclass(slots=True, eq=False)
 class GrantLease(LeaseChange):
-    """Grants the write lease to a writing session, if no session holds it."""
+    """Grants the write lease on `/` to a writing session, if no lease exists."""
 
     sid: SessionId
 
 
 @dataclass(slots=True, eq=False)
 class ReturnLease(LeaseChange):
-    """Returns the write lease, if `sid` holds it in that epoch."""
+    """Returns the write lease on `/`, if `sid` holds it in that epoch."""
 
     sid: SessionId
     epoch: int
@@ -112,9 +117,28 @@ class ReturnLease(LeaseChange):
 
 @dataclass(slots=True, eq=False)
 class RevokeLease(LeaseChange):
-    """Revokes the write lease and closes its holder's session, if the epoch is still current."""
+    """Revokes the write lease on `/` and closes its holder's session, if the epoch is current."""
 
     epoch: int
+
+
+@dataclass(slots=True, eq=False)
+class GrantSubtree(LeaseChange):
+    """Grants a subtree lease that overlapped no conflicting one after entry `base`."""
+
+    sid: SessionId
+    root: Ino
+    write: bool
+    base: int
+    keys: tuple[bytes, ...]  # the INODE items from which the client concluded that
+
+
+@dataclass(slots=True, eq=False)
+class ReturnSubtrees(LeaseChange):
+    """Returns those of the session's subtree leases that still have these epochs."""
+
+    sid: SessionId
+    epochs: dict[Ino, int]  # by root
 
 
 @dataclass(slots=True, eq=False)
@@ -142,7 +166,7 @@ class Flush(Request):
 
 
 class Replay(Request):
-    """Moves the lease holder's intents from the witnesses into the journal: `vol.replay`."""
+    """Moves the lease holders' intents from the witnesses into the journal: `vol.replay`."""
 
     __slots__ = ()
 
@@ -192,7 +216,7 @@ def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
     for _, _, effects in args[4]:
         for at in range(0, len(effects), MANY):
             part = effects[at : at + MANY]
-            validate(part, system=system)
+            validate(part, system=system, leased=args[6] > 0)
             left -= len(part)
             if left <= 0:
                 left = MANY

@@ -52,6 +52,7 @@ from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import LONG_WATCH, MAX_WATCH, VolumeService
 from dfs.metadata.leader.sessionids import SessionIds
 from dfs.metadata.leader.sessions import EXCLUSIVE
+from dfs.metadata.leader.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
 from dfs.metadata.leader.users import DeleteOnlyVolume, check_user
@@ -59,6 +60,7 @@ from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.volume.leases import LeaseStep
 
 log = logging.getLogger(__name__)
 
@@ -133,6 +135,7 @@ class VolumeDispatcher:
         self._builder = builder or inline_builder(blobs)
         self._is_up = is_up
         self._seal = rpc_sealer(env.rpc, get_map)
+        self._support = ReplicaSupport(env.rpc, number, get_map)
         self._silence = unresponsive_nodes_of(env.rpc, env.clock)
         self._latencies = latencies_of(env.rpc, env.clock)
         self.quorum = Latency(env.clock.monotonic)  # latency of majorities, over all volumes
@@ -169,11 +172,13 @@ class VolumeDispatcher:
             "vol.commit": self._commit,
             "vol.watch": self._watch,
             "vol.follow": self._follow,
-            "vol.tail": partial(self._follow, passive=True),
+            "vol.tail": self._tail,
             "vol.held": self._held,
             "vol.sync": self._sync,
             "vol.delegate": self._delegate,
             "vol.return": self._return,
+            "vol.lease": self._lease,
+            "vol.features": lambda _ctx, _args, _data: ((FEATURES,), b""),
             "vol.lead": self._lead,
             "vol.permit": self._permit,
             "vol.replay": self._replay,
@@ -283,23 +288,25 @@ class VolumeDispatcher:
 
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
-    async def _follow(
-        self,
-        ctx: RequestContext,
-        args: tuple[Any, ...],
-        _data: memoryview,
-        *,
-        passive: bool = False,
-    ) -> Reply:
+    async def _follow(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 4)
         sid, have, wait, held = own
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, waits, held, passive=passive)
+            return await service.watch(sid, have, waits, held)
 
-        method = "vol.tail" if passive else "vol.follow"
-        return await self._serve(ctx, method, volume, own, hops, local, waits=waits)
+        return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
+
+    async def _tail(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 6)
+        sid, have, wait, *rest = own
+        waits = self._watch_time(ctx, wait)
+
+        async def local(service: VolumeService) -> tuple[Any, ...]:
+            return await service.tail(sid, have, waits, *rest)
+
+        return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch. Older releases forward long watches with a short deadline."""
@@ -322,14 +329,22 @@ class VolumeDispatcher:
         if ctx.grants is not None and volume in self._closed:
             return (0, 0, CLOSED, -1), b""
         return await self._serve(
-            ctx, "vol.delegate", volume, own, hops, lambda s: s.grant_lease(own[0])
+            ctx, "vol.delegate", volume, own, hops, lambda s: s.leases.grant_volume(own[0])
         )
 
     async def _return(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 2)
         sid, epoch = own
         return await self._serve(
-            ctx, "vol.return", volume, own, hops, lambda s: s.return_lease(sid, epoch)
+            ctx, "vol.return", volume, own, hops, lambda s: s.leases.return_volume(sid, epoch)
+        )
+
+    async def _lease(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 5)
+        if ctx.grants is not None and volume in self._closed and own[2] == LeaseStep.WRITE:
+            return (CLOSED, 0, (), -1), b""  # as in `_delegate`
+        return await self._serve(
+            ctx, "vol.lease", volume, own, hops, lambda s: s.leases.change_subtrees(*own)
         )
 
     async def _lead(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
@@ -557,7 +572,9 @@ class VolumeDispatcher:
                 volume, journal, self._number, clock, nursery, self._seal, self.quorum, tick_soon
             )
             checkpoints = Checkpointer(replica, clock, nursery, self._builder)
-            service = VolumeService(replica, checkpoints, clock, nursery)
+            service = VolumeService(
+                replica, checkpoints, clock, nursery, self._support.all_know_subtree_leases
+            )
             self._services[volume] = service
             self._routes[volume] = _Route()
         return service

@@ -1,27 +1,28 @@
 """The leader's implementation of the `vol.*` requests, with one method for each.
 
 Each method builds its reply at its end, with no await after these checks: this node has led since
-the request arrived, no other session holds the write lease, and the caller is not being fenced.
-Only a passive watch is answered while another session holds the lease.
+the request arrived, no lease of another session blocks the request (`recall.Access`), and the
+caller is not being fenced.
 """
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
-from dfs.errors import Busy, Corrupt, DfsError, Fenced, InvalidArgument
+from dfs.errors import Busy, Corrupt, DfsError, Fenced
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.batches import Answer, CommitResults
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.exclusion import Excluded, in_use
+from dfs.metadata.leader.lease_service import LeaseService, SupportCheck
 from dfs.metadata.leader.lock_service import LockService
-from dfs.metadata.leader.recall import RECALL_WAIT
+from dfs.metadata.leader.recall import RECALL_WAIT, Access, Need
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import (
     MANY,
@@ -29,11 +30,9 @@ from dfs.metadata.leader.requests import (
     Commit,
     Delete,
     Flush,
-    GrantLease,
     Mark,
     Open,
     Replay,
-    ReturnLease,
     Rollback,
     Succeed,
     check_commit,
@@ -49,6 +48,8 @@ from dfs.volume.validation import validate
 log = logging.getLogger(__name__)
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
+PACE = 0.1  # seconds for which entries accumulate for a passive watch while write leases exist
+BEHIND = 8  # entries that a session may lack and still be paced
 LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a request after which a session is closed
@@ -64,16 +65,22 @@ class VolumeService:
     """
 
     def __init__(
-        self, replica: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
+        self,
+        replica: VolumeReplica,
+        checkpoints: Checkpointer,
+        clock: Clock,
+        nursery: trio.Nursery,
+        supported_by: SupportCheck,
     ) -> None:
         self.replica = replica
         self._checkpoints = checkpoints
         self._clock = clock
         self._nursery = nursery
         self._backlog = 0  # bytes of effects in commits without an outcome
-        self._holder_has = (0, 0)  # (last lease holder, last entry that it has)
+        self._holder_has: dict[SessionId, int] = {}  # the last entry that a lease holder has
         self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
         self._reported = trio.Event()  # set when a session completes a flush
+        self.leases = LeaseService(replica, clock, supported_by)
         self.locks = LockService(replica, clock, self._close_for)
         # A resent open that arrives after the close would create a session without a client.
         self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)
@@ -107,9 +114,11 @@ class VolumeService:
             raise Fenced("the client has closed this session already: open another one")
         term.recall.touch(sid)
         outcomes = tuple([await term.execute(Succeed(sid, old)) for old in request.before])
-        await term.wait_may_answer(sid, deadline)
-        term.recall.touch(sid)
         core = term.core
+        if sid not in core.leases.writers:  # Two successors would wait for each other.
+            await term.recall.flush_all(sid, deadline)  # An older client takes the reply as fresh.
+        await term.wait_may_answer(sid, deadline, Access.CHECKED)
+        term.recall.touch(sid)
         if sid not in core.sessions:
             raise Busy(
                 f"session {sid} was closed in favor of another session while it was opening: try"
@@ -233,7 +242,8 @@ class VolumeService:
         if request.writing and not _proven(core, mark, sid, results):
             await term.confirm_leadership()
         if True in results or core.is_being_fenced(sid):
-            await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT)
+            deadline = self._clock.monotonic() + RECALL_WAIT
+            await term.wait_may_answer(sid, deadline, _reply_access(request))
         term.recall.touch(sid)
         missed = replica.entries_after(have, seq)
         # If the entries are trimmed, the caller sees the gap from `seq` and catches up with a
@@ -256,14 +266,14 @@ class VolumeService:
         if check_commit(args) > MANY or not self._checkpoints.unthrottled(core):
             return False
         for _, _, effects in args[4]:
-            validate(effects, system=replica.volume == SYSTEM_VOLUME)
+            validate(effects, system=replica.volume == SYSTEM_VOLUME, leased=args[6] > 0)
         request, have = parse_commit(args)
         if not request.writing or self._backlog > MAX_BACKLOG:
             return False
         sid, size, mark = request.sid, request.size, core.batches_proposed
         recall.touch(sid)
         if request.epoch:
-            self._holder_has = (sid, have)
+            self._note_holder_has(sid, have, core)
         self._backlog += size
 
         def decided(outcome: Answer) -> None:
@@ -274,11 +284,11 @@ class VolumeService:
                 then(outcome)
             else:
                 seq, results = outcome
-                # The lease holder does not need its own entry back.
-                own = request.epoch and have == seq - 1
+                # The holder of `/` does not need its own entry back.
+                own = request.epoch and have == seq - 1 and core.holder == sid
                 missed = () if own else replica.tail.between(have, seq)
                 proven = not term.ended and _proven(core, mark, sid, results)
-                if proven and missed is not None and recall.may_answer(sid):
+                if proven and missed is not None and recall.may_answer(sid, _reply_access(request)):
                     recall.touch(sid)
                     then(
                         (request.no, seq, results, missed, replica.number, recall.lease_state(sid))
@@ -297,45 +307,81 @@ class VolumeService:
         term.submit(request)
         return True
 
+    def _note_holder_has(self, sid: SessionId, have: int, core: LeaderCore) -> None:
+        known = self._holder_has
+        if sid not in known:
+            known = self._holder_has = {s: known[s] for s in known if s in core.leases.writers}
+        known[sid] = have
+
     async def watch(
-        self,
-        sid: SessionId,
-        have: int,
-        wait: float,
-        held: tuple[int, ...] | None = None,
-        *,
-        passive: bool = False,
+        self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
     ) -> tuple[Any, ...]:
         """Serve `vol.watch` and `vol.follow`: wait up to `wait` seconds for entries after `have`.
 
         `held` lists the orphans that the session has open, or is None if it does not report them.
-        A `passive` watch (`vol.tail`) is also answered while another session holds the write lease.
         """
-        replica, term = self.replica, self.replica.current_term()
+        term = self.replica.current_term()
+        term.recall.touch(sid)
+        if held is not None and sid in term.core.sessions:
+            term.open_orphans.report(sid, have, held, term.core.sessions)
+        await self._await_entries(term, sid, have, wait, term.core.batches_proposed, Access.READ)
+        term.recall.touch(sid)
+        return self._watch_reply(term, sid, have)
+
+    async def tail(
+        self,
+        sid: SessionId,
+        have: int,
+        wait: float,
+        held: tuple[int, ...],
+        echo: tuple[int, ...],
+        needs: Sequence[Need],
+    ) -> tuple[Any, ...]:
+        """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names."""
+        term = self.replica.current_term()
         core, recall = term.core, term.recall
-        touch = recall.heartbeat if passive else recall.touch
-        touch(sid)
-        if held is not None and sid in core.sessions:
-            term.open_orphans.report(sid, have, held, core.sessions)
-        mark, start = core.batches_proposed, self._clock.monotonic()
+        recall.heartbeat(sid)
+        mark = core.batches_proposed
         if sid in core.sessions:
-            await term.wait_may_answer(sid, start + MAX_WATCH, passive=passive)
-            if have >= core.seq and wait > 0 and not recall.has_notice(sid):
-                await replica.wait_for_entry(sid, wait)
+            term.open_orphans.report(sid, have, held, core.sessions)
+            if echo:
+                recall.acknowledge(sid, *echo)
+            if needs:
+                await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
+            # Holders commit in a steady stream, and a reply for each entry would cost every mount
+            # more CPU time than its own work.
+            paced = wait > PACE and core.leases.writers and core.seq - have < BEHIND
+            if paced and not recall.has_notice(sid):
+                await self.replica.wait_for_notice(sid, PACE)
+                have, wait = max(have, self._holder_has.get(sid, 0)), wait - PACE
+        await self._await_entries(term, sid, have, wait, mark, Access.JOURNAL)
+        recall.heartbeat(sid)
+        return *self._watch_reply(term, sid, have), recall.notice(sid)
+
+    async def _await_entries(
+        self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access
+    ) -> None:
+        """Wait until a watch may be answered; `mark` is `batches_proposed` at its arrival."""
+        core = term.core
+        if sid in core.sessions:
+            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, access)
+            if have >= core.seq and wait > 0 and not term.recall.has_notice(sid):
+                await self.replica.wait_for_entry(sid, wait)
         if core.batches_chosen <= mark:  # see `_proven`
             await term.confirm_leadership()
         if sid in core.sessions:
-            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, passive=passive)
+            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, access)
         if sid not in core.sessions:
             raise deletion.session_ended(sid, core.params, core.deletion)
-        touch(sid)
-        if self._holder_has[0] == sid:  # the holder has its own commits since this request
-            have = max(have, self._holder_has[1])
+
+    def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
+        replica, core, state = self.replica, term.core, term.recall.lease_state(sid)
+        have = max(have, self._holder_has.get(sid, 0))  # It has its own commits since the request.
         found = replica.entries_after(have, core.seq)
         if found is not None:
-            return core.seq, found, None, replica.number, recall.lease_state(sid)
+            return core.seq, found, None, replica.number, state
         found = replica.entries_after(core.covered, core.seq) or ()
-        return core.seq, found, (core.covered, core.root), replica.number, recall.lease_state(sid)
+        return core.seq, found, (core.covered, core.root), replica.number, state
 
     async def open_orphans(self, sid: SessionId, seq: int) -> tuple[Any, ...]:
         """Serve `vol.held`: report the use of the orphans that were removed up to entry `seq`."""
@@ -352,47 +398,9 @@ class VolumeService:
         """Serve `vol.sync`: return the last committed sequence number."""
         term, deadline = self.replica.current_term(), self._clock.monotonic() + RECALL_WAIT
         await term.confirm_leadership()
-        await term.wait_may_answer(0, deadline)
+        await term.recall.flush_all(0, deadline)
+        await term.wait_may_answer(0, deadline, Access.CHECKED)
         return term.core.seq, self.replica.number
-
-    async def grant_lease(self, sid: SessionId) -> tuple[Any, ...]:
-        """Serve `vol.delegate`: grant the write lease if no other session is active."""
-        replica, term = self.replica, self.replica.current_term()
-        core, recall = term.core, term.recall
-        recall.touch(sid)
-        session = core.sessions.get(sid)
-        if session is not None and not session.writes:
-            raise InvalidArgument(
-                f"session {sid} is read-only: only writers can get the write lease"
-            )
-        if session is None or core.claimant == sid:
-            await term.confirm_leadership()
-        else:
-            wait = recall.grant_delay(sid)
-            if wait > 0:
-                return 0, 0, wait, replica.number
-            await term.execute(GrantLease(sid), sid)
-        await term.wait_may_answer(sid, self._clock.monotonic() + RECALL_WAIT)
-        if sid not in core.sessions:
-            raise deletion.session_ended(sid, core.params, core.deletion)
-        if core.holder != sid:
-            raise Busy(
-                f"the write lease of volume {replica.volume.hex()} is changing hands: try again"
-            )
-        recall.touch(sid)
-        return core.epoch, core.seq, 0.0, replica.number
-
-    async def return_lease(self, sid: SessionId, epoch: int) -> tuple[Any, ...]:
-        """Serve `vol.return`: end the write lease of that epoch, if it is still current.
-
-        A holder that is too late gets `Fenced`. It would otherwise overwrite newer changes.
-        """
-        term = self.replica.current_term()
-        core = term.core
-        await term.execute(ReturnLease(sid, epoch), sid)
-        if sid not in core.sessions:
-            raise deletion.session_ended(sid, core.params, core.deletion)
-        return core.seq, self.replica.number
 
     async def permit(self, epoch: int) -> tuple[Any, ...]:
         """Serve `vol.permit`: allow a witness to store the intents of a lease epoch."""
@@ -405,8 +413,8 @@ class VolumeService:
         """Serve `vol.replay`: ensure that the journal no longer needs the intents up to `upto`."""
         term = self.replica.current_term()
         core = term.core
-        holder = core.sessions.get(core.holder)
-        if (epoch, upto) > (core.epoch, holder.no if holder else 0):
+        holders = (core.sessions[sid] for sid, e in core.leases.writers.items() if e == epoch)
+        if epoch > core.epoch or any(upto > holder.no for holder in holders):
             await term.confirm_leadership()
             await term.execute(Replay())
         return ()
@@ -496,6 +504,7 @@ class VolumeService:
             return
         if now >= self._expiry_check_at:
             self._expiry_check_at = now + EXPIRY_LOOK
+            term.recall.recall_abandoned()
             if _expired(term, now):
                 self._nursery.start_soon(self._expire, term)
         self._checkpoints.tick(now)
@@ -523,6 +532,11 @@ def _expired(term: LeaderTerm, now: float) -> tuple[SessionId, ...]:
     if core.deletion is not None:
         return tuple(session.sid for session in deletion.client_sessions(core.sessions.values()))
     return term.recall.timers.expired(core.sessions, SESSION_TTL, now)
+
+
+def _reply_access(request: Commit) -> Access:
+    """Which leases block the reply to a decided commit, which its client takes as a fresh read."""
+    return Access.CHECKED if request.checked else Access.READ
 
 
 def _proven(core: LeaderCore, mark: int, sid: SessionId, results: CommitResults) -> bool:

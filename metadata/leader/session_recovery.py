@@ -5,7 +5,7 @@ knows that the session is unused, and names it by its nonce. The leader then pro
 
 1. The successor opens. The old session does not block it, even if it is exclusive or has the lease.
 2. One entry closes the old session and names the successor. It is a DELEGATION if the old session
-   held the write lease, so that no other session can intervene, and otherwise a CLOSE.
+   held write leases, so that no other session can intervene, and otherwise a CLOSE.
 3. Only then does the successor get a reply.
 
 Until step 2, a late request of the dead process still commits, and the reply to the successor
@@ -21,6 +21,7 @@ from dfs.base.ids import SessionId
 from dfs.metadata.leader.requests import Open, Succeed
 from dfs.metadata.leader.sessions import Outcome, SessionRecord
 from dfs.volume import entries
+from dfs.volume.leases import LeaseStep, LeaseTable
 
 Sessions = Mapping[SessionId, SessionRecord]
 
@@ -32,7 +33,7 @@ def replaces(request: Open, sid: SessionId, sessions: Sessions) -> bool:
 
 
 def hand_over(
-    request: Succeed, old: SessionId, sessions: Sessions, epoch: int, holder: SessionId
+    request: Succeed, old: SessionId, sessions: Sessions, table: LeaseTable
 ) -> tuple[Outcome, int, tuple[Any, ...]] | None:
     """Return the last outcome of `old`, and the kind and body of the entry that closes it.
 
@@ -41,8 +42,12 @@ def hand_over(
     if old not in sessions or request.sid not in sessions or old == request.sid:
         return None
     outcome, successor = sessions[old].outcome, sessions[request.sid]
-    if old == holder and successor.writes:
-        return outcome, entries.DELEGATION, (epoch + 1, successor.sid, old)
+    if old == table.holder and successor.writes:
+        return outcome, entries.DELEGATION, (table.epoch + 1, successor.sid, old)
+    if old in table.writers and successor.writes:
+        roots = tuple(row.root for row in table.of(old) if row.write)
+        step = successor.sid, int(LeaseStep.INHERIT), roots
+        return outcome, entries.DELEGATION, (table.epoch + 1, 0, old, step)
     return outcome, entries.CLOSE, ((old,), entries.SUCCEEDED, successor.sid)
 
 

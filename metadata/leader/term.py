@@ -8,7 +8,7 @@ When a majority has synced the entry, the journal calls `VolumeReplica._on_chose
   (group commit). It is proposed from the journal's callback, to save a pass of the scheduler.
 - A request's token (`waiter.py`) receives exactly one outcome: an answer, an error that leaves the
   result unknown, or `OwnershipLost`.
-- A reply is built atomically with the check of the write lease (`wait_may_answer`). A request that
+- A reply is built atomically with the check of the leases (`wait_may_answer`). A request that
   may not be answered waits for the recall, and fails with `Busy` if that takes too long.
 - One replay of intents runs at a time. Commits, including the holder's, continue meanwhile.
 - The term can `end` at any await, and never resumes. `confirm_leadership` and `wait_may_answer`
@@ -28,8 +28,8 @@ from dfs.metadata.leader.batches import Answer
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.open_orphans import OpenOrphanReports
-from dfs.metadata.leader.recall import RECALL_WAIT, LeaseRecall
-from dfs.metadata.leader.replay import Seal, group_into_commits, missing_intents
+from dfs.metadata.leader.recall import RECALL_WAIT, Access, LeaseRecall
+from dfs.metadata.leader.replay import Intent, Seal, group_into_commits, missing_intents
 from dfs.metadata.leader.requests import Commit, Request
 from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import Delegated
@@ -41,6 +41,13 @@ CONFIRM_TIMEOUT = 2.0
 
 class OwnershipLost(NotHome):
     """Leadership was lost before the outcome was known. Resend the request to the new leader."""
+
+
+def access_of(request: Request) -> Access:
+    """Which leases of other sessions block a request."""
+    if type(request) is not Commit or request.checked:
+        return Access.CHECKED
+    return Access.WRITE if request.writing else Access.READ
 
 
 class LeaderTerm:
@@ -112,7 +119,7 @@ class LeaderTerm:
                 return await waiter.wait()
             except Delegated:
                 deadline = deadline or self._clock.monotonic() + RECALL_WAIT
-            await self.wait_may_answer(sid, deadline)
+            await self.wait_may_answer(sid, deadline, access_of(request))
 
     def submit(self, request: Request) -> None:
         """Queue a request whose token is set, and propose it at once if no batch is in flight."""
@@ -134,10 +141,10 @@ class LeaderTerm:
         self._raise_if_ended()
 
     async def wait_may_answer(
-        self, sid: SessionId, deadline: float, *, passive: bool = False
+        self, sid: SessionId, deadline: float, access: Access = Access.READ
     ) -> None:
-        """Wait until `sid` may see the current state; see `LeaseRecall.wait_may_answer`."""
-        await self.recall.wait_may_answer(sid, deadline, passive=passive)
+        """Wait until no lease blocks `sid`; see `LeaseRecall.wait_may_answer`."""
+        await self.recall.wait_may_answer(sid, deadline, access)
         self._raise_if_ended()
 
     def _raise_if_ended(self) -> None:
@@ -152,16 +159,15 @@ class LeaderTerm:
         Returns the lease holder if all those requests are its commits, otherwise 0. Raises
         `Corrupt` for an entry that this version cannot read; the term must then end.
         """
-        core = self.core
-        epoch, own = core.epoch, 0
+        core, table = self.core, self.core.leases
+        epoch, own = table.epoch, 0
         answers = core.apply_entry(seq, entry)
-        holder = core.holder
-        if holder and answers and all(type(r) is Commit and r.sid == holder for r, _ in answers):
-            own = holder
+        if len(answers) == 1 and type(only := answers[0][0]) is Commit:
+            own = only.sid if only.sid in table.writers else 0
         for request, answer in answers:
             request.token.set(answer)
-        if core.epoch != epoch:
-            self.recall.lease_changed()
+        if table.epoch != epoch:
+            self.recall.leases_changed()
         return own
 
     def _propose_next(self) -> None:
@@ -254,11 +260,16 @@ class LeaderTerm:
 
     async def _commit_intents(self, generation: int) -> None:
         core = self.core
-        sid, epoch = core.holder, core.epoch
+        writers = [*core.leases.writers.items()]
         found = await self._seal(self._volume, self._journal.members, generation)
         await self.confirm_leadership()  # this core then has all that witnesses have discarded
-        if not sid or core.epoch != epoch:
-            return  # the holder returns the lease only when the journal has everything
+        for sid, epoch in writers:  # in any order, because their leases are disjoint
+            await self._commit_intents_of(sid, epoch, found)
+
+    async def _commit_intents_of(self, sid: SessionId, epoch: int, found: list[Intent]) -> None:
+        core = self.core
+        if core.leases.writers.get(sid) != epoch:
+            return  # a holder returns its leases only when the journal has everything
         wanted = missing_intents(
             found, epoch, core.sessions[sid].no, system=self._volume == SYSTEM_VOLUME
         )

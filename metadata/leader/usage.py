@@ -61,7 +61,7 @@ class UsageReader:
         """
         term = replica.current_term()
         core = term.core
-        if core.holder:
+        if core.leases.writers:
             await trio.sleep(WRITE_BACK)
         await term.confirm_leadership()
         wanted = core.seq

@@ -9,7 +9,7 @@ from typing import Any
 
 from dfs.errors import InvalidArgument
 from dfs.volume import items
-from dfs.volume.effects import PATCH, PUT
+from dfs.volume.effects import CHARGE, PATCH, PUT
 
 REMOVALS = 100_000  # files that users may remove from a delete-only volume, per cycle and replica
 _ADMIN = items.ADMIN_INO.to_bytes(8, "big")
@@ -50,7 +50,7 @@ def check_user(txns: tuple[Any, ...], closed: DeleteOnlyVolume | None = None) ->
 
 
 def _check_setting(kind: int, op: int) -> None:
-    if kind == items.ORPHAN or (kind in (items.USAGE, items.SECRET) and op in (PUT, PATCH)):
+    if kind == items.ORPHAN or (kind in (items.USAGE, items.SECRET) and op in (PUT, PATCH, CHARGE)):
         return  # a lease holder puts whole values instead of adding to them
     raise InvalidArgument(
         f"only operators can set the {_NAMES.get(kind, 'administration')} of a volume", errno.EACCES

@@ -1,74 +1,127 @@
-"""The rules of the write lease: its journal entries, and when it is granted and revoked.
+"""The rules of leases: their journal entries, and when they are granted and revoked.
 
-The leader grants the lease to a volume's only active session. That session then acknowledges
-operations from its own view and commits them in the background. The lease's *epoch* and *holder*
-are control state, so every new leader knows them. Each change increments the epoch, which thus is a
-fencing token (Gray and Cheriton, 1989; Burrows, 2006). Wire names say "delegation".
+The holder of a write lease acknowledges operations from its own view and commits them in the
+background. The table of leases (`dfs.volume.leases`) is control state, so every new leader knows
+it. Each change increments its epoch, which thus is a fencing token (Gray and Cheriton, 1989;
+Burrows, 2006). Wire names call the write lease on `/` the "delegation".
 
-The holder uses the lease until 12 s after it *sent* the last request whose reply named it. The
+A holder uses its leases until 12 s after it *sent* the last request whose reply renewed them. The
 leader revokes after `SESSION_TIMEOUT` without a request, counted from the start of its term at the
 earliest. The margin allows clock rates to differ by a tenth. A recall without progress also
-outlasts the lease, because every reply during the recall tells the holder to stop.
+outlasts the leases, because every reply during the recall tells the holder to stop.
 
-A *passive* session follows the journal with `vol.tail`, which neither recalls the lease nor delays
-its grant for long. Replies that name another holder do not keep such a session's view fresh, so it
-recalls the lease as soon as it needs the current state.
+A *passive* session follows the journal with `vol.tail`, which recalls no lease. It knows the table,
+and says what it needs from a holder. Requests of other sessions count as touching everything.
 
 This module does no I/O and reads no clock. `now` is the leader's monotonic time in seconds.
 """
 
-from collections.abc import Collection, Container, Iterable
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
 
-from dfs.base.ids import SessionId
+from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.errors import Busy, DfsError, Fenced
-from dfs.metadata.leader.requests import Commit, GrantLease, LeaseChange, ReturnLease, RevokeLease
+from dfs.metadata.leader.core_view import CoreView
+from dfs.metadata.leader.requests import (
+    Commit,
+    GrantLease,
+    GrantSubtree,
+    LeaseChange,
+    ReturnLease,
+    ReturnSubtrees,
+    RevokeLease,
+)
+from dfs.volume.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
 
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
 NO_PROGRESS = 30.0  # seconds of a recall without a commit, before the lease is revoked
 RECALL_MAX = 120.0  # seconds of a recall, whatever the holder commits
-QUIET = 1.0  # seconds without a request for the current state, before another session is granted
+QUIET = 1.0  # seconds without a commit or a lock request, before another session is granted `/`
 BACKOFF_MIN = 1.0  # seconds after a recall until the lease is granted again
 BACKOFF_MAX = 60.0
 CALM = 60.0  # seconds without a recall, after the backoff, that reset the backoff
 
 
 class Delegated(Busy):
-    """Another session holds the write lease, which is being recalled. Try again."""
+    """Another session holds a lease, which is being recalled. Try again."""
 
 
-def lease_entry(
-    request: LeaseChange, epoch: int, holder: SessionId, sessions: Container[SessionId]
-) -> tuple[int, ...] | None:
+def lease_entry(request: LeaseChange, core: CoreView) -> tuple[object, ...] | None:
     """The body of the request's DELEGATION entry, or None if the request changes nothing."""
+    table = core.leases
+    epoch, holder = table.epoch, table.holder
     if isinstance(request, GrantLease):
-        return None if holder or request.sid not in sessions else (epoch + 1, request.sid)
+        free = not table.by_root and request.sid in core.sessions
+        return (epoch + 1, request.sid) if free else None
     if isinstance(request, ReturnLease):
         return (epoch + 1, 0) if (holder, epoch) == (request.sid, request.epoch) else None
     if isinstance(request, RevokeLease):
         return (epoch + 1, 0, holder) if holder and epoch == request.epoch else None
-    raise TypeError(f"{type(request).__name__} does not change a write lease")
+    if isinstance(request, GrantSubtree):
+        step = int(LeaseStep.WRITE if request.write else LeaseStep.READ)
+        grant = epoch + 1, 0, 0, (request.sid, step, (request.root,))
+        return grant if is_still_free(request, core) else None
+    if isinstance(request, ReturnSubtrees):
+        rows = () if holder else table.of(request.sid)
+        roots = tuple(row.root for row in rows if request.epochs.get(row.root) == row.epoch)
+        return (epoch + 1, 0, 0, (request.sid, int(LeaseStep.RETURN), roots)) if roots else None
+    raise TypeError(f"{type(request).__name__} does not change a lease")
 
 
-def lease_rejection(request: Commit, epoch: int, holder: SessionId) -> DfsError | None:
-    """The error if the write lease forbids this commit, or None.
+def is_still_free(request: GrantSubtree, core: CoreView) -> bool:
+    """Whether the client's conclusion still holds that the lease conflicts with no other.
 
-    The error is final unless the request's epoch is above `epoch`, because epochs only grow.
+    The leader reads no tree. It only checks that no lease which could conflict was granted since
+    the client looked, and that neither the root nor any other root has moved.
     """
+    table, sid = core.leases, request.sid
+    rivals = table.by_root.get(request.root, {})
+    return (
+        sid in core.sessions
+        and not table.holder
+        and len(table.of(sid)) < MAX_LEASES
+        and not (rivals if request.write else sid in rivals or table.writer_at(request.root))
+        and request.base >= (table.granted_at if request.write else table.write_granted_at)
+        and not core.changed_since(request.base, request.keys, ())
+    )
+
+
+def lease_rejection(request: Commit, table: LeaseTable) -> DfsError | None:
+    """The error if a lease forbids this commit, or None.
+
+    The error is final unless the request's epoch is above the table's, because epochs only grow.
+    """
+    sid = request.sid
     if request.epoch:
-        if (holder, epoch) == (request.sid, request.epoch):
+        if table.writers.get(sid) == request.epoch:
             return None
         return Fenced(
-            f"the write lease of epoch {request.epoch} no longer belongs to session {request.sid}:"
-            f" the epoch is {epoch}; uncommitted changes made under that lease are lost"
+            f"the write lease of epoch {request.epoch} no longer belongs to session {sid}: the"
+            f" epoch is {table.epoch}; uncommitted changes made under that lease are lost"
         )
-    return lease_busy(holder) if holder not in (0, request.sid) else None
+    if table.partitioned and request.checked:
+        return None
+    holders = table.by_session if request.writing else table.writers
+    return next((lease_busy(holder) for holder in holders if holder != sid), None)
 
 
 def lease_busy(holder: SessionId) -> Delegated:
-    """The error for a session that must wait for the lease holder."""
+    """The error for a session that must wait for a lease holder."""
     return Delegated(
-        f"session {holder} holds the volume's write lease, which is being recalled: try again"
+        f"session {holder} holds a lease on the volume, which is being recalled: try again"
     )
+
+
+@dataclass(slots=True)
+class Recall:
+    """The recall of some of one session's leases."""
+
+    began_at: float
+    moved_at: float  # when `progress` last changed
+    progress: int  # the number of the holder's last request in the journal
+    whole: bool  # it is the write lease on `/`
+    roots: dict[Ino, Ino] = field(default_factory=dict)  # root -> the inode that is wanted, or 0
+    sent: bool = False  # whether a reply has notified the holder of `/`
 
 
 class LeaseTimers:
@@ -78,28 +131,25 @@ class LeaseTimers:
         "_backoff",
         "_calm_at",
         "_last_seen",
-        "_moved_at",
         "_not_before",
         "_passive",
-        "_progress",
         "_reader",
-        "recall_sent",
-        "recalled_at",
+        "_recalled_at",
+        "_subtrees_from",
+        "recalls",
         "since",
     )
 
     def __init__(self, now: float) -> None:
         """Start a term. Any session may have contacted the previous leader a moment ago."""
         self.since = now
-        self.recalled_at: float | None = None  # when the current lease was recalled
-        self.recall_sent = False  # whether a reply has notified the holder
+        self.recalls: dict[SessionId, Recall] = {}  # by holder
         self._last_seen: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
         self._passive: dict[SessionId, float] = {}
-        self._reader: SessionId = 0  # the passive session that began the last recall
-        self._progress = 0
-        self._moved_at = 0.0
-        self._not_before = now
+        self._reader: SessionId = 0  # the passive session that began the last recall of `/`
+        self._recalled_at: dict[Ino, float] = {}  # roots whose recall has just ended
+        self._not_before = self._subtrees_from = now
         self._backoff = BACKOFF_MIN
         self._calm_at = now
 
@@ -113,6 +163,10 @@ class LeaseTimers:
         """Like `touch`, for a request that only follows the journal."""
         self._passive.setdefault(sid, self._last_seen.get(sid, self.since))
         self._last_seen[sid] = now
+
+    def is_passive(self, sid: SessionId) -> bool:
+        """Whether the session has shown in this term that it respects subtree leases."""
+        return sid in self._passive
 
     def expired(
         self, sessions: Collection[SessionId], ttl: float, now: float
@@ -134,7 +188,7 @@ class LeaseTimers:
     def grant_delay(
         self, sid: SessionId, sessions: Iterable[SessionId], now: float, *, exclusive: bool = False
     ) -> float:
-        """Seconds until `sid` may get the lease if no other session sends a request.
+        """Seconds until `sid` may get the write lease on `/` if no other session sends a request.
 
         A passive session must have been quiet for a moment. Any other session would recall the
         lease with its next watch, so it must have timed out. An `exclusive` session waits for all
@@ -150,35 +204,56 @@ class LeaseTimers:
                 wait = max(wait, SESSION_TIMEOUT - self.idle_time(other, now))
         return max(0.0, wait)
 
-    def begin_recall(self, progress: int, now: float, by: SessionId = 0) -> bool:
-        """Start a recall for session `by`; return False if one is already running.
+    def may_grant_subtree(self, root: Ino, others: Iterable[SessionId], now: float) -> bool:
+        """Whether no request waits for this root, and no watch of `others` would recall it."""
+        if now < max(self._subtrees_from, self._recalled_at.get(root, -BACKOFF_MIN) + BACKOFF_MIN):
+            return False
+        if any(root in recall.roots for recall in self.recalls.values()):
+            return False
+        return all(o in self._passive or self.idle_time(o, now) > SESSION_TIMEOUT for o in others)
+
+    def pause_subtree_grants(self, now: float) -> None:
+        """Grant no subtree lease for a moment, because a request waits for all of them to end."""
+        self._subtrees_from = now + BACKOFF_MIN
+
+    def begin_recall(
+        self, lease: Lease, progress: int, now: float, by: SessionId = 0, want: Ino = 0
+    ) -> bool:
+        """Recall a lease for session `by`; return False if it is being recalled already.
 
         `progress` is the number of the holder's last request in the journal.
         """
-        if self.recalled_at is not None:
+        whole = lease.write and lease.root == ROOT_INO
+        recall = self.recalls.setdefault(lease.sid, Recall(now, now, progress, whole))
+        if lease.root in recall.roots:
             return False
-        self.recalled_at = self._moved_at = now
-        self._progress = progress
-        self._reader = by if by in self._passive else 0
+        recall.roots[lease.root] = want
+        if whole:
+            self._reader = by if by in self._passive else 0
         return True
 
-    def lease_changed(self, now: float) -> None:
-        """End the recall, if there is one, and start the backoff.
+    def leases_changed(self, held: Mapping[SessionId, Collection[Ino]], now: float) -> None:
+        """End the recalls of leases that are not `held` any more, and start their backoff.
 
-        A reader's recall does not lengthen the backoff, or a program that polls would keep the
-        lease from a writer for good.
+        A reader's recall of `/` does not lengthen the backoff, or a program that polls would keep
+        the lease from a writer for good.
         """
-        if self.recalled_at is not None:
-            if self._reader:
+        self._recalled_at = {r: at for r, at in self._recalled_at.items() if at + BACKOFF_MIN > now}
+        for holder, recall in [*self.recalls.items()]:
+            for root in [root for root in recall.roots if root not in held.get(holder, ())]:
+                del recall.roots[root]
+                self._recalled_at[root] = recall.began_at = recall.moved_at = now
+            if recall.roots:
+                continue
+            del self.recalls[holder]
+            if recall.whole and self._reader:
                 self._not_before = now + BACKOFF_MIN
-            else:
+            elif recall.whole:
                 self._back_off(now)
-        self.recalled_at = None
-        self.recall_sent = False
 
     def note_write(self, sid: SessionId, now: float) -> None:
         """Record a commit without the lease. If a writer began the recall, back off after all."""
-        if sid == self._reader and self.recalled_at is None:
+        if sid == self._reader and not self.recalls:
             self._reader = 0
             self._back_off(now)
 
@@ -189,11 +264,12 @@ class LeaseTimers:
         self._calm_at = self._not_before + CALM
 
     def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
-        """Seconds until the recalled lease may be revoked; zero or less means now."""
-        if self.recalled_at is None:
+        """Seconds until the holder's recalled leases may be revoked; zero or less means now."""
+        recall = self.recalls.get(holder)
+        if recall is None:
             return RECALL_MAX
-        if progress != self._progress:
-            self._progress, self._moved_at = progress, now
+        if progress != recall.progress:
+            recall.progress, recall.moved_at = progress, now
         silent = SESSION_TIMEOUT - self.idle_time(holder, now)
-        stuck = min(self._moved_at + NO_PROGRESS, self.recalled_at + RECALL_MAX) - now
+        stuck = min(recall.moved_at + NO_PROGRESS, recall.began_at + RECALL_MAX) - now
         return min(silent, stuck)

@@ -561,8 +561,8 @@ def commits_what_is_left(patch):
     """Of what was sent, only that is committed which was not written over meanwhile."""
     real = FileCommitter._store_chunks
 
-    async def store(self, buffer):
-        segments, oldest = await real(self, buffer)
+    async def store(self, ino, buffer):
+        segments, oldest = await real(self, ino, buffer)
         left = set(map(id, buffer))
         return [s for s in segments if id(s) in left], oldest
 

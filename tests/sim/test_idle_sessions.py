@@ -108,21 +108,6 @@ def test_the_mutant_whose_following_view_is_fresh_is_found(monkeypatch):
         run_seeded(stalled_holder, seed=1)
 
 
-async def test_a_reader_that_polls_leaves_the_writer_most_of_its_files():
-    async with two_clients() as (_, writer, other), trio.open_nursery() as nursery:
-
-        async def poll():
-            while True:
-                await other.getattr(ROOT_INO)
-                await trio.sleep(1)
-
-        nursery.start_soon(poll)
-        await write_for(writer, 10, b"early")  # a growing backoff would show after this
-        counts = await write_for(writer, 8)
-        nursery.cancel_scope.cancel()
-    assert counts["local"] > 5 * counts["remote"] > 0
-
-
 async def test_writers_that_take_turns_do_not_pass_the_lease_back_and_forth():
     async with two_clients("rw") as (world, writer, other):
         for turn in range(40):
@@ -197,10 +182,10 @@ async def test_beside_an_older_program_the_writer_commits_without_the_lease(olde
     else:
         watch = Watcher._send_watch
 
-        async def send(self, wait, timeout):
+        async def send(self, *args, **options):
             if self._mode == "ro":
                 self._unknown_until["vol.tail"] = math.inf
-            return await watch(self, wait, timeout)
+            return await watch(self, *args, **options)
 
         monkeypatch.setattr(Watcher, "_send_watch", send)
     async with two_clients() as (_, writer, other):

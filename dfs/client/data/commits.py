@@ -96,7 +96,7 @@ class FileCommitter:
         if not buffer.size:
             return file.error is None and file.truncating_to < 0
         if (
-            not self._session.commits_locally
+            not self._session.has_write_lease(file.ino)
             or file.error is not None
             or file.in_doubt is not None
             or file.orphan
@@ -147,7 +147,7 @@ class FileCommitter:
                 if file.append_rest is not None:
                     await _wait_for_whole_append(file)
                 position = self._dirty.recorder.position(file.ino)
-                segments, oldest = await self._store_chunks(buffer)
+                segments, oldest = await self._store_chunks(file.ino, buffer)
                 try:
                     last, done = await self._commit_extents(
                         file, buffer, segments, oldest, position
@@ -168,12 +168,12 @@ class FileCommitter:
         self._finish(file, last, began, *done)
         self._dirty.recorder.data_committed(file.ino, position)
 
-    async def _store_chunks(self, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
+    async def _store_chunks(self, ino: int, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
         """Make the buffered data durable on the chunkservers, unless it can be stored inline.
 
         Returns the segments to commit and the oldest GC epoch of their chunks, 0 without chunks.
         """
-        limit = INLINE_LEASED if self._session.commits_locally else INLINE
+        limit = INLINE_LEASED if self._session.has_write_lease(ino) else INLINE
         if self._inline and buffer.size <= limit and not buffer.has_uploads:
             return buffer.segments(), 0
         self._start_uploads(buffer)
@@ -259,7 +259,7 @@ class FileCommitter:
             if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
                 placed = shift_extents(new, start, shift)
             done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan)
-            if start >= 0 and isinstance(txn, LocalTxn):
+            if start >= 0 and isinstance(txn, LocalTxn) and self._session.has_write_lease(ino):
                 self._dirty.recorder.append_placing(ino, position)
             return done
 

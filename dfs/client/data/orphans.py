@@ -182,13 +182,25 @@ class OrphanPurger:
         return unused if reply.all_writers_report else [i for i in unused if candidates[i].ours]
 
     async def _delete(self, inos: Sequence[int]) -> int:
-        purged = 0
-        for first in range(0, len(inos), BATCH):
-            batch = inos[first : first + BATCH]
-            purged += await self._session.transact(partial(self._delete_in, batch))
-            for ino in batch:
-                self._journaled.pop(ino, None)
+        if not inos:
+            return 0
+        purged, session = 0, self._session
+        # One transaction must stay within one write lease. Other holders purge their own orphans.
+        groups = await session.read_committed(lambda _: self._group_by_lease(inos))
+        for root, group in groups.items():
+            for first in range(0, len(group), BATCH):
+                batch = group[first : first + BATCH]
+                if not (root and session.is_leased_elsewhere(root)):
+                    purged += await session.transact(partial(self._delete_in, batch))
+                for ino in batch:
+                    self._journaled.pop(ino, None)
         return purged
+
+    def _group_by_lease(self, inos: Sequence[int]) -> dict[int, list[int]]:
+        groups: dict[int, list[int]] = {}
+        for ino in inos:
+            groups.setdefault(self._session.write_lease_root(ino), []).append(ino)
+        return groups
 
     def _delete_in(self, inos: Sequence[int], txn: Txn) -> int:
         return sum([self._namespace.purge(txn, ino) for ino in inos])
@@ -197,7 +209,7 @@ class OrphanPurger:
         """After EDQUOT, purge orphans, which still count as usage. Returns whether to retry."""
         if error.errno != errno.EDQUOT:
             return False
-        if behind := self._session.leased_elsewhere:  # the holder may have freed space
+        if behind := self._session.others_write_behind:  # a holder may have freed space
             await self._session.refresh()
         closed = [await listener.close_unlinked() for listener in self._table.listeners]
         return await self._purge_now() or any(closed) or behind

@@ -3,7 +3,8 @@
 A write *reserves* the bytes by which it extends its file. A write that does not fit fails with
 EDQUOT, and the commit of an accepted write never does. The byte limit is therefore exact for a
 single client. Several clients can together exceed it by their uncommitted data, which is at most
-`MAX_DIRTY` or one second of writes each. The inode limit is exact except for commits in flight.
+`MAX_DIRTY` or one second of writes each. The inode limit is exact except for commits in flight
+and the pending operations of other lease holders.
 """
 
 import contextlib
@@ -48,6 +49,11 @@ class Quota(VolumeLimits):
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
         if keys is None or items.QUOTA_KEY in keys:
             self.limited = True
+
+    def usage(self, get: Get) -> tuple[int, int]:
+        """See `VolumeLimits.usage`. Includes the operations that are pending in subtree leases."""
+        (size, inodes), added = super().usage(get), self._session.added_usage
+        return size + added[0], inodes + added[1]
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
         """See `VolumeLimits.refuse`. Also wakes the writes that wait for space."""
@@ -153,7 +159,8 @@ async def read_limits(session: Session) -> tuple[int, int]:
 async def read_usage(session: Session) -> tuple[int, int]:
     """Return the volume's usage as (bytes, inodes)."""
     value = await session.read(lambda txn: txn.get(items.USAGE_KEY))
-    return items.decode_usage(value) if value is not None else (0, 0)
+    size, inodes = items.decode_usage(value) if value is not None else (0, 0)
+    return size + session.added_usage[0], inodes + session.added_usage[1]
 
 
 async def set_limits(

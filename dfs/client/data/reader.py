@@ -13,7 +13,7 @@ from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
 from dfs.volume import extents
-from dfs.volume.items import extent_key
+from dfs.volume.items import extent_key, inode_key
 from dfs.volume.view import Missing, Txn
 
 LOOKAHEAD = 32 << 20  # bytes beyond a read whose extents are looked up with it
@@ -73,7 +73,7 @@ class FileReader:
 
     def read_whole_nowait(self, file: OpenFile, limit: int) -> Buffer | None:
         """Return a whole file of up to `limit` bytes if it is clean, inline and in the view."""
-        if file.buffer or file.truncating_to >= 0 or not self._session.fresh:
+        if file.buffer or file.truncating_to >= 0 or not self._session.is_fresh(file.ino):
             return None
         txn = self._session.view.begin()
         try:
@@ -98,8 +98,8 @@ class FileReader:
 
         Both are cached in `file` until the file changes. `reach` is the end of the read-ahead.
         """
-        if not self._session.fresh:
-            await self._session.read(lambda _: None)
+        if not self._session.is_fresh(file.ino):
+            await self._session.read(lambda txn: txn.get(inode_key(file.ino)))
         cached = file.cached_extents
         if (
             cached is None

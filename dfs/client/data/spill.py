@@ -122,11 +122,11 @@ class InlineSpiller:
             raise failures[0]
         if not single:
             await self._chunks.sync()
-        if session.commits_locally and session.generation == generation:
-            self.bytes += await session.transact(
-                lambda txn: sum([_replace(txn, runs, chunk) for runs, chunk, _ in stored]),
-                oldest=min(gc_epoch for _, _, gc_epoch in stored),
-            )
+        for runs, chunk, gc_epoch in stored:  # one by one: the files may be in different leases
+            ino = int.from_bytes(runs[0][0].key[:8])
+            if session.generation == generation and session.has_write_lease(ino):
+                replace = partial(_replace, runs=runs, chunk=chunk)
+                self.bytes += await session.transact(replace, oldest=gc_epoch)
 
 
 def _replace(txn: Txn, runs: list[_Run], chunk: PreparedChunk) -> int:

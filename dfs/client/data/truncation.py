@@ -85,7 +85,7 @@ class Truncator:
     def _truncate_nowait(self, file: OpenFile | None, ino: int, size: int) -> bool:
         """Fast path: truncate a clean file under the write lease."""
         busy = file is not None and (file.buffer or file.reserved or file.lock.locked())
-        if not self._session.commits_locally or busy:
+        if busy or not self._session.has_write_lease(ino):
             return False
         truncate, now = self._contents.truncate, self._clock.time_ns()
         if self._session.transact_nowait(lambda txn: truncate(txn, ino, size, now)) is None:

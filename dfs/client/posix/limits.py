@@ -41,6 +41,11 @@ class VolumeLimits:
         self.limited = limits != NO_LIMIT or bool(self.full or self.full_of_data)
         return limits
 
+    def usage(self, get: Get) -> tuple[int, int]:
+        """Return the usage as (bytes, inodes). `get` may raise `Missing`."""
+        value = get(items.USAGE_KEY)
+        return items.decode_usage(value) if value is not None else (0, 0)
+
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
         """Set the reasons for refusing all growth and new file data; "" allows it.
 
@@ -60,8 +65,7 @@ class VolumeLimits:
             raise fs_error(errno.ENOSPC, self.full)
         if limits == NO_LIMIT:
             return
-        value = get(items.USAGE_KEY)
-        used = items.decode_usage(value) if value is not None else (0, 0)
+        used = self.usage(get)
         used = used[0] - freed[0], used[1] - freed[1]
         if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
             self.trim_reservations()

@@ -432,7 +432,10 @@ class Namespace:
     def _ancestors(self, txn: Txn, ino: int) -> set[int]:
         found = {ino}
         while ino != ROOT_INO:
-            ino = self.directory(txn, ino).parent
+            value = txn.get_ancestor(items.inode_key(ino))
+            if value is None:
+                raise fs_error(errno.ENOENT, f"directory {ino:x}")
+            ino = Inode.decode(value).parent
             if ino in found:
                 raise fs_error(errno.ELOOP, f"directory {ino:x} is its own ancestor")
             found.add(ino)
@@ -545,6 +548,7 @@ class Namespace:
             raise FsError(f"inode {ino:x} has more links than names; run `dfs fsck`", errno.EIO)
         key, value = found[0]
         parent = items.suffix_u64(key)
+        self._require_directory(txn, parent)  # The file moves into the leases on that directory.
         self._remove_backlink(txn, ino, parent, items.decode_backlinks(value)[0])
         return parent
 

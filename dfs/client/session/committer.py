@@ -1,8 +1,9 @@
 """The commit task of a session, and the client's half of `fsync`.
 
 At most one `vol.commit` request is in flight. It carries either transactions that the leader
-validates (`Submission`), or one batch of changes made under the write lease (`LeaseBatch`). The
-task also requests and returns the lease, between two commits, so the two kinds never overlap.
+validates (`Submission`), or one batch of changes made under write leases (`LeaseBatch`). The task
+also requests and returns leases, between two commits. It keeps the order in which the operations
+were made, so the journal always holds a prefix of them.
 
 Only a commit result is final. After any other reply the outcome is unknown, and the task resends
 the identical request. A transaction has a deadline, at which the session counts as lost, because
@@ -13,6 +14,8 @@ so it is resent until the leader fences the session.
 import errno
 import logging
 from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -50,6 +53,7 @@ class Committer:
         self._lease = state.lease
         self._follower = follower
         self._holder = holder
+        self._subtrees = holder.subtrees
         self._clock = state.clock
         self._queue: deque[Submission] = deque()
         self._submitted: list[Submission] = []  # the transactions of the request in flight
@@ -61,7 +65,7 @@ class Committer:
         state.hooks.fenced.append(self._on_fenced)
 
     def _on_opened(self) -> None:
-        self._lease.last_op = 0
+        self._lease.last_op = self._lease.gate = 0
         self._direct_request = None
         self.stall.note_result()
         self._wakeup.unpark_all()
@@ -91,6 +95,7 @@ class Committer:
 
     def submit(self, submission: Submission) -> None:
         """Queue a transaction for validation by the leader."""
+        submission.after_op = self._lease.last_op
         self._queue.append(submission)
         self._wakeup.unpark_all()
 
@@ -146,7 +151,7 @@ class Committer:
         now = self.synced_at = self._clock.monotonic()
         if self.stall.disk_full_reason or not self.intents.send(now):
             return self.commit_pending_with_callback(then)
-        lease.sync_waiters.append((lease.last_op, then))
+        lease.sync_waiters.append((lease.batches[-1].last_op, then))
         self.wake()
         return True
 
@@ -193,6 +198,8 @@ class Committer:
         if self._direct_request is not None:
             return True  # Its reply sends the next batch.
         if self._sending or lease.in_flight is not None or not state.active or not lease.batches:
+            return False
+        if lease.partial:  # The reply brings entries of other sessions, which may need a fetch.
             return False
         batch = lease.close_oldest(state.view)
         request = self._batch_request(batch)
@@ -250,11 +257,17 @@ class Committer:
     # ------------------------------------------------------------------ the commit task
 
     async def run(self) -> None:
-        """Send commits, and request and return the write lease, until cancelled."""
-        state, lease, holder = self._state, self._lease, self._holder
+        """Send commits, and request and return leases, until cancelled."""
+        state, lease, holder, subtrees = self._state, self._lease, self._holder, self._subtrees
         while True:
             if not state.active or self._direct_request is not None:
                 await self._wakeup.park()
+            elif returns := subtrees.due_returns():
+                await self._after_batches(partial(subtrees.give_back, returns))
+            elif not lease.held and subtrees.wish_is_due():
+                await subtrees.request()
+            elif lease.partial and self._queue:
+                await self._after_batches(self._send_transactions)
             elif lease.batches:
                 await self._linger()
                 if lease.batches and state.active and self._direct_request is None:
@@ -269,11 +282,25 @@ class Committer:
             elif holder.unclaimed_epoch:
                 await holder.give_back(holder.unclaimed_epoch)
             elif self._queue:
-                await self._send_transactions()
+                await self._after_batches(self._send_transactions)
             elif holder.should_request():
                 await holder.request()
             else:
                 await self._wakeup.park()
+
+    async def _after_batches(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Commit the batches so far, and then run `step`. Local operations continue meanwhile."""
+        state, lease, generation = self._state, self._lease, self._state.generation
+        gate = lease.cut(state.view)
+        try:
+            while (
+                state.is_current(generation) and lease.batches and lease.batches[0].last_op < gate
+            ):
+                await self._send_batch(lease.batches[0])
+            if state.is_current(generation):
+                await step()
+        finally:
+            lease.gate = 0
 
     async def _linger(self) -> None:
         """Delay a batch that has no waiter, so that later operations coalesce into it."""
@@ -294,11 +321,13 @@ class Committer:
 
     def _may_linger(self) -> bool:
         lease, active = self._lease, self._state.active
-        return bool(lease.batches) and active and not (lease.recalled or self._direct_request)
+        urgent = lease.partial and (self._queue or self._subtrees.is_stopping)
+        hurried = urgent or lease.recalled or self._direct_request
+        return bool(lease.batches) and active and not hurried
 
     async def _send_transactions(self) -> None:
-        state = self._state
-        group, self._queue, conflicting = select_for_request(self._queue, state.view)
+        state, number = self._state, self._lease.gate
+        group, self._queue, conflicting = select_for_request(self._queue, state.view, number)
         for submission in conflicting:
             self.counts["local_conflicts"] += 1
             submission.resolve(False)
@@ -307,7 +336,6 @@ class Committer:
         oldest = min((s.oldest for s in group if s.oldest), default=0)
         txns = tuple((tuple(s.txn.keys), tuple(s.txn.groups), tuple(s.txn.effects)) for s in group)
         self._submitted = group
-        number = self._lease.last_op = self._lease.last_op + 1
         request = self._request(number, txns, oldest, 0)
         traces = [(index, s.trace) for index, s in enumerate(group) if s.trace is not None]
         for index, trace in traces:
@@ -418,7 +446,12 @@ class Committer:
                 )
                 if generation != state.generation:
                     continue
-                if batch is not None and batch is lease.in_flight and view.seq == seq - 1:
+                if (
+                    batch is not None
+                    and batch is lease.in_flight
+                    and view.seq == seq - 1
+                    and lease.held
+                ):
                     lease.confirm(view, batch.last_op, seq)
                 await self._follower.absorb(received)
             except Fenced as e:

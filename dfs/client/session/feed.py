@@ -11,6 +11,7 @@ from dfs.client.session.warmup import Warmup
 from dfs.errors import DfsError, FsError, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import entries
+from dfs.volume.leases import grants_subtree
 from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, View
 
@@ -19,7 +20,7 @@ AT_ONCE = 16  # missing nodes that a caller waits for; the rest are fetched in t
 
 Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
 OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
-IsOwn = Callable[[entries.JournalEntry, int], bool]
+EffectsOf = Callable[[entries.JournalEntry, int], Sequence[fx.Effect] | None]
 
 
 class Gone(FsError):
@@ -29,9 +30,9 @@ class Gone(FsError):
 class JournalFeed:
     """Owns a view and applies entries to it, which several tasks deliver in any order.
 
-    No lock is needed, because an entry leaves `_pending` in the same step that applies it. An entry
-    is skipped if `is_own(entry, seq)` returns True, which must then have advanced the view itself.
-    `on_applied(entry, changed keys)` is called after every entry.
+    No lock is needed, because an entry leaves `_pending` in the same step that applies it.
+    `effects_of(entry, seq)` selects the effects that the view lacks. If it returns None, it must
+    have advanced the view itself. `on_applied(entry, changed keys)` is called after every entry.
     """
 
     def __init__(
@@ -40,7 +41,7 @@ class JournalFeed:
         volume: bytes,
         nodes: NodeCache,
         timeout: float,
-        is_own: IsOwn,
+        effects_of: EffectsOf,
         on_applied: OnApplied,
     ) -> None:
         """`timeout` is the limit for one fetch of tree nodes, in seconds."""
@@ -49,7 +50,7 @@ class JournalFeed:
         self.fetched = 0
         self._blobs = blobs
         self._volume = volume
-        self._is_own = is_own
+        self._effects_of = effects_of
         self._on_applied = on_applied
         self._timeout = timeout
         self._pending: dict[int, bytes] = {}
@@ -99,12 +100,12 @@ class JournalFeed:
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
             decoded = entries.decode(entry)
-            if self._is_own(decoded, seq):
+            if (effects := self._effects_of(decoded, seq)) is None:
                 del pending[seq]
                 self._on_applied(decoded, [])
                 continue
             try:
-                changed = view.apply_effects(seq, fx.of_entry(decoded))
+                changed = view.apply_effects(seq, effects)
             except Missing as e:
                 return e
             if entries.rolls_back(decoded, seq):
@@ -114,6 +115,8 @@ class JournalFeed:
                 self.warmup.move(view, decoded.body[1], decoded.body[0])
             elif entries.marked(decoded) >= 0:
                 view.mark(seq)
+            elif grants_subtree(decoded.kind, decoded.body):
+                view.note_lease_granted(seq)
             del pending[seq]
             self._on_applied(decoded, changed)
         return None

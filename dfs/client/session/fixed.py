@@ -51,7 +51,7 @@ class FixedSession(Session):
     async def close(self) -> None:
         """Do nothing, because the leader does not know this session."""
 
-    async def refresh(self) -> None:
+    async def refresh(self, *inos: int) -> None:
         """Do nothing, because later commits do not affect a restore point."""
 
     @property

@@ -7,7 +7,9 @@ from dfs.client.session.feed import Entries, Gone, JournalFeed
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import UnknownMethod
+from dfs.volume import effects as fx
 from dfs.volume import entries
+from dfs.volume.items import USAGE_KEY
 from dfs.volume.view import NodeCache
 
 
@@ -21,7 +23,12 @@ class JournalFollower:
     def __init__(self, state: SessionState, nodes: NodeCache) -> None:
         self._state = state
         self.feed = JournalFeed(
-            state.cluster.blobs, state.volume, nodes, state.deadline, self._is_own, self._on_applied
+            state.cluster.blobs,
+            state.volume,
+            nodes,
+            state.deadline,
+            self._effects_of,
+            self._on_applied,
         )
 
     def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
@@ -74,28 +81,68 @@ class JournalFollower:
         """Skip to the checkpoint `root`, because the leader has dropped the entries up to `seq`."""
         self.feed.jump(root, seq)
         self._state.open_sessions.forget()
+        self._state.leases_known = False  # The checkpoint's entry follows, with the table.
+        if self._state.leases.partitioned:
+            self._state.freshness.invalidate()
         self._state.hooks.notify_changed(None)
 
-    def _is_own(self, entry: entries.JournalEntry, seq: int) -> bool:
-        """Whether the entry holds changes made under the write lease; if so, confirm them."""
+    def _effects_of(self, entry: entries.JournalEntry, seq: int) -> Sequence[fx.Effect] | None:
+        """The effects that the view lacks, which excludes those made under own write leases."""
         state, lease = self._state, self._state.lease
         if entry.kind != entries.DATA or not lease.batches:
-            return False
+            return fx.of_entry(entry)
+        if lease.partial:
+            return self._effects_beside_batches(entry)
         sid, number, *_ = entry.body[0][0]
-        if sid != state.sid or not lease.last_journaled < number <= lease.last_op:
+        if sid != state.sid or not lease.is_pending(number):
             state.lose("another client changed the volume while this session held the write lease")
-            return False
+            return fx.of_entry(entry)
         lease.confirm(state.view, number, seq)
-        return True
+        return None
+
+    def _effects_beside_batches(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
+        state, found = self._state, []
+        for sid, number, _, effects in entry.body[0]:
+            if sid == state.sid and state.lease.is_pending(number):
+                found += [effect for effect in effects[-1:] if effect[1] == USAGE_KEY]
+                continue
+            if not all(state.view.journaled(effect[1]) for effect in effects):
+                state.lose("another client changed a file that this session had a write lease on")
+            found += effects
+        return found
+
+    def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
+        state, lease = self._state, self._state.lease
+        foreign = [part[0] for part in parts if part[0] != state.sid]
+        if lease.partial and len(foreign) < len(parts):
+            (number,) = (part[1] for part in parts if part[0] == state.sid)
+            if lease.is_pending(number):
+                lease.confirm(state.view, number, state.view.seq)
+        if changed and foreign:
+            if any(sid not in state.leases.writers for sid in foreign):
+                state.planner.note_foreign(changed, state.clock.monotonic())
+            state.hooks.notify_changed(changed)
+
+    def _note_leases(self, entry: entries.JournalEntry) -> None:
+        state, table, seq = self._state, self._state.leases, self._state.view.seq
+        version = table.version
+        if state.leases_known:
+            table.apply(seq, entry.kind, entry.body)
+        elif entry.kind == entries.CHECKPOINT:
+            _, params, _, epoch, holder, _ = entry.body[2]
+            table.restore(seq, params, epoch, holder)
+        state.leases_known |= entry.kind in (entries.GENESIS, entries.CHECKPOINT)
+        if table.version != version:
+            for fn in state.hooks.leases_changed:
+                fn()
 
     def _on_applied(self, entry: entries.JournalEntry, changed: list[bytes]) -> None:
         state, hooks = self._state, self._state.hooks
+        if entry.kind == entries.DATA:
+            self._on_data(entry.body[0], changed)
+            return
         if entries.rolls_back(entry, state.view.seq):
             hooks.notify_changed(None)
-        if entry.kind == entries.DATA:
-            if changed and any(part[0] != state.sid for part in entry.body[0]):
-                hooks.notify_changed(changed)
-            return
         if entries.flushes(entry) and state.mode == "rw":
             for flush in hooks.flush_requested:
                 flush(state.view.seq)
@@ -106,3 +153,4 @@ class JournalFollower:
                 state.lose("the volume's leader closed it")
             for fn in hooks.closed:
                 fn(ended)
+        self._note_leases(entry)

@@ -16,8 +16,10 @@ class SessionHooks:
     def __init__(self) -> None:
         self.opened: list[Callable[[], None]] = []  # LockClient, LeaseHolder, Committer
         self.lock_report_wanted: list[Callable[[], None]] = []  # LockClient
+        self.leases_changed: list[Callable[[], None]] = []  # SubtreeLeases
+        self.write_lease_stopped: list[Callable[[], None]] = []  # LockClient
         self.flush_requested: list[Callable[[int], None]] = []  # FlushResponder
-        self.fenced: list[OnFenced] = []  # LockClient, Committer, Session.on_fenced
+        self.fenced: list[OnFenced] = []  # the parts of a session, and Session.on_fenced
         self.changed: list[OnChange] = []  # Session.on_change
         self.closed: list[OnClosed] = []  # Session.on_closed
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush

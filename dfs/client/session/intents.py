@@ -56,8 +56,8 @@ class _Intent:
 
     def __init__(self, group: _WitnessGroup, lease: WriteLease, effects: bytes, now: float) -> None:
         self.group = group
-        self.last_op, self.position = lease.last_op, lease.recorder.position()
-        self.args = group.number, lease.last_durable, lease.last_op, lease.last_journaled, effects
+        self.last_op, self.position = lease.batches[-1].last_op, lease.recorder.position()
+        self.args = group.number, lease.last_durable, self.last_op, lease.last_journaled, effects
         self.sent_at = now
         self.acks = 0
         self.candidates = len(group.witnesses)  # witnesses that have not failed
@@ -96,7 +96,7 @@ class IntentSender:
             self._recruit(now)
         group = self._group
         witnesses, asked = group.witnesses, group.needed
-        if len(witnesses) < asked or lease.volatile_bytes > MAX_INTENT_BYTES:
+        if len(witnesses) < asked or lease.gate or lease.volatile_bytes > MAX_INTENT_BYTES:
             return False
         if lease.volatile_oldest and not self._chunks_are_recent(lease.volatile_oldest):
             return False
@@ -116,7 +116,7 @@ class IntentSender:
     def _is_valid(self, effects: tuple[Effect, ...]) -> bool:
         """Whether a leader would replay these effects; an invalid intent blocks all later ones."""
         try:
-            validate(effects, system=self._state.volume == SYSTEM_VOLUME)
+            validate(effects, system=self._state.volume == SYSTEM_VOLUME, leased=True)
         except InvalidArgument as e:
             log.debug("volume %s: an intent is not valid: %s", self._state.volume.hex(), e)
             return False

@@ -20,6 +20,8 @@ import trio
 
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
+from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
@@ -27,6 +29,7 @@ from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
 from dfs.volume.lock_requests import (
     DONE,
     FREE,
+    GRANTING,
     HAVE,
     LEAVE,
     MAX_REQUESTS,
@@ -48,7 +51,7 @@ class LockMode(Enum):
     """Which side decides lock requests; README.md has the transitions."""
 
     REMOTE = auto()  # The leader decides.
-    LENT = auto()  # The client decides under its write lease, as no other session has locks.
+    LENT = auto()  # The client decides under its write leases, where no other session has locks.
     FALLBACK = auto()  # The client decides, because the leader is too old to support locks.
     LOCAL = auto()  # The client decides, because the session is exclusive or on a restore point.
 
@@ -68,14 +71,20 @@ class LockClient:
     their files fail with EIO until the owner unlocks or closes them.
     """
 
-    def __init__(self, state: SessionState, follower: JournalFollower) -> None:
+    def __init__(
+        self, state: SessionState, follower: JournalFollower, holder: LeaseHolder, guard: LeaseGuard
+    ) -> None:
         self.lost = LockTable()
         self._state = state
         self._follower = follower
+        self._holder = holder
+        self._guard = guard
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
-        self._lent_epoch = 0  # in LENT: the epoch of the write lease
+        self._lent_epoch = 0  # in LENT: the commit epoch
+        self._lent_roots: frozenset[int] = frozenset()  # in LENT: the subtree leases, if any
+        self._excluded: frozenset[int] = frozenset()  # in LENT: files on which others have locks
         self._fallback_until = 0.0  # in FALLBACK: a monotonic time
         self._report = LockReport.CURRENT
         self._reports_sent = 0
@@ -90,6 +99,7 @@ class LockClient:
         self._poll = trio.CancelScope()
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
+        state.hooks.write_lease_stopped.append(self._end_loan)
         state.hooks.lock_report_wanted.append(self._report_now)
 
     async def request(self, what: int, target: LockTarget, lock: RangeLock) -> LockResult:
@@ -98,7 +108,7 @@ class LockClient:
         A cancelled caller does not get the lock. Raises `FsError` EIO if no majority answers.
         """
         self._state.check()
-        if what != TEST and self.answers_locally and self._local.take(target, lock):
+        if what != TEST and self.answers_locally(target.ino) and self._local.take(target, lock):
             return DONE  # fast path
         pending = self._start(what, target, lock)
         try:
@@ -112,7 +122,7 @@ class LockClient:
         """Unlock a range; the leader is notified in the background."""
         if self.lost:
             self.lost.free(target, lock)
-        if self.answers_locally:
+        if self.answers_locally(target.ino):
             self._local.free(target, lock)
             return
         self._local.table.drop(target, lock)  # A report that is sent first must not include it.
@@ -146,19 +156,28 @@ class LockClient:
         """Start sending, because session recovery has finished."""
         self._send_wakeup.unpark_all()
 
-    @property
-    def answers_locally(self) -> bool:
-        """Whether a new request is decided immediately and without the leader."""
+    def answers_locally(self, ino: int) -> bool:
+        """Whether a new request for this file is decided immediately and without the leader."""
         if self._unsent or self._report is LockReport.DUE:
             return False
+        if self._lent_roots and self._mode is LockMode.LENT:
+            return ino not in self._excluded and self._is_covered(ino, self._lent_roots)
         return (self._is_lent and self._state.freshness.is_fresh) or self._is_standalone
+
+    def _is_covered(self, ino: int, roots: frozenset[int]) -> bool:
+        return any(own.row.root in roots for own in self._guard.protectors((ino,)))
 
     @property
     def _is_lent(self) -> bool:
+        """Whether the whole table is lent, under the write lease on `/`."""
         lease = self._state.lease
-        return (
-            self._mode is LockMode.LENT and lease.epoch == self._lent_epoch and not lease.recalled
-        )
+        current = lease.held and lease.epoch == self._lent_epoch and not lease.recalled
+        return self._mode is LockMode.LENT and current
+
+    def _end_loan(self) -> None:
+        """Report the locks, because a subtree lease can only be returned afterwards."""
+        if self._state.locks_on_loan:
+            self._report_now()
 
     @property
     def _is_standalone(self) -> bool:
@@ -171,7 +190,7 @@ class LockClient:
     def _start(self, what: int, target: LockTarget, lock: RangeLock) -> PendingLockRequest:
         self._last_ticket += 1
         pending = PendingLockRequest(make_request(what, self._last_ticket, target, lock))
-        if self.answers_locally:
+        if self.answers_locally(target.ino):
             self._local.submit(pending)
         else:
             self._unsent.append(pending)
@@ -221,7 +240,7 @@ class LockClient:
         self._in_flight, self._blocked = [], {}
         if self._mode is LockMode.LENT:
             self._mode = LockMode.REMOTE
-        self._report = LockReport.CURRENT
+        self._report, self._state.locks_on_loan = LockReport.CURRENT, False
         self._poll.cancel()
         ended = self._state.end_reason
         for pending in waiting:
@@ -273,9 +292,17 @@ class LockClient:
         self._last_number += 1
         table_id = self._leader_table_id if is_report else 0
         generation, give_up, attempt = state.generation, self._clock.monotonic() + state.deadline, 0
+        wanted = {item[2] for item in items if item[0] in GRANTING}
         while state.is_current(generation):
-            args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
             try:
+                if wanted:  # The holder of a write lease may have granted locks that only it knows.
+                    await self._guard.recall_writers(wanted)
+                    if not state.is_current(generation):
+                        return
+                args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
+                roots = frozenset(
+                    r for r, own in self._holder.subtrees.own.items() if own.row.write
+                )
                 results, epoch, seq, received, leader = await state.router.ask(
                     "vol.lock", args, timeout=ATTEMPT_TIMEOUT
                 )
@@ -296,7 +323,11 @@ class LockClient:
                 attempt += 1
                 await state.router.back_off(attempt)
             else:
-                self._on_reply(results, epoch, is_report)
+                if isinstance(epoch, tuple):
+                    self._on_reply(results, 0, is_report)
+                    self._borrow(roots, wanted, epoch)
+                else:
+                    self._on_reply(results, epoch, is_report)
                 return
 
     async def _catch_up(self, seq: int, received: Entries, generation: int) -> bool:
@@ -318,6 +349,9 @@ class LockClient:
             return
         if is_report:  # The leader has dropped this session's blocked requests.
             self._report = LockReport.CURRENT
+            if self._state.locks_on_loan:
+                self._state.locks_on_loan = False
+                self._holder.commit_wakeup.unpark_all()
             blocked, self._blocked = self._blocked, {}
             self._requeue(blocked.values())
             return
@@ -326,7 +360,18 @@ class LockClient:
         if epoch and self._blocked:  # A grant has not arrived yet, so the local table is wrong.
             self._report_now()
         elif epoch:
-            self._mode, self._lent_epoch = LockMode.LENT, epoch
+            self._mode, self._lent_epoch, self._lent_roots = LockMode.LENT, epoch, frozenset()
+
+    def _borrow(self, roots: frozenset[int], wanted: set[int], excluded: Sequence[int]) -> None:
+        """Accept the loan for the subtree leases `roots`, if it would have served the request."""
+        subtrees = self._holder.subtrees
+        if self._blocked or self._report is not LockReport.CURRENT or subtrees.is_stopping:
+            return
+        if roots <= subtrees.own.keys() and any(
+            self._is_covered(ino, roots) for ino in wanted.difference(excluded)
+        ):
+            self._mode, self._lent_epoch, self._state.locks_on_loan = LockMode.LENT, 0, True
+            self._lent_roots, self._excluded = roots, frozenset(excluded)
 
     def _on_result(self, pending: PendingLockRequest, result: LockResult) -> None:
         what, table = pending.request[0], self._local.table
@@ -397,6 +442,9 @@ class LockClient:
             await state.router.back_off(8)
         if not decided or not await self._catch_up(seq, received, generation):
             return
+        # The previous owner's writes may be pending under a lease that it got during the wait.
+        if inos := {self._blocked[t].request[2] for t, _ in decided if t in self._blocked}:
+            await self._guard.flush_writers(inos)
         if reports != self._reports_sent or self._report is not LockReport.CURRENT:
             return  # A report omits these grants, and the leader releases what a report omits.
         for ticket, granted in decided:

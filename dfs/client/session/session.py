@@ -22,6 +22,7 @@ from dfs.client.session.flushing import FlushResponder
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.hooks import BeforeCommit, OnChange, OnClosed, OnFenced, OnRecall, Renew
+from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
 from dfs.client.session.old_names import OldSessionNames
@@ -31,8 +32,10 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
 from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
-from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.client.session.write_lease import ADDED_USAGE_KEY, LEASE_SECONDS
 from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume import items
+from dfs.volume.effects import usage_changes
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.validation import sets_limits
@@ -72,16 +75,17 @@ class Session(OldSessionNames):
         """Prepare a session, which `run` opens.
 
         `mode` is "rw", "ro" or "rwx" (exclusive); `force` closes the sessions that block "rwx".
-        `delegate` lets a busy session request the write lease. `nodes` caches tree nodes.
+        `delegate` lets a busy session request leases. `nodes` caches tree nodes.
         `succession` names the sessions of a dead process that this one replaces.
         """
         state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery())
         self._state = state
         self._follower = JournalFollower(state, NodeCache() if nodes is None else nodes)
-        self.locks = LockClient(state, self._follower)
-        self._holder = LeaseHolder(state, delegate=delegate)
-        self._committer = Committer(state, self._follower, self._holder)
+        self._holder = LeaseHolder(state, self._follower, delegate=delegate)
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
+        self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
+        self.locks = LockClient(state, self._follower, self._holder, self._guard)
+        self._committer = Committer(state, self._follower, self._holder)
         self._flush_responder = FlushResponder(state, self._committer)
         self.cluster = cluster
         self.volume = volume
@@ -94,6 +98,7 @@ class Session(OldSessionNames):
         self._feed = self._follower.feed
         self._freshness = state.freshness
         self._lease = state.lease
+        self._table = state.leases
 
     # ------------------------------------------------------------------ life cycle
 
@@ -157,7 +162,7 @@ class Session(OldSessionNames):
     def on_fenced(self, fn: OnFenced) -> None:
         """Call `fn(discard, inos)` when the session is lost.
 
-        `discard` means that no buffered data may be committed, because the session held the write
+        `discard` means that no buffered data may be committed, because the session held a write
         lease or will not be replaced. `inos` are the inodes whose acknowledged changes are lost.
         """
         self._state.hooks.fenced.append(fn)
@@ -228,9 +233,17 @@ class Session(OldSessionNames):
         """Wait until `keep_warm` has finished its first pass."""
         await self._feed.warmup.wait_warm()
 
-    async def refresh(self) -> None:
-        """Wait until the view contains everything that was committed before this call."""
-        await self._holder.refresh()
+    async def refresh(self, *inos: int) -> None:
+        """Wait until the view contains every change that any client had completed before this call.
+
+        With `inos`, only the changes of these inodes count, which needs no request under a lease.
+        """
+        if not (self.is_current(*inos) if inos and self._table.partitioned else self._holds_volume):
+            await self._guard.refresh(inos, self._holder.refresh)
+
+    @property
+    def _holds_volume(self) -> bool:
+        return self._lease.excludes_others and self._freshness.is_fresh
 
     async def wait_news(self) -> None:
         """COMPAT(0.1): wait until the view has changed or was confirmed."""
@@ -240,6 +253,10 @@ class Session(OldSessionNames):
     def fresh(self) -> bool:
         """Whether the view may answer reads without a request; see `Freshness`."""
         return self._freshness.is_fresh
+
+    def is_fresh(self, ino: int) -> bool:
+        """`fresh` for one inode, which also takes subtree leases into account."""
+        return self._guard.is_fresh(ino) if self._table.partitioned else self._freshness.is_fresh
 
     @property
     def in_touch(self) -> bool:
@@ -252,9 +269,52 @@ class Session(OldSessionNames):
 
     @property
     def commits_locally(self) -> bool:
-        """Whether the write lease is valid and not recalled, so `transact` needs no request."""
+        """Whether the write lease on `/` is valid, so that `transact` needs no request."""
         lease = self._lease
-        return lease.epoch > 0 and not lease.recalled and self._freshness.is_fresh
+        return lease.held and not lease.recalled and self._freshness.is_fresh
+
+    def has_write_lease(self, ino: int) -> bool:
+        """Whether a change of this inode alone needs no request."""
+        if not self._lease.partial:
+            return self.commits_locally
+        return any(own.row.write for own in self._guard.protectors((ino,)))
+
+    def write_lease_root(self, ino: int) -> int:
+        """The root of the subtree write lease on an inode, whoever holds it, or 0.
+
+        A transaction on inodes with different roots ends those leases. Raises `Missing`.
+        """
+        roots = self._guard.roots(ino) if self._table.partitioned else None
+        return next((root for root in roots or () if self._table.writer_at(root)), 0)
+
+    def is_current(self, *inos: int) -> bool:
+        """`view_is_current` for these inodes, which subtree leases can guarantee as well."""
+        if self._table.partitioned and self._guard.protectors(inos):
+            return True
+        return self.view_is_current
+
+    def lease_remaining_for(self, *inos: int) -> float:
+        """`lease_remaining` for these inodes, which subtree leases can protect as well."""
+        if self._table.partitioned and not self.exclusive:
+            return self._guard.seconds_protected(inos)
+        return self.lease_remaining
+
+    def is_leased_elsewhere(self, ino: int) -> bool:
+        """Whether another session may have changes of the inode that are not in the journal."""
+        try:
+            return self.leased_elsewhere or bool(self._guard.foreign_writers((ino,)))
+        except Missing:
+            return True
+
+    @property
+    def others_write_behind(self) -> bool:
+        """Whether another session holds any write lease."""
+        return self.leased_elsewhere or any(sid != self.sid for sid in self._table.writers)
+
+    @property
+    def added_usage(self) -> tuple[int, int]:
+        """The bytes and inodes that local operations have added, but the view's USAGE lacks."""
+        return self._lease.added_usage
 
     @property
     def view_is_current(self) -> bool:
@@ -278,8 +338,8 @@ class Session(OldSessionNames):
 
     @property
     def leased_elsewhere(self) -> bool:
-        """Whether another session holds the write lease, so that `read` would soon recall it."""
-        return self._freshness.is_following
+        """Whether another session holds the write lease on `/`, so that `read` may wait for it."""
+        return self._freshness.is_following or self._table.holder not in (0, self._state.sid)
 
     @property
     def is_only_writer(self) -> bool:
@@ -308,18 +368,22 @@ class Session(OldSessionNames):
         """
         began = 0.0
         while True:
-            if not self._freshness.is_fresh:
+            if not (self._freshness.is_fresh or self._table.partitioned):
                 began = began or self._clock.monotonic()
                 await self._state.wait_fresh(began + self.deadline, began)
             try:
-                return op(LocalTxn(self._feed.view))
+                if not self._table.partitioned:
+                    return op(LocalTxn(self._feed.view))
+                began = began or self._clock.monotonic()
+                if done := await self._guard.try_read(op, began):
+                    return done[0]
             except Missing as e:
                 await self._follower.fetch(e.hashes)
 
     async def read_committed(self, op: Callable[[Txn], T]) -> T:
         """Like `read`, but without the changes that another session has pending under its lease.
 
-        This does not recall the lease, which suits figures that programs poll.
+        This does not wait for that session, which suits figures that programs poll.
         """
         while self.leased_elsewhere and self.in_touch:
             try:
@@ -340,7 +404,7 @@ class Session(OldSessionNames):
         """Run an operation and commit its changes; returns when a majority has stored them.
 
         `op` runs again after a conflict. A `DfsError` from `op` is raised only after the leader has
-        validated its reads. Under the write lease the call only applies the changes to the view,
+        validated its reads. Under a write lease the call only applies the changes to the view,
         and yields only if tree nodes are missing or too much is pending; `sync` makes them durable.
 
         - `oldest`: the lowest GC epoch of the chunks that the changes reference, or 0.
@@ -355,6 +419,10 @@ class Session(OldSessionNames):
         give_up = 0.0
         conflicts = 0
         while True:
+            if self._holder.subtrees.own:
+                give_up = give_up or self._clock.monotonic() + self.deadline
+                if done := await self._try_in_subtrees(op, oldest, give_up):
+                    return done[0]
             if not self._freshness.is_fresh:
                 give_up = give_up or self._clock.monotonic() + self.deadline
                 # The leader validates reads of an older view, but a lease must be valid right now.
@@ -362,8 +430,9 @@ class Session(OldSessionNames):
                 await self._state.wait_fresh(give_up, began)
                 if lease.held and not self._freshness.is_fresh:
                     continue
-            if 0 < oldest < self._state.min_gc_epoch:
-                raise Outdated("a GC cycle has started since the chunks were stored")
+                if self._holder.subtrees.own and self._freshness.age <= FRESH_SECONDS:
+                    continue  # The reply may have renewed them.
+            self._require_recent_chunks(oldest)
             if lease.held:
                 if lease.recalled or lease.backlogged:
                     give_up = give_up or self._clock.monotonic() + self.deadline
@@ -374,7 +443,7 @@ class Session(OldSessionNames):
                 except Missing as e:
                     await self._follower.fetch(e.hashes)
                     continue
-            # Without the lease, the leader validates the transaction.
+            # Without a lease, the leader validates the transaction.
             give_up = give_up or self._clock.monotonic() + self.deadline
             txn = self.view.begin()
             error: DfsError | None = None
@@ -388,6 +457,8 @@ class Session(OldSessionNames):
                 txn.effects.clear()
             if txn.effects and self.mode != "rw" and not sets_limits(txn.effects):
                 raise FsError("volume is mounted read-only", errno.EROFS)
+            if not await self._make_way(txn, give_up):
+                continue
             trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
             submission = Submission(txn, oldest, kept=kept, trace=trace)
             self._committer.submit(submission)
@@ -404,16 +475,62 @@ class Session(OldSessionNames):
             elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
                 await trio.sleep(self.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
 
+    def _require_recent_chunks(self, oldest: int) -> None:
+        if 0 < oldest < self._state.min_gc_epoch:
+            raise Outdated("a GC cycle has started since the chunks were stored")
+
+    async def _try_in_subtrees(
+        self, op: Callable[[Txn], T], oldest: int, give_up: float
+    ) -> tuple[T] | None:
+        """`(result,)` if the own subtree leases suffice. It does not yield before it says no."""
+        while True:
+            self._require_recent_chunks(oldest)
+            if self._lease.backlogged:
+                await self._committer.wait_unblocked(give_up)
+                continue
+            try:
+                return self._apply_in_subtrees(op, oldest)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+
+    def _apply_in_subtrees(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
+        last_op = self._lease.last_op
+        done = self._guard.try_locally(op, oldest)
+        if self._lease.last_op != last_op:
+            self._committer.wake()
+        return done
+
+    async def _make_way(self, txn: Txn, give_up: float) -> bool:
+        """Whether `txn` may be submitted. If not, this has waited, and the operation runs again."""
+        state = self._state
+        if not state.leases_known:
+            if outdated := self._table.partitioned:
+                await self._holder.refresh()
+            return not outdated
+        try:
+            if obstacles := self._guard.obstacles(txn):
+                if self._clock.monotonic() > give_up:
+                    raise state.router.no_quorum(self.deadline)
+                await self._guard.clear(obstacles, give_up, self._committer.stall.check)
+                return False
+        except Missing as e:
+            await self._follower.fetch(e.hashes)
+            return False
+        txn.keys[items.LEASES_KEY] = None
+        return True
+
     def transact_nowait(
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
     ) -> tuple[T] | None:
-        """Fast path of `transact` under the write lease: `(result,)`, or None if it would block.
+        """Fast path of `transact` under a write lease: `(result,)`, or None if it would block.
 
         `settling` promises that the caller starts a sync before it yields, which sends the changes.
         """
-        if not self.commits_locally or self._lease.backlogged:
+        if not (self.commits_locally or self._lease.partial) or self._lease.backlogged:
             return None
         try:
+            if self._lease.partial:
+                return self._apply_in_subtrees(op, oldest)
             return (self._apply_locally(op, oldest, wake=not settling),)
         except Missing:
             return None
@@ -502,6 +619,8 @@ class Session(OldSessionNames):
             for key, value in changes:
                 if value is None:
                     txn.delete(key)
+                elif key == ADDED_USAGE_KEY:
+                    txn.patch(items.USAGE_KEY, usage_changes(*items.decode_usage(value)))
                 else:
                     txn.put(key, value)
 
@@ -523,6 +642,7 @@ class Session(OldSessionNames):
             "intents": self._committer.intents.count,
             "opens": self.generation,
             "delegation": self._lease.epoch,
+            "subtree_leases": len(self._holder.subtrees.own),
             "pending": self._lease.pending_bytes,
             "fetched": self._feed.fetched,
             "warmed": self._feed.warmup.fetched,

@@ -10,12 +10,14 @@ from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
 from dfs.client.session.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.hooks import SessionHooks
+from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease
 from dfs.errors import FsError, VolumeDeleted
 from dfs.volume import entries
+from dfs.volume.leases import LeaseTable
 
 if TYPE_CHECKING:
     from dfs.volume.view import View
@@ -64,6 +66,8 @@ class SessionState:
         self.router = VolumeRouter(cluster, volume)
         self.freshness = Freshness(cluster.clock)
         self.lease = WriteLease()
+        self.leases = LeaseTable()  # of all sessions, as of the view; `JournalFollower` writes it
+        self.planner = LeasePlanner(self.leases)
         self.open_sessions = OpenSessions()
         self.hooks = SessionHooks()
         # Written by the methods of this class, which any task may call.
@@ -78,6 +82,9 @@ class SessionState:
         self.view: View  # one object for all generations; `JournalFollower` advances it
         self.nonce = b""  # identifies the open request, and so the session
         self.last_commits: dict[bytes, LastCommit] = {}  # of ended sessions, by nonce
+        self.leases_known = False  # False while the view has skipped entries that change `leases`
+        # Written by `LockClient`: it may have granted locks in subtree leases without the leader.
+        self.locks_on_loan = False
         # Reset when a session opens. `Session.mint_ino` writes the first, `Committer` the second.
         self.inodes_allocated = 0
         self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
@@ -97,6 +104,8 @@ class SessionState:
         self.params, self.view = params, view
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
+        self.leases.restore(0, {}, 0, 0)
+        self.leases_known = False
         self.generation += 1
         self.sid, self.inodes_allocated = sid, 0
         closed = self.phase is SessionPhase.CLOSED
@@ -126,7 +135,7 @@ class SessionState:
             self._end("the exclusive session has ended: mount again")
         self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
-        discard = self.lease.held or self.exclusive
+        discard = self.lease.epoch > 0 or self.exclusive
         error = FsError(
             "the session was lost, together with changes that were not yet on stable storage",
             errno.EIO,

@@ -17,13 +17,14 @@ PER_READ = 20  # estimated bytes per key read
 class Submission(ResultWaiter):
     """A transaction that waits for its result: True if committed, False after a conflict."""
 
-    __slots__ = ("groups", "kept", "keys", "oldest", "size", "trace", "txn")
+    __slots__ = ("after_op", "groups", "kept", "keys", "oldest", "size", "trace", "txn")
 
     def __init__(
         self, txn: Txn, oldest: int, *, kept: bool = False, trace: CommitTrace | None = None
     ) -> None:
         """See `Session.transact` for the arguments. Raises `TooLarge` if no commit can hold it."""
         super().__init__()
+        self.after_op = 0  # the last local operation before it; set by `Committer.submit`
         self.kept = kept
         self.trace = trace
         self.txn = txn
@@ -34,12 +35,13 @@ class Submission(ResultWaiter):
 
 
 def select_for_request(
-    queue: Iterable[Submission], view: View
+    queue: Iterable[Submission], view: View, number: int
 ) -> tuple[list[Submission], deque[Submission], list[Submission]]:
     """Split the queue into (the next request, still queued, already known to conflict).
 
     A transaction stays queued if it touches what an earlier one in the request writes. It is
-    checked again when the view contains the earlier one's entry.
+    checked again when the view contains the earlier one's entry. It also stays if it came after a
+    local operation that follows the request `number`.
     """
     group: list[Submission] = []
     deferred: deque[Submission] = deque()
@@ -55,6 +57,7 @@ def select_for_request(
             conflicting.append(s)
         elif (
             len(group) >= MAX_BATCH
+            or s.after_op > number
             or (group and size + s.size > MAX_BATCH_BYTES)
             or not keys.isdisjoint(txn.keys)
             or not groups.isdisjoint(txn.groups)

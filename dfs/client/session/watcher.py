@@ -3,18 +3,21 @@
 A *watch* is a long poll for entries, and also the session's heartbeat. A *refresh* is a watch that
 returns at once. A majority confirms each reply, so both keep the view fresh.
 
-Beside other sessions, watches are *passive*: they leave the write lease with its holder, and then
-do not keep the view fresh. A refresh recalls the lease.
+Beside other sessions, watches are *passive* (`vol.tail`): they leave all leases with their holders,
+and do not keep the view fresh for what others' write leases cover. A refresh makes a holder of `/`
+flush its changes, and a `look` names what it needs from which holders.
 
 Watches cannot keep the view fresh when the leader is slow, and those of idle sessions would take
 its CPU time from busy ones. A session then sends fewer and longer watches and refreshes on demand.
 """
 
 import logging
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import trio
 
+from dfs.base.ids import ROOT_INO, Ino
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
@@ -36,6 +39,7 @@ from dfs.errors import (
 )
 from dfs.rpc.latency import SLOW
 from dfs.volume import entries
+from dfs.volume.leases import LeaseNeed
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +49,11 @@ VERY_SLOW = 1.0  # seconds of latency above which even watches without entries a
 FRAME = 0.02  # seconds between watches that bring new entries
 DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
 NO_FOLLOW_SECONDS = 10.0  # seconds until a request that the leader did not know is tried again
-PASSIVE_PAUSE = 0.1  # seconds between watches that bring the entries of a lease holder
+HOLDER_WAIT = 1.0  # seconds for which the leader may hold a look, until lease holders answer
 QUIET = 0.05  # seconds between watches whose entries the view already had
+
+Need = tuple[Ino, Ino, int]  # see `vol.tail`
+_FLUSH_WHOLE = (ROOT_INO, 0, int(LeaseNeed.FLUSH))
 
 
 class Watcher:
@@ -65,8 +72,9 @@ class Watcher:
         self.sparse = False  # whether the watches are too far apart to keep the view fresh
         self._force = force
         self._state = state
-        self._follower = follower
+        self.follower = follower
         self._holder = holder
+        self._subtrees = holder.subtrees
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
@@ -106,15 +114,16 @@ class Watcher:
         state.last_commits.update(zip(state.recovery.predecessors, commits, strict=False))
         state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
         state.recovery.after_open(commits)
-        self._follower.begin(sid, root, base, dict(params))
+        self.follower.begin(sid, root, base, dict(params))
         # Notify before the next await: the session is open even if its tree is unreadable.
         for opened in state.hooks.opened:
             opened()
         if state.generation > 1:
             state.hooks.notify_changed(None)
-        await self._follower.absorb(tail)
+        await self.follower.absorb(tail)
         if state.view.seq >= seq:
             self._holder.note_reply(asked_at, leader, NO_LEASE)
+            self._subtrees.renew(asked_at)  # for those of a predecessor
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(leader)
 
@@ -214,12 +223,12 @@ class Watcher:
         if reply is None:
             return
         # A lease holder keeps watching, because it must renew the lease and hear recalls.
-        idle = not state.lease.held and state.view.seq >= reply.seq
+        idle = not (state.lease.epoch or self._subtrees.own) and state.view.seq >= reply.seq
         if idle and latency > (SLOW if reply.received else VERY_SLOW):
             await self._yield_to_others()
-        elif reply.received and idle and state.freshness.is_following:
-            await trio.sleep(PASSIVE_PAUSE)
-        elif reply.received:
+        elif not state.recovery.recovered and state.leases.writers:
+            await trio.sleep(QUIET)  # The leader repeats its notices until they are answered.
+        elif reply.received and not (reply.passive and state.leases.writers):  # or the leader paces
             # Let entries accumulate, for longer if commit replies had already brought them all.
             await trio.sleep(QUIET if reply.known >= reply.seq else FRAME)
 
@@ -245,7 +254,17 @@ class Watcher:
             for waiter in waiting:
                 waiter.resolve(error or True)
 
-    async def _refresh(self, give_up: float) -> FsError | None:
+    async def look(self, needs: Sequence[Need]) -> None:
+        """Bring the view up to date, after the holders of these leases have done what is needed.
+
+        The request is the caller's own, so that a slow holder delays no other refresh. Raises
+        `FsError` EIO.
+        """
+        error = await self._refresh(self._clock.monotonic() + self._state.deadline, needs)
+        if error is not None:
+            raise error
+
+    async def _refresh(self, give_up: float, needs: Sequence[Need] = ()) -> FsError | None:
         """Bring the view up to date; returns the error if that fails."""
         state = self._state
         attempt = 0
@@ -254,7 +273,7 @@ class Watcher:
                 if not state.active or state.freshness.denied:
                     await state.wait_fresh(give_up)
                 generation = state.generation
-                reply = await self._poll(0.0, timeout=ATTEMPT_TIMEOUT)
+                reply = await self._poll(0.0, timeout=ATTEMPT_TIMEOUT, needs=needs)
                 if reply is not None and state.view.seq >= reply.seq:
                     return None
             except FsError as e:
@@ -270,40 +289,66 @@ class Watcher:
                 attempt += 1
                 await state.router.back_off(attempt)
 
-    async def _poll(self, wait: float, *, timeout: float) -> "_WatchReply | None":
+    async def _poll(
+        self, wait: float, *, timeout: float, needs: Sequence[Need] = ()
+    ) -> "_WatchReply | None":
         """Send a watch and apply its reply; returns None if the session has ended meanwhile."""
         state = self._state
         generation, asked_at = state.generation, self._clock.monotonic()
-        seq, received, reset, leader, lease_status = await self._send_watch(wait, timeout)
+        flush = not wait or state.freshness.is_awaited
+        reply = await self._send_watch(wait, timeout, needs, flush=flush)
+        seq, received, reset, leader, lease_status, *notice = reply
         if not state.is_current(generation):
             return None
         known = state.view.seq
         if reset is not None and reset[0] > known:
-            self._follower.jump(reset[1], reset[0])
-        await self._follower.absorb(received)
-        if state.view.seq >= seq:
-            self._holder.note_reply(asked_at, leader, lease_status)
-        return _WatchReply(seq, known, received)
+            self.follower.jump(reset[1], reset[0])
+        await self.follower.absorb(received)
+        if state.view.seq >= seq and state.is_current(generation):
+            self._holder.note_reply(asked_at, leader, lease_status, flushed=flush)
+            if notice and state.active:
+                self._subtrees.note_reply(asked_at, notice[0], self._holder.release)
+        return _WatchReply(seq, known, received, bool(notice))
 
-    async def _send_watch(self, wait: float, timeout: float) -> Any:
+    async def _send_watch(
+        self, wait: float, timeout: float, needs: Sequence[Need], *, flush: bool
+    ) -> Any:
         """Request new entries, and report the open orphans if the session has peers.
 
         The orphans must match the `seq` in the request, so there is no await between the two.
         """
         state, router = self._state, self._state.router
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
-        if state.open_sessions.has_peers(state.sid):
-            passive = wait > 0 and not state.freshness.is_awaited
-            for method in ("vol.tail", "vol.follow") if passive else ("vol.follow",):
-                if self._clock.monotonic() < self._unknown_until[method]:
-                    continue
-                args = (state.volume, state.sid, state.view.seq, wait, self._open_orphans())
-                try:
-                    return await ask(method, args, timeout=timeout, waits=wait)
-                except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
-                    self._unknown_until[method] = self._clock.monotonic() + NO_FOLLOW_SECONDS
-        request = (state.volume, state.sid, state.view.seq, wait)
-        return await ask("vol.watch", request, timeout=timeout, waits=wait)
+        shared = state.open_sessions.has_peers(state.sid)
+        if (shared or state.leases.partitioned) and self._is_known("vol.tail"):
+            if flush and all(root != ROOT_INO for root, _, _ in needs):
+                needs = (*needs, _FLUSH_WHOLE)
+            waits = wait or (HOLDER_WAIT if needs != (_FLUSH_WHOLE,) else 0.0)
+            args = (*self._watch_args(wait), self._open_orphans(), self._subtrees.echo, (*needs,))
+            try:
+                send = router.ask if waits else router.ask_any
+                return await send("vol.tail", args, timeout=timeout + waits - wait, waits=waits)
+            except UnknownMethod:  # COMPAT(0.1), COMPAT(0.2)
+                self._note_unknown("vol.tail")
+        if shared and self._is_known("vol.follow"):
+            try:
+                args = (*self._watch_args(wait), self._open_orphans())
+                return await ask("vol.follow", args, timeout=timeout, waits=wait)
+            except UnknownMethod:  # COMPAT(0.1)
+                self._note_unknown("vol.follow")
+        return await ask("vol.watch", self._watch_args(wait), timeout=timeout, waits=wait)
+
+    def _watch_args(self, wait: float) -> tuple[Any, ...]:
+        return self._state.volume, self._state.sid, self._state.view.seq, wait
+
+    def _is_known(self, method: str) -> bool:
+        return self._clock.monotonic() >= self._unknown_until[method]
+
+    def _note_unknown(self, method: str) -> None:
+        self._unknown_until[method] = self._clock.monotonic() + NO_FOLLOW_SECONDS
+        self._subtrees.note_unsupported()
+        if self._subtrees.own:  # Such a leader lets other sessions write what they cover.
+            self._state.lose("a replica was downgraded to a release without subtree leases")
 
     def _open_orphans(self) -> tuple[int, ...]:
         if not self._state.recovery.recovered:
@@ -318,3 +363,4 @@ class _WatchReply(NamedTuple):
     seq: int
     known: int
     received: Entries
+    passive: bool

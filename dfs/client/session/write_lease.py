@@ -1,7 +1,7 @@
-"""The write lease as its holder sees it, and the changes that are not yet in the journal.
+"""The changes that a session has made under write leases and that are not yet in the journal.
 
-The only active session of a volume may hold the lease. It then applies each operation to its own
-view, acknowledges it, and commits it later. The leader blocks all other sessions in the meantime.
+The holder of a write lease applies each operation to its own view, acknowledges it, and commits it
+later. All its write leases share one sequence of operations, and one commit epoch.
 
 The lease lasts `LEASE_SECONDS` from the *sending* of the last confirmed request that named this
 session as the holder. The leader waits longer, by its own clock, before it revokes the lease. A
@@ -11,10 +11,14 @@ the session was fenced, it loses a suffix of its operations.
 Operations are numbered and collected in *batches*. A batch ends between two operations, so the
 journal always holds a prefix of them. An operation is *volatile* until the journal or a majority of
 witnesses has it. A leader that replays intents writes entries that may end within a batch.
+
+Under subtree leases, validated commits and returns of leases come between the batches (`cut`). No
+batch or intent spans such a point, because other sessions may change the same items after it.
 """
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -22,8 +26,8 @@ import trio
 from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.errors import DfsError
 from dfs.volume import commitsize
-from dfs.volume.effects import DELETE, DELETE_RANGE, PUT, Effect
-from dfs.volume.items import EXTENT, decode_extent
+from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect
+from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent, encode_usage
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
@@ -42,6 +46,8 @@ MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
 # Every batch must fit into one commit. These are the sizes from which an operation is measured
 # exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
+RECENT = 1.0  # seconds for which committed batches count as this session's current work
+ADDED_USAGE_KEY = USAGE_KEY + b"+"  # names the sums of an operation for the `ChangeRecorder`
 PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 
@@ -54,8 +60,8 @@ class LeaseBatch:
     """Consecutive operations that go into one journal entry, as the final values of their keys."""
 
     __slots__ = (
-        "effects", "keys", "last_op", "number", "oldest", "ranges", "ready", "request", "since",
-        "size", "waiters", "witnessed",
+        "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready", "request",
+        "since", "size", "waiters", "witnessed",
     )  # fmt: skip
 
     def __init__(self, number: int, since: float) -> None:
@@ -65,6 +71,7 @@ class LeaseBatch:
         self.since = since
         self.keys: dict[bytes, object] = {}
         self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
+        self.charges: list[Charge] = []  # under subtree leases, instead of the item USAGE
         self.effects: tuple[Effect, ...] = ()  # set by `close`
         self.size = 0
         self.witnessed = False  # some of its operations were sent in an intent
@@ -80,6 +87,8 @@ class LeaseBatch:
         for key in self.keys:
             value = value_of(key)
             effects.append((DELETE, key) if value is None else (PUT, key, value))
+        if self.charges:
+            effects.append((CHARGE, USAGE_KEY, tuple(self.charges)))
         self.effects = tuple(effects)
 
     def chunks(self, view: View) -> dict[bytes, int]:
@@ -98,21 +107,26 @@ class LeaseBatch:
 
 
 class WriteLease:
-    """The state of the write lease and the batches under it. It does no I/O.
+    """The commit epoch of a session's write leases, and the batches under them. It does no I/O.
 
-    `grant` sets `epoch`. `LeaseHolder` then sets `wanted`, `recalled` and `returning`, always in
-    this order. `end` and `lose` clear all four.
+    `grant` sets `epoch` and `partial`. For the lease on `/`, `LeaseHolder` then sets `wanted`,
+    `recalled` and `returning`, always in this order. `end` and `lose` clear all five.
     """
 
     __slots__ = (
-        "_changed", "_last_batch", "_last_op_with_chunk", "_open", "batches", "committed_batches",
-        "epoch", "in_flight", "last_durable", "last_journaled", "last_op", "pending_bytes",
-        "recalled", "recorder", "returning", "sync_waiters", "volatile", "volatile_bytes",
-        "volatile_oldest", "wanted",
+        "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
+        "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight", "last_durable",
+        "last_journaled", "last_op", "partial", "pending_bytes", "recalled", "recorder",
+        "returning", "sync_waiters", "volatile", "volatile_bytes", "volatile_oldest", "wanted",
     )  # fmt: skip
 
     def __init__(self) -> None:
         self.epoch = 0
+        self.partial = False  # The leases cover subtrees, and not `/`.
+        self.gate = 0  # the number that `cut` has reserved, until its request is decided
+        self.added_usage = (0, 0)  # the bytes and inodes of `_charges`, which the view lacks
+        self._charges: deque[Charge] = deque()  # of the operations that are not in the journal
+        self._committed: deque[LeaseBatch] = deque(maxlen=2)
         self.wanted = False  # The leader has recalled it, and the recall hook is running.
         self.recalled = False  # No new operation may start, and the batches are being sent.
         self.returning = False  # `vol.return` was sent, so others may change the volume.
@@ -123,7 +137,7 @@ class WriteLease:
         # Operation numbers. Commit requests without the lease also count in `last_op`.
         self.last_op = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
-        self.volatile: deque[tuple[LocalTxn, int, float]] = deque()  # with their size and time
+        self.volatile: deque[tuple[LocalTxn, int, float, int]] = deque()  # size, time, number
         self.volatile_bytes = 0
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
@@ -134,35 +148,36 @@ class WriteLease:
 
     @property
     def held(self) -> bool:
-        """Whether the lease was granted and has not ended; `Freshness` tracks its expiry."""
-        return self.epoch > 0
+        """Whether the lease on `/` was granted and has not ended; `Freshness` tracks its expiry."""
+        return self.epoch > 0 and not self.partial
 
     @property
     def excludes_others(self) -> bool:
         """Whether no other session can have changed the volume, unless the lease has expired."""
-        return self.epoch > 0 and not self.returning
+        return self.epoch > 0 and not (self.partial or self.returning)
 
     @property
     def backlogged(self) -> bool:
         """Whether so much is pending that new operations must wait."""
         return self.pending_bytes > MAX_PENDING
 
-    def grant(self, epoch: int) -> None:
-        """Record that the leader has granted the lease."""
-        self.epoch = epoch
+    def grant(self, epoch: int, *, partial: bool = False) -> None:
+        """Record that the session has become a holder."""
+        self.epoch, self.partial = epoch, partial
         self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
     def end(self) -> None:
-        """Record that the lease was returned."""
-        self.epoch = 0
+        """Record that the last write lease was returned."""
+        self.epoch, self.partial = 0, False
+        self._committed.clear()
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
     def lose(self, error: DfsError) -> set[int]:
         """Drop the lease and all batches; returns the inodes whose volatile changes are lost."""
-        lost = inodes_of(key for txn, _, _ in self.volatile for key in txn.changes)
+        lost = inodes_of(key for txn, *_ in self.volatile for key in txn.changes)
         for batch in self.batches:
             for waiter in batch.waiters:
                 waiter.resolve(error)
@@ -170,6 +185,8 @@ class WriteLease:
             self.sync_waiters.popleft()[1](error)
         self.volatile.clear()
         self.batches.clear()
+        self._charges.clear()
+        self.added_usage = (0, 0)
         self.pending_bytes = self.volatile_bytes = self.volatile_oldest = 0
         self._last_op_with_chunk = 0
         self._open = self.in_flight = None
@@ -187,8 +204,13 @@ class WriteLease:
 
     # ------------------------------------------------------------------ batches
 
-    def apply(self, view: View, txn: LocalTxn, oldest: int, now: float) -> None:
-        """Apply a transaction to the view and the open batch; `TooLarge` is raised first."""
+    def apply(
+        self, view: View, txn: LocalTxn, oldest: int, now: float, usage: tuple[int, int] = (0, 0)
+    ) -> None:
+        """Apply a transaction to the view and the open batch; `TooLarge` is raised first.
+
+        `usage` is the result of `TrackedTxn.detach`.
+        """
         changes, ranges = txn.changes, txn.ranges
         size = PER_ITEM * (len(changes) + len(ranges)) + txn.size
         if size >= MEASURED and commitsize.check(txn.final_effects()) >= LARGE:
@@ -207,12 +229,17 @@ class WriteLease:
         batch.size += size
         self.pending_bytes += size
         batch.last_op = self.last_op = self.last_op + 1
-        self.volatile.append((txn, size, now))
+        self.volatile.append((txn, size, now, self.last_op))
         self.volatile_bytes += size
         if oldest:
             self._last_op_with_chunk = self.last_op
             self.volatile_oldest = min(oldest, self.volatile_oldest or oldest)
             batch.oldest = min(oldest, batch.oldest or oldest)
+        if usage != (0, 0):
+            self._charges.append(charge := (self.last_op, *usage))
+            batch.charges.append(charge)
+            self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
+            changes = {**changes, ADDED_USAGE_KEY: encode_usage(*usage)}
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:
@@ -237,6 +264,32 @@ class WriteLease:
             self._open.close(view)
             self._open = None
 
+    def cut(self, view: View) -> int:
+        """Reserve the next number for a request that follows all operations so far.
+
+        No intent is sent until the caller resets `gate`: a replay could overtake the request.
+        """
+        self._close(view)
+        self.gate = self.last_op = self.last_op + 1
+        return self.gate
+
+    def hurry(self) -> int:
+        """Make all batches due; returns the number of their last operation, or 0."""
+        if not self.batches:
+            return 0
+        self.batches[-1].ready = True
+        return self.batches[-1].last_op
+
+    def is_pending(self, number: int) -> bool:
+        """Whether a commit of this session with that number consists of pending operations."""
+        pending = self.last_journaled < number <= self.last_op
+        return pending and bool(self.batches) and number != self.gate
+
+    def recently_changed(self, now: float) -> set[int]:
+        """The inodes of the pending batches, and of the last ones that were committed."""
+        recent = [batch for batch in self._committed if batch.since > now - RECENT]
+        return {int.from_bytes(key[:8]) for b in (*recent, *self.batches) for key in b.keys}
+
     def close_oldest(self, view: View) -> LeaseBatch:
         """Close and return the oldest batch, which stays pending until `confirm`."""
         if self.batches[0] is self._open:
@@ -252,6 +305,9 @@ class WriteLease:
         self.last_journaled = max(self.last_journaled, op)
         if seq > view.seq:
             view.pass_over(seq)
+        while self._charges and self._charges[0][0] <= op:
+            _, size, inodes = self._charges.popleft()
+            self.added_usage = self.added_usage[0] - size, self.added_usage[1] - inodes
         while self.batches and self.batches[0].last_op <= op:
             batch = self.batches.popleft()
             waiters, batch.waiters = batch.waiters, []
@@ -262,6 +318,7 @@ class WriteLease:
                 self._open = None
             self.in_flight = None
             self.committed_batches += 1
+            self._committed.append(batch)
             self.pending_bytes -= batch.size
             self.recorder.batch_committed(batch.number)
         if self._changed:
@@ -278,11 +335,14 @@ class WriteLease:
 
     def start_intent(self) -> tuple[Effect, ...]:
         """Return the effects of all volatile operations, which the caller sends to witnesses."""
-        self.recorder.batch_sending(self._last_batch, self.last_op)
+        self.recorder.batch_sending(self._last_batch, self.batches[-1].last_op)
         self.batches[-1].witnessed = True
         effects: list[Effect] = []
-        for txn, _, _ in self.volatile:
+        for txn, _, _, _ in self.volatile:
             effects += txn.final_effects()
+        if self._charges and self._charges[-1][0] > self.last_durable:
+            due = takewhile(lambda charge: charge[0] > self.last_durable, reversed(self._charges))
+            effects.append((CHARGE, USAGE_KEY, tuple(due)))
         return tuple(effects)
 
     def note_durable(self, op: int) -> None:
@@ -293,7 +353,7 @@ class WriteLease:
         if op <= self.last_durable:
             return
         self.last_durable = op
-        while len(volatile) > self.last_op - op:
+        while volatile and volatile[0][3] <= op:
             self.volatile_bytes -= volatile.popleft()[1]
         if op >= self._last_op_with_chunk:
             self.volatile_oldest = 0

@@ -38,7 +38,7 @@ STRIKE = 0.1  # of the versions written under the lease are followed at once by 
 
 MUTANTS = {
     "following_is_fresh": "a reply that names another lease holder makes the view fresh",
-    "passive_refresh": "a refresh does not recall the write lease",
+    "passive_refresh": "a refresh does not make the lease holder commit",
     "statfs_recalls": "statfs needs a fresh view",
 }
 
@@ -213,8 +213,10 @@ async def _idle(clients: list[_Client], found: BurstsTrace) -> None:
 def _broken(mutant: str | None) -> Iterator[None]:
     send = Watcher._send_watch
 
-    async def passive_refresh(self: Watcher, wait: float, timeout: float) -> Any:
-        return await send(self, wait or 0.001, timeout)
+    async def passive_refresh(
+        self: Watcher, wait: float, timeout: float, *_: Any, **__: Any
+    ) -> Any:
+        return await send(self, wait or 0.001, timeout, (), flush=False)
 
     where, name, broken = {
         "following_is_fresh": (Freshness, "follow", Freshness.confirm),

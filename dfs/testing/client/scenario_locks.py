@@ -130,7 +130,9 @@ class LockingProgram:
             if patience.cancelled_caught:
                 self.history.counts["interrupted"] += 1
                 return
-            self.history.counts["local"] += fs.session.locks.answers_locally
+            self.history.counts["local"] += fs.session.locks.answers_locally(
+                fs.handles.file(handle).file.ino
+            )
             await self.use(record, handle, claim, shared=shared)
         finally:
             await fs.release(handle)

@@ -163,9 +163,9 @@ class WholeCluster:
 
     @contextlib.asynccontextmanager
     async def filesystem(
-        self, cluster: Cluster, volume: str, *, mode: str = "rw"
+        self, cluster: Cluster, volume: str, *, mode: str = "rw", **options: Any
     ) -> AsyncIterator[FileSystem]:
-        """Open a `FileSystem` on a volume, without FUSE."""
+        """Open a `FileSystem` on a volume, without FUSE; see `open_filesystem` for `options`."""
         info = await open_volume_by_name(cluster, volume)
 
         def chunks(session: Session) -> ChunkClient:
@@ -178,7 +178,9 @@ class WholeCluster:
                 offload=inline,
             )
 
-        async with open_filesystem(cluster, info.volume_id, chunks, mode=mode, warm=True) as fs:
+        async with open_filesystem(
+            cluster, info.volume_id, chunks, mode=mode, warm=True, **options
+        ) as fs:
             yield fs
 
 

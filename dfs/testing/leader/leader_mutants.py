@@ -25,12 +25,12 @@ class _NoIntraRequest(LeaderCore):
         verdicts = super()._validate(request, batch)
         if verdicts is None:
             return None
-        return tuple(not self._changed(request.base, txn[0], txn[1]) for txn in request.txns)
+        return tuple(not self.changed_since(request.base, txn[0], txn[1]) for txn in request.txns)
 
 
 class _FloorIgnored(LeaderCore):
-    def _changed(self, base: int, keys: Any, groups: Any) -> bool:
-        return super()._changed(max(base, self.covered), keys, groups)
+    def changed_since(self, base: int, keys: Any, groups: Any) -> bool:
+        return super().changed_since(max(base, self.covered), keys, groups)
 
 
 class _BareCheckpoint(LeaderCore):

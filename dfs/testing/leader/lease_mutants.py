@@ -45,10 +45,10 @@ class _EpochKept(LeaderCore):
 
 class _SurvivesClose(LeaderCore):
     def _apply(self, seq: int, kind: int, stamp: int, body: tuple[Any, ...]) -> None:
-        before = self.epoch, self.holder
+        epoch, holder = self.epoch, self.holder
         super()._apply(seq, kind, stamp, body)
         if kind == entries.CLOSE:
-            self.epoch, self.holder = before
+            self.leases.restore(seq, {}, epoch, holder)
 
 
 class _CommitsPast(LeaderCore):
@@ -61,9 +61,9 @@ class _OpensPast(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: Any) -> None:
         holder = self.holder
         if isinstance(request, Open):
-            self.holder = 0
+            self.leases.holder = 0
         super()._form_control(request, now, formed)
-        self.holder = holder
+        self.leases.holder = holder
 
 
 class _Impatient(LeaseTimers):

@@ -142,7 +142,7 @@ class LeaseWorld(LeaderWorld):
         before = core.epoch
         super().absorb(home, core, payload)
         if core.epoch != before:
-            self.standing(home).lease_changed(self.now(home))
+            self.standing(home).leases_changed(core.leases.by_session, self.now(home))
 
     def standing(self, home: ModelReplica) -> LeaseTimers:
         return self.standings[self.homes.index(home)]
@@ -220,7 +220,7 @@ class LeaseWorld(LeaderWorld):
             session = core.sessions.get(core.holder)
             due = standing.revoke_delay(core.holder, session.no if session else 0, self.now(home))
             if (
-                standing.recalled_at is not None
+                core.holder in standing.recalls
                 and due <= 0
                 and not core.is_being_fenced(core.holder)
             ):
@@ -241,11 +241,12 @@ class LeaseWorld(LeaderWorld):
         """Recall the lease, because another session needs the volume."""
         if core.holder:
             session = core.sessions.get(core.holder)
-            self.standing(home).begin_recall(session.no if session else 0, self.now(home))
+            (lease,) = core.leases.of(core.holder)
+            self.standing(home).begin_recall(lease, session.no if session else 0, self.now(home))
 
     def state(self, home: ModelReplica, core: LeaderCore) -> tuple[int, int, bool]:
         """Return the lease state as replies carry it: (epoch, holder, recalled)."""
-        return core.epoch, core.holder, self.standing(home).recalled_at is not None
+        return core.epoch, core.holder, core.holder in self.standing(home).recalls
 
     def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """Answer a watch, or a lease request of the session that already holds the lease."""

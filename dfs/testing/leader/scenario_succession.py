@@ -39,9 +39,9 @@ class _PastHolders(LeaderCore):
     def _form_control(self, request: Request, now: int, formed: FormedBatch) -> None:
         holder = self.holder
         if isinstance(request, Open) and request.before:
-            self.holder = 0
+            self.leases.holder = 0
         super()._form_control(request, now, formed)
-        self.holder = holder
+        self.leases.holder = holder
 
 
 class _PastWriters(LeaderCore):

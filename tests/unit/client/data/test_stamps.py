@@ -242,8 +242,8 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
 async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie, monkeypatch):
     store = commits.FileCommitter._store_chunks
 
-    async def lying(self, buffer):
-        segments, oldest = await store(self, buffer)
+    async def lying(self, ino, buffer):
+        segments, oldest = await store(self, ino, buffer)
         await trio.sleep(1800)
         return segments, oldest + lie if lie else 0
 

@@ -26,7 +26,7 @@ def intent(number, size=10):
 
 
 def held(ring):
-    return {volume: [kept.intent for kept in its] for volume, its in ring.intents.items()}
+    return {volume: ring.held(volume) for volume, _ in ring.intents}
 
 
 @contextlib.asynccontextmanager
@@ -49,7 +49,7 @@ async def three_frames(disk, size=SIZE):
     async with running(IntentRing.make(disk, size, SALT)) as ring:
         await await_reply(ring.append(A, intent(1)))
         await await_reply(ring.append(B, intent(7, 5000)))
-        ring.forget(A, lambda _: True)
+        ring.forget(A, 1, lambda _: True)
         await await_reply(ring.append(A, intent(2)))
 
 
@@ -87,11 +87,11 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
             mine = intent(number, random.choice([10, 10, 5000, 30000]))
             with contextlib.suppress(Busy):
                 await await_reply(ring.append(volume, mine))
-                if any(kept.intent == mine for kept in ring.intents.get(volume, ())):
+                if mine in ring.held(volume):
                     acked[volume].add(mine)
             if random.random() < (0.3 if volume == A else 0.01):
                 acked[volume].clear()
-                ring.forget(volume, lambda _: True)
+                ring.forget(volume, 1, lambda _: True)
             await trio.sleep(random.uniform(0, 0.002 if volume == A else 0.05))
 
     for _ in range(6):
@@ -106,7 +106,7 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
         ring = IntentRing.open(disk)
         for volume, its in acked.items():
             assert its <= set(held(ring).get(volume, ()))
-            ring.forget(volume, lambda old, its=its: old not in its)
+            ring.forget(volume, 1, lambda old, its=its: old not in its)
     assert number > SIZE // PAGE
     assert disk.open(RING).size() == SIZE
 
@@ -116,7 +116,7 @@ async def test_an_intent_that_nobody_takes_back_keeps_no_other_volume_waiting():
     async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
         ring.append(B, intent(1))
         for number in range(1, 500):
-            ring.forget(A, lambda _: True)
+            ring.forget(A, 1, lambda _: True)
             assert ring.append(A, intent(number, 5000)) == ((), b"")  # at once
     disk.crash()
     assert held(IntentRing.open(disk))[B] == [intent(1)]
@@ -127,9 +127,9 @@ async def test_no_more_is_held_than_there_is_room_for():
         ring.append(A, intent(1, SIZE // 5))
         with pytest.raises(Busy, match="no journal has"):
             ring.append(B, intent(1, SIZE // 5))
-        ring.forget(A, lambda _: True)
+        ring.forget(A, 1, lambda _: True)
         ring.append(B, intent(1, SIZE // 5))
-        assert list(ring.intents) == [B]
+        assert list(ring.intents) == [(B, 1)]
 
 
 async def test_on_a_slow_disk_those_that_came_meanwhile_share_a_frame():

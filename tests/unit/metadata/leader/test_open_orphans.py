@@ -57,4 +57,4 @@ def test_whoever_relies_on_being_alone_conflicts_with_who_comes():
     j.run(Open(2, "ro", b"2", ""))
     assert j.run(commit(1, 2, base, alone))[1] == (False,)
     assert j.run(commit(1, 2, j.core.seq, alone))[1] == (True,)
-    assert j.again()._changed(base, (), (items.COMPANY_KEY,))  # so every other home says
+    assert j.again().changed_since(base, (), (items.COMPANY_KEY,))  # so every other home says

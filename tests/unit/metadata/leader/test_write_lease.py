@@ -2,6 +2,7 @@
 
 import pytest
 
+from dfs.base.ids import ROOT_INO
 from dfs.errors import Busy, Fenced
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.requests import (
@@ -17,6 +18,7 @@ from dfs.metadata.leader.write_lease import Delegated, LeaseTimers
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
+from dfs.volume.leases import Lease
 
 GENESIS = entries.encode(entries.GENESIS, 1, {"salt": b"s" * 16}, 1, (1, 2, 3))
 
@@ -222,10 +224,13 @@ def test_others_must_be_silent_for_a_grant():
     assert s.grant_delay(2, (1, 2), 125.0) == 5.0
 
 
+WHOLE = Lease(1, ROOT_INO, True, 1)
+
+
 def test_a_silent_holder_is_revoked_after_a_lease():
     s = LeaseTimers(100.0)
     s.touch(1, 101.0)
-    s.begin_recall(0, 102.0)
+    s.begin_recall(WHOLE, 0, 102.0)
     assert s.revoke_delay(1, 0, 102.0) == 14.0
     s.touch(1, 110.0)
     assert s.revoke_delay(1, 0, 116.0) == 9.0
@@ -234,14 +239,14 @@ def test_a_silent_holder_is_revoked_after_a_lease():
 
 def test_a_take_over_gives_the_holder_a_whole_lease():
     s = LeaseTimers(100.0)
-    s.begin_recall(0, 100.0)
+    s.begin_recall(WHOLE, 0, 100.0)
     assert s.revoke_delay(1, 0, 114.9) > 0
     assert s.revoke_delay(1, 0, 115.0) == 0
 
 
 def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
     s = LeaseTimers(0.0)
-    s.begin_recall(7, 1000.0)
+    s.begin_recall(WHOLE, 7, 1000.0)
     for now in range(1000, 1030):
         s.touch(1, now)
         assert s.revoke_delay(1, 7, now) > 0
@@ -260,16 +265,16 @@ def test_it_is_kept_back_ever_longer_after_recalls():
     s = LeaseTimers(0.0)
     now, kept = 100.0, []
     for _ in range(8):
-        s.begin_recall(0, now)
-        s.lease_changed(now + 1)
+        s.begin_recall(WHOLE, 0, now)
+        s.leases_changed({}, now + 1)
         kept.append(s.grant_delay(1, (1,), now + 1))
         now += 1 + kept[-1] + 30
     assert kept == [1, 2, 4, 8, 16, 32, 60, 60]
     now += 31
-    s.begin_recall(0, now)
-    s.lease_changed(now)
+    s.begin_recall(WHOLE, 0, now)
+    s.leases_changed({}, now)
     assert s.grant_delay(1, (1,), now) == 1
-    s.lease_changed(now + 5)  # returned without being asked
+    s.leases_changed({}, now + 5)  # returned without being asked
     assert s.grant_delay(1, (1,), now + 5) == 0
 
 

@@ -1,0 +1,275 @@
+"""Checks each operation against the subtree leases, and waits for their holders if it must.
+
+An operation runs first, on the view. The inodes that it touched then decide what happens:
+
+| The inodes are in          | A read                       | A change                   |
+|----------------------------|------------------------------|----------------------------|
+| one own write lease        | is current                   | is applied locally         |
+| own read leases            | is current                   | first returns those leases |
+| another's write lease      | needs a flush by that holder | first recalls that lease   |
+| others' read leases        | needs an ordinary fresh view | first recalls those leases |
+| no lease                   | needs an ordinary fresh view | is validated by the leader |
+
+A change that crosses the border of an own write lease first returns that lease too. No validated
+commit therefore writes anything that a lease covers.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from typing import TypeVar
+
+import trio
+
+from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.state import SessionState
+from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLeases
+from dfs.client.session.watcher import Need, Watcher
+from dfs.errors import DfsError
+from dfs.volume import items
+from dfs.volume.coverage import LeaseCoverage, ancestry, inodes_in
+from dfs.volume.effects import PATCH
+from dfs.volume.leases import LeaseNeed
+from dfs.volume.localtxn import TrackedTxn
+from dfs.volume.tree import Missing
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+_ADMIN = items.ADMIN_INO.to_bytes(8)
+_SHARED = (items.ORPHAN, items.USAGE)  # the items of inode 0 that a subtree lease may change
+
+
+class LeaseGuard:
+    """Applies the table of leases to the operations of one session.
+
+    The methods without `async` raise `Missing`, unless they say otherwise.
+    """
+
+    def __init__(self, state: SessionState, subtrees: SubtreeLeases, watcher: Watcher) -> None:
+        self._state = state
+        self._table = state.leases
+        self._subtrees = subtrees
+        self._watcher = watcher
+        self._coverage = LeaseCoverage(state.leases)
+        self._now = state.clock.monotonic
+        # Root -> a time before which the view has all that was acknowledged under leases on it.
+        self._flushed: dict[Ino, float] = {}
+
+    # ------------------------------------------------------------------ coverage
+
+    def roots(self, ino: Ino) -> tuple[Ino, ...] | None:
+        """See `LeaseCoverage.roots`."""
+        return self._coverage.roots(self._state.view, ino)
+
+    def _protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
+        """A usable own lease for each inode that exists; empty if one of them has none."""
+        found, usable, now = [], self._subtrees.usable, self._now()
+        for ino in inos:
+            roots = self.roots(ino)
+            for root in roots or ():
+                if (own := usable(root, now)) is not None:
+                    found.append(own)
+                    break
+            else:
+                if roots is not None:
+                    return []
+        return found
+
+    def protectors(self, inos: Iterable[Ino]) -> list[OwnLease]:
+        """`_protectors`, but empty instead of raising `Missing`."""
+        try:
+            return self._protectors(inos) if self._subtrees.own else []
+        except Missing:
+            return []
+
+    def seconds_protected(self, inos: Iterable[Ino]) -> float:
+        """For how long no other session changes these inodes without a recall. Raises nothing."""
+        found = self.protectors(inos)
+        held = found and all(own.phase is LeasePhase.HELD for own in found)
+        return self._subtrees.valid_until - self._now() if held else 0.0
+
+    def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
+        """The roots of other sessions' write leases on these inodes, each with one such inode."""
+        table, sid = self._table, self._state.sid
+        if len(table.writers) == (sid in table.writers):
+            return {}
+        if table.holder:
+            return {ROOT_INO: next(iter(inos), 0)}
+        covered = ((root, ino) for ino in inos for root in self.roots(ino) or ())
+        return {root: ino for root, ino in covered if table.writer_at(root) not in (0, sid)}
+
+    # ------------------------------------------------------------------ reads
+
+    def _unflushed(self, inos: Iterable[Ino], began: float) -> dict[Ino, Ino]:
+        found, flushed = self.foreign_writers(inos), self._flushed
+        since = began - FRESH_SECONDS
+        return {root: ino for root, ino in found.items() if flushed.get(root, since - 1) < since}
+
+    def is_fresh(self, ino: Ino) -> bool:
+        """Whether the view may answer a read of the inode without a request. Raises nothing."""
+        try:
+            fresh = self._state.freshness.is_fresh and not self._unflushed((ino,), self._now())
+            return fresh or bool(self._protectors((ino,)))
+        except Missing:
+            return False
+
+    async def try_read(self, op: Callable[[Txn], T], began: float) -> tuple[T] | None:
+        """`(result,)` if the view may answer a read that started at `began`.
+
+        Otherwise this waits for what is lacking, and returns None.
+        """
+        state, txn = self._state, TrackedTxn(self._state.view)
+        result, error = attempt(op, txn)
+        inos = inodes_in(txn.read)
+        if not (self._subtrees.own and self._protectors(inos)):
+            if state.active and (stale := self._unflushed(inos, began)):
+                await self._flush(stale, LeaseNeed.FLUSH)
+                return None
+            if not state.freshness.covers(began):
+                await state.wait_fresh(began + state.deadline, began)
+                return None
+        if error is not None:
+            raise error
+        return result
+
+    async def refresh(self, inos: Collection[Ino], refresh: Callable[[], Awaitable[None]]) -> None:
+        """Make the view current for these inodes, or for all if none is named.
+
+        The first request may reveal leases that the view did not know. Leases that appear after it
+        were granted after the call began, so they hide nothing that the caller could know of.
+        """
+        state, subtrees = self._state, self._subtrees
+        if inos:
+            subtrees.note_demand(inos, wrote=False)
+        busy = bool(inos) and state.planner.reads_busily(self._now(), subtrees.busy_window)
+        need = LeaseNeed.SHARE if busy else LeaseNeed.FLUSH
+        if first := await self._find_writers(inos):
+            await self._flush(first, need)
+        else:
+            await refresh()  # It also makes a holder of `/` flush.
+        later = await self._find_writers(inos)
+        if later := {r: ino for r, ino in later.items() if r not in first and r != ROOT_INO}:
+            await self._flush(later, need)
+
+    async def flush_writers(self, inos: Collection[Ino]) -> None:
+        """Wait until the view has what other sessions have changed in these inodes so far."""
+        if found := await self._find_writers(inos):
+            await self._flush(found, LeaseNeed.FLUSH)
+
+    async def _find_writers(self, inos: Collection[Ino]) -> dict[Ino, Ino]:
+        table, state = self._table, self._state
+        if not state.active:
+            return {}
+        if not inos:
+            return {r: 0 for r in table.by_root if table.writer_at(r) not in (0, state.sid)}
+        while True:
+            try:
+                return self.foreign_writers(inos)
+            except Missing as e:
+                await self._watcher.follower.fetch(e.hashes)
+
+    async def _flush(self, roots: dict[Ino, Ino], need: LeaseNeed) -> None:
+        asked_at = self._now()
+        await self._watcher.look([(root, want, int(need)) for root, want in roots.items()])
+        known = {root: at for root, at in self._flushed.items() if root in self._table.by_root}
+        self._flushed = known | {root: max(asked_at, known.get(root, asked_at)) for root in roots}
+
+    # ------------------------------------------------------------------ changes
+
+    def try_locally(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
+        """Run an operation under the own leases, and apply it; None if they do not suffice."""
+        state, txn = self._state, TrackedTxn(self._state.view)
+        result, error = attempt(op, txn)
+        if error is not None:
+            txn.changes, txn.ranges = {}, []
+        written = [*txn.changes, *(start for start, _ in txn.ranges)]
+        found = self._protectors(inodes_in([*txn.read, *written]))
+        if not found:
+            return None
+        if written:
+            lease = found[0]
+            if not lease.row.write or any(own is not lease for own in found):
+                return None
+            if any(key[:8] == _ADMIN and key[8] not in _SHARED for key in written):
+                return None
+            charge = txn.detach(lease.row.root)
+            state.lease.apply(state.view, txn, oldest, self._now(), charge)
+        if error is not None:
+            raise error
+        return result
+
+    def obstacles(self, txn: Txn) -> dict[Ino, Ino]:
+        """The roots of the leases that forbid a validated commit of `txn`, each with an inode.
+
+        Also records the transaction for the planner if there are none.
+        """
+        table, keys = self._table, [effect[1] for effect in txn.effects]
+        if not (table.partitioned or self._subtrees.plans):
+            return {}
+        written = inodes_in(keys)
+        touched = written | inodes_in([*txn.keys, *txn.groups])
+        found: dict[Ino, Ino] = {}
+        if table.partitioned:
+            for ino in touched:
+                for root in self.roots(ino) or ():
+                    if ino in written or table.writer_at(root):
+                        found[root] = ino
+            if keys and self._state.exclusive:  # It may replace any item, without reading.
+                found = dict.fromkeys(table.by_root, 0)
+            elif any(_is_setting(effect[0], effect[1]) for effect in txn.effects):
+                found |= {root: 0 for root in table.by_root if table.writer_at(root)}
+        if not found:
+            self._subtrees.note_demand(written or touched, wrote=bool(keys))
+        return found
+
+    async def clear(
+        self, obstacles: dict[Ino, Ino], give_up: float, check: Callable[[], None]
+    ) -> None:
+        """Recall or return the leases on these roots. `check` raises if waiting is pointless."""
+        state, subtrees, now = self._state, self._subtrees, self._now()
+        own = [root for root in obstacles if root in subtrees.own]
+        needs: list[Need] = [
+            (root, want, int(LeaseNeed.RECALL))
+            for root, want in obstacles.items()
+            if len(self._table.by_root[root]) > (root in subtrees.own)
+        ]
+        leased = [root for root in obstacles if self._table.writer_at(root)]
+        state.planner.note_contended(leased, now, True)
+        for want in obstacles.values():
+            state.planner.note_contended(ancestry(state.view, want) if want else (), now, False)
+        if not own:
+            await self._watcher.look(needs)
+            return
+        rows = [subtrees.own[root] for root in own]
+        subtrees.operation_blocked(own)
+        try:
+            if needs:
+                await self._watcher.look(needs)
+            with trio.move_on_at(give_up):
+                while any(subtrees.own.get(each.row.root) is each for each in rows):
+                    check()
+                    await state.lease.wait_change()
+                return
+            raise state.router.no_quorum(state.deadline)
+        finally:
+            subtrees.operation_resumed()
+
+    async def recall_writers(self, inos: Collection[Ino]) -> None:
+        """Recall others' subtree write leases on these inodes; no await follows the last check."""
+        while self._table.partitioned and (found := await self._find_writers(inos)):
+            self._state.planner.note_contended(found, self._now(), True)
+            await self._watcher.look(
+                [(r, want, int(LeaseNeed.RECALL)) for r, want in found.items()]
+            )
+
+
+def attempt(op: Callable[[Txn], T], txn: Txn) -> tuple[tuple[T] | None, DfsError | None]:
+    """Run an operation; returns `(result,)` or its error. `Missing` propagates."""
+    try:
+        return (op(txn),), None
+    except DfsError as e:
+        return None, e
+
+
+def _is_setting(op: int, key: bytes) -> bool:
+    """Whether an effect changes an item of inode 0 that the holders of write leases rely on."""
+    return key[:8] == _ADMIN and key[8] != items.ORPHAN and (key != items.USAGE_KEY or op != PATCH)

@@ -1,0 +1,160 @@
+"""Decides which lease a session requests, from the round trips that it has needed lately.
+
+The session wants the highest ancestor of its work that no other session uses, because one grant
+then serves a whole tree. It learns what others use from the table of leases, from their commits in
+the journal, and from their recalls. A wrong guess costs a recall, but never a wrong answer.
+
+This module does no I/O and reads no clock.
+"""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import NamedTuple
+
+from dfs.base.ids import ROOT_INO, Ino, SessionId
+from dfs.volume import items
+from dfs.volume.coverage import ancestry
+from dfs.volume.leases import MAX_LEASES, LeaseTable
+from dfs.volume.tree import Missing
+from dfs.volume.view import View
+
+WRITE_AFTER = 3  # round trips in a directory, one of them a write, after which it is requested
+FILE_AFTER = 8  # the same for a single file; creating, writing and closing one takes fewer
+READ_AFTER = 8  # reads within `BUSY`; a program that polls gets no lease that writers must recall
+BUSY = 2.0  # seconds
+REMEMBERED = 12.0  # seconds for which a round trip counts towards a write lease
+FOREIGN = 1.0  # seconds for which a commit of another session keeps its directories from leases
+SAMPLE = 4  # inodes that are looked at in each such commit
+PAUSE_MIN, PAUSE_MAX = 1.0, 60.0  # seconds for which a contended inode is not requested
+MAX_DEPTH = 1024  # of a root
+
+
+class Wish(NamedTuple):
+    """A lease to request."""
+
+    root: Ino
+    write: bool
+
+
+class _Demand(NamedTuple):
+    at: float
+    ancestry: tuple[Ino, ...]  # that all inodes of the operation have in common
+    wrote: bool
+
+
+class LeasePlanner:
+    """The recent activity of one session and of its peers."""
+
+    def __init__(self, table: LeaseTable) -> None:
+        self._table = table
+        self._demands: deque[_Demand] = deque(maxlen=32)
+        self._foreign: deque[tuple[float, Sequence[bytes]]] = deque(maxlen=8)
+        self._contended: dict[Wish, tuple[float, float]] = {}  # -> (until when, pause)
+
+    def note_demand(self, view: View, inos: Iterable[Ino], now: float, *, wrote: bool) -> None:
+        """Record an operation on these inodes that needed the leader."""
+        with suppress(Missing):  # The next operation will do as well.
+            found = [path for ino in islice(inos, SAMPLE * 2) if (path := ancestry(view, ino))]
+            if found and len(found[0]) <= MAX_DEPTH:
+                others = [set(path) for path in found[1:]]
+                common = tuple(ino for ino in found[0] if all(ino in path for path in others))
+                self._demands.append(_Demand(now, common, wrote))
+
+    def note_foreign(self, keys: Sequence[bytes], now: float) -> None:
+        """Record the items that another session has changed without a lease."""
+        self._foreign.append((now, keys))
+
+    def note_contended(self, inos: Iterable[Ino], now: float, *modes: bool) -> None:
+        """Request no lease on these inodes for a while; a mode is True for write leases.
+
+        The pause doubles if it happens again, so that a lease does not pass back and forth.
+        """
+        marks = {wish: mark for wish, mark in self._contended.items() if now < mark[0] + PAUSE_MAX}
+        for wish in [Wish(ino, write) for ino in inos for write in modes]:
+            until, pause = marks.get(wish, (now, PAUSE_MIN / 2))
+            if until <= now:
+                pause = min(2 * pause, PAUSE_MAX)
+                marks[wish] = now + pause, pause
+        self._contended = marks
+
+    def postpone(self, wish: Wish, until: float) -> None:
+        """Do not repeat a request that the leader has refused before this time."""
+        self._contended[wish] = until, self._contended.get(wish, (0.0, PAUSE_MIN / 2))[1]
+
+    def reads_busily(self, now: float, window: float) -> bool:
+        """Whether the last `READ_AFTER` round trips were reads within `window` seconds."""
+        last = [*islice(reversed(self._demands), READ_AFTER)]
+        recent = len(last) == READ_AFTER and last[-1].at >= now - window
+        return recent and not any(demand.wrote for demand in last)
+
+    def choose(self, view: View, sid: SessionId, now: float, window: float) -> Wish | None:
+        """The lease that would have served the last operation, if it is worth a request.
+
+        `window` is `BUSY`, or more if the leader is far away. Raises `Missing`.
+        """
+        if len(self._demands) < WRITE_AFTER or len(self._table.of(sid)) >= MAX_LEASES:
+            return None
+        path = self._demands[-1].ancestry
+        recent = [demand for demand in self._demands if demand.at >= now - max(REMEMBERED, window)]
+        for write in (True, False):
+            if write and not any(demand.wrote for demand in recent):
+                continue
+            root = self._highest_free(view, sid, path, now, write=write)
+            served = [demand for demand in recent if root in demand.ancestry]
+            if any(demand.wrote for demand in served) != write:
+                continue
+            if write:
+                enough = len(served) >= (WRITE_AFTER if _is_directory(view, root) else FILE_AFTER)
+            else:
+                enough = len(served) >= READ_AFTER and served[-READ_AFTER].at >= now - window
+            if enough:
+                return Wish(root, write)
+        return None
+
+    def forget_demands(self) -> None:
+        """Start counting anew, after a request."""
+        self._demands.clear()
+
+    def _highest_free(
+        self, view: View, sid: SessionId, path: Sequence[Ino], now: float, *, write: bool
+    ) -> Ino:
+        """The highest inode of `path` on which a lease would disturb no other session, or 0."""
+        rivals = rival_roots(self._table, sid, write=write)
+        if not set(rivals).isdisjoint(path):
+            return 0
+        if not write:  # Own write leases are worth more.
+            rivals += [row.root for row in self._table.of(sid) if row.write]
+        used = {ino for root in (*rivals, *self._written(now)) for ino in ancestry(view, root)}
+        best = 0
+        for ino in path:
+            if ino in used:
+                break
+            if self._contended.get(Wish(ino, write), (now, 0.0))[0] <= now:
+                best = ino
+        return best
+
+    def _written(self, now: float) -> set[Ino]:
+        """Some directories and files that other sessions have just changed."""
+        found: set[Ino] = set()
+        for at, keys in self._foreign:
+            if at >= now - FOREIGN:
+                changed = (key for key in keys if key[8] in (items.ENTRY, items.EXTENT))
+                found.update(int.from_bytes(key[:8]) for key in islice(changed, SAMPLE))
+                found.add(ROOT_INO)
+        return found
+
+
+def rival_roots(table: LeaseTable, sid: SessionId, *, write: bool) -> list[Ino]:
+    """The roots of the other sessions' leases that a lease of this mode must not overlap."""
+    return [
+        root
+        for root, rows in table.by_root.items()
+        if any(row.sid != sid and (write or row.write) for row in rows.values())
+    ]
+
+
+def _is_directory(view: View, ino: Ino) -> bool:
+    value = view.get(items.inode_key(ino))
+    return value is not None and items.Inode.decode(value).kind == items.DIR

@@ -1,0 +1,325 @@
+"""A session's own subtree leases: request, renewal, recall and return.
+
+The view's table of leases says what the session holds, so a lease begins and ends with a journal
+entry. Replies to `vol.tail` renew all of them, and carry the requests of other sessions. The commit
+task sends `request` and `give_back`, between two commits.
+"""
+
+import logging
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+
+from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.session.follower import JournalFollower
+from dfs.client.session.lease_planner import BUSY, PAUSE_MIN, WRITE_AFTER, Wish, rival_roots
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.errors import DfsError, Fenced, UnknownMethod
+from dfs.volume.coverage import ancestry
+from dfs.volume.items import inode_key
+from dfs.volume.leases import Lease, LeaseNeed, LeaseStep
+from dfs.volume.tree import Missing
+
+log = logging.getLogger(__name__)
+
+IDLE = 12.0  # seconds without use after which a lease is returned
+UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
+SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
+WHOLE_VOLUME = Wish(ROOT_INO, True)
+
+Notice = tuple[int, tuple[tuple[Ino, Ino, int], ...]]  # see `vol.tail`
+
+
+class LeasePhase(Enum):
+    """The life cycle of a subtree lease, in order."""
+
+    HELD = auto()
+    WANTED = auto()  # It still serves operations, while the recall hook expires the kernel's cache.
+    STOPPED = auto()  # It serves nothing, and the commit task returns it.
+
+
+class OwnLease:
+    """A row of the table that names this session."""
+
+    __slots__ = ("phase", "row", "used_at")
+
+    def __init__(self, row: Lease, now: float) -> None:
+        self.row = row
+        self.phase = LeasePhase.HELD
+        self.used_at = now
+
+
+class SubtreeLeases:
+    """The subtree leases of one session, and its wish for the next lease."""
+
+    def __init__(
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        wake: Callable[[], object],
+        *,
+        ask: bool,
+    ) -> None:
+        """`wake` wakes the commit task. Leases are requested only if `ask` is true."""
+        self.own: dict[Ino, OwnLease] = {}  # by root
+        self.wish: Wish | None = None
+        self.echo: tuple[int, ...] = ()  # the answer to the leader's last notice
+        self.valid_until = float("-inf")
+        self._state = state
+        self._follower = follower
+        self._wake = wake
+        self._ask = ask and not state.exclusive
+        self._now = state.clock.monotonic
+        self._request_at = self._unsupported_until = float("-inf")
+        self._unplanned = 0  # round trips since the planner was last consulted
+        self._blocked = 0  # operations that wait for the return of an own lease
+        state.hooks.leases_changed.append(self._on_table_changed)
+        state.hooks.fenced.append(self._on_fenced)
+
+    # ------------------------------------------------------------------ the table
+
+    def _on_table_changed(self) -> None:
+        state, lease, table = self._state, self._state.lease, self._state.leases
+        if not state.active:
+            return
+        rows = table.of(state.sid) if table.partitioned else []
+        known = {each.row: each for each in self.own.values()}
+        self.own = {row.root: known.get(row) or OwnLease(row, self._now()) for row in rows}
+        epoch = table.writers.get(state.sid, 0) if table.partitioned else 0
+        if lease.partial and epoch != lease.epoch:
+            if lease.batches:
+                state.lose("its write lease was revoked")
+                return
+            lease.end()
+        if epoch and not lease.epoch:
+            lease.grant(epoch, partial=True)
+        lease.notify_change()
+
+    def _on_fenced(self, _discard: bool, _inos: set[int]) -> None:
+        if not self._state.active:
+            self.own, self.wish, self.echo, self.valid_until = {}, None, (), float("-inf")
+
+    def usable(self, root: Ino, now: float) -> OwnLease | None:
+        """The lease on this root if it may serve an operation now, which counts as a use."""
+        own = self.own.get(root)
+        if own is None or own.phase is LeasePhase.STOPPED or now > self.valid_until:
+            return None
+        own.used_at = now
+        return own
+
+    # ------------------------------------------------------------------ renewal and recall
+
+    def renew(self, asked_at: float) -> None:
+        """Record a confirmed reply that recalled nothing, to a request sent at `asked_at`."""
+        self.valid_until = max(self.valid_until, asked_at + LEASE_SECONDS)
+
+    def note_reply(self, asked_at: float, notice: Notice, give_up: Callable[[], None]) -> None:
+        """Act on a reply to `vol.tail`. `give_up` returns the write lease on `/` voluntarily."""
+        state, now = self._state, self._now()
+        ticket, needs = notice
+        if all(need != LeaseNeed.RECALL for _, _, need in needs):
+            self.renew(asked_at)
+        if not state.recovery.recovered:
+            return  # The predecessor's acknowledged changes are not in the view yet.
+        if ticket and self.echo[:1] != (ticket,):
+            self.echo = ticket, state.lease.hurry()
+            self._wake()
+        for root, want, need in needs:
+            own = self.own.get(root)
+            whole = root == ROOT_INO and state.lease.held
+            if not (whole or (own is not None and own.phase is LeasePhase.HELD)):
+                continue
+            path = (root, *self._ancestry(want))
+            if need == LeaseNeed.RECALL:
+                state.planner.note_contended(path, now, True, False)
+            elif state.lease.recently_changed(now).isdisjoint(path[1:] or path):
+                state.planner.note_contended(path, now, True)
+            else:
+                continue  # A smaller lease would not cover this session's own work.
+            if own is not None:
+                self.release(own)
+            elif need == LeaseNeed.SHARE:
+                give_up()
+        for own in self.own.values():
+            if now - own.used_at > IDLE:
+                self.release(own)
+
+    def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:
+        with suppress(Missing):  # The next recall then narrows the lease further.
+            return ancestry(self._state.view, ino) if ino else ()
+        return ()
+
+    def release(self, own: OwnLease) -> None:
+        """Start to return a lease."""
+        if own.phase is not LeasePhase.HELD:
+            return
+        own.phase, expire = LeasePhase.WANTED, self._state.hooks.lease_recall
+        if expire is not None:
+            expire(partial(self._stop, own))
+        if expire is None or self._blocked:
+            self._stop(own)
+
+    def _stop(self, own: OwnLease) -> None:
+        if own.phase is LeasePhase.WANTED:
+            own.phase = LeasePhase.STOPPED
+            if own.row.write:
+                for end_loan in self._state.hooks.write_lease_stopped:
+                    end_loan()
+            self._wake()
+
+    def operation_blocked(self, roots: Iterable[Ino]) -> None:
+        """Return these leases for an own operation, which must call `operation_resumed`.
+
+        The kernel expires no name in a directory while a request to change it is open. No return
+        may therefore wait for the recall hook in the meantime.
+        """
+        self._blocked += 1
+        for root in roots:
+            self.release(self.own[root])
+        for own in self.own.values():
+            self._stop(own)
+
+    def operation_resumed(self) -> None:
+        """See `operation_blocked`."""
+        self._blocked -= 1
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether a lease waits for its return."""
+        return any(own.phase is LeasePhase.STOPPED for own in self.own.values())
+
+    def due_returns(self) -> list[Lease]:
+        """The leases that the commit task should return now."""
+        if not self.own or self._state.locks_on_loan:  # The leader must first learn of the locks.
+            stopped = [own.row for own in self.own.values() if not own.row.write]
+            return [row for row in stopped if self.own[row.root].phase is LeasePhase.STOPPED]
+        return [own.row for own in self.own.values() if own.phase is LeasePhase.STOPPED]
+
+    async def give_back(self, rows: Collection[Lease]) -> None:
+        """Return leases whose changes are all in the journal; retries until the view shows it."""
+        state, generation, attempt = self._state, self._state.generation, 0
+        roots, epochs = tuple(row.root for row in rows), tuple(row.epoch for row in rows)
+        while state.is_current(generation) and any(own.row in rows for own in self.own.values()):
+            try:
+                await self._send(LeaseStep.RETURN, roots, epochs)
+            except DfsError as e:
+                log.debug("returning leases of volume %s: %s", state.volume.hex(), e)
+                attempt += 1
+                await state.router.back_off(attempt)
+
+    # ------------------------------------------------------------------ requests
+
+    @property
+    def plans(self) -> bool:
+        """Whether the planner chooses the next lease; otherwise a writer requests all of `/`."""
+        state = self._state
+        shares = state.mode == "ro" or state.open_sessions.has_peers(state.sid)
+        supported = state.leases_known and self._now() >= self._unsupported_until
+        return self._ask and shares and supported and state.leases.holder != state.sid
+
+    def note_unsupported(self) -> None:
+        """COMPAT(0.2): record that a replica does not know subtree leases."""
+        self._unsupported_until = self._now() + UNSUPPORTED
+
+    def note_demand(self, inos: Iterable[Ino], *, wrote: bool) -> None:
+        """Record an operation that needed the leader, and decide whether to request a lease."""
+        if not self.plans:
+            return
+        state, now = self._state, self._now()
+        state.planner.note_demand(state.view, inos, now, wrote=wrote)
+        self._unplanned += 1
+        if self._unplanned < WRITE_AFTER or now < self._request_at or self.wish is not None:
+            return
+        self._unplanned = 0
+        with suppress(Missing):  # The planner runs again soon.
+            self.wish = state.planner.choose(state.view, state.sid, now, self.busy_window)
+        if self.wish is not None:
+            self._wake()
+
+    @property
+    def busy_window(self) -> float:
+        """The seconds within which `READ_AFTER` reads make a busy reader."""
+        return max(BUSY, SLOW_READS * self._state.router.latency)
+
+    def make_room(self, root: Ino) -> bool:
+        """Start to return the own leases that overlap `root`; False if there are none.
+
+        Raises `Missing`.
+        """
+        if not self.own:
+            return False
+        view = self._state.view
+        above = ancestry(view, root)
+        found = [own for at, own in self.own.items() if at in above or root in ancestry(view, at)]
+        for own in found:
+            self.release(own)
+        return bool(found)
+
+    def wish_is_due(self) -> bool:
+        """Whether the commit task should call `request`; the wish may first end other leases."""
+        if self.wish is None or self.wish == WHOLE_VOLUME:
+            return False
+        try:
+            return not self.make_room(self.wish.root)
+        except Missing:
+            self.wish = None
+            return False
+
+    async def request(self) -> None:
+        """Request the lease that is wished for, once."""
+        state, wish = self._state, self.wish
+        self.wish = None
+        try:
+            keys = wish and self._proof(wish)
+            if wish and keys:
+                step = LeaseStep.WRITE if wish.write else LeaseStep.READ
+                if wait := await self._send(step, (wish.root,), keys):
+                    state.planner.postpone(wish, self._now() + wait)
+                if wait > PAUSE_MIN:  # A short wait concerns only this root.
+                    self._request_at = self._now() + wait
+                if wish.root in self.own:
+                    state.planner.forget_demands()
+                    log.debug("volume %s: acquired %s", state.volume.hex(), self.own[wish.root].row)
+        except UnknownMethod:
+            self.note_unsupported()
+        except (DfsError, Missing) as e:
+            # If the leader did grant it, the journal will say so.
+            log.debug("lease on a part of volume %s: %s", state.volume.hex(), e)
+            self._request_at = self._now() + ATTEMPT_TIMEOUT
+
+    def _proof(self, wish: Wish) -> tuple[bytes, ...]:
+        """The items that show that the lease overlaps no conflicting one; () if it does."""
+        state = self._state
+        path = ancestry(state.view, wish.root)
+        if not state.leases_known or path[:1] != (wish.root,):
+            return ()
+        read = dict.fromkeys(path)
+        for rival in rival_roots(state.leases, state.sid, write=wish.write):
+            other = ancestry(state.view, rival)
+            if rival in path or wish.root in other:
+                return ()
+            read.update(dict.fromkeys(other))
+        return tuple(map(inode_key, read))
+
+    async def _send(self, step: LeaseStep, roots: tuple[Ino, ...], proof: object) -> float:
+        """Send `vol.lease` and advance the view to its outcome; returns the reply's `wait`."""
+        state, generation = self._state, self._state.generation
+        args = (state.volume, state.sid, state.view.seq, int(step), roots, proof)
+        try:
+            wait, seq, received, leader = await state.router.ask(
+                "vol.lease", args, timeout=ATTEMPT_TIMEOUT
+            )
+        except Fenced as e:
+            state.lose(str(e), generation)
+            raise
+        state.router.note_leader(leader)
+        if state.is_current(generation):
+            await self._follower.absorb(received)
+        if state.is_current(generation) and (
+            state.view.seq < seq or self._now() > self.valid_until
+        ):
+            await state.freshness.request_refresh().wait()
+        return float(wait)

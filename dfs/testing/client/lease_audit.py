@@ -1,0 +1,87 @@
+"""Checks a volume's chosen journal against the rules of leases, independently of the clients.
+
+L1  A write lease overlaps no other lease.
+L2  A session changes nothing that another session's lease covers, before or after the change.
+L3  The state after each entry is a consistent file system, whose USAGE is exact.
+"""
+
+from collections.abc import Iterable, Iterator, Mapping
+
+from dfs.base.ids import ROOT_INO
+from dfs.volume import effects, entries, items
+from dfs.volume.check import check
+from dfs.volume.leases import LeaseTable
+
+CHECK_EVERY = 16  # entries; a broken state stays broken
+
+
+class JournalAudit:
+    """Replays a journal on a plain dictionary."""
+
+    def __init__(self) -> None:
+        self.items: dict[bytes, bytes] = {}
+        self.table = LeaseTable()
+        self.created: dict[bytes, int] = {}  # name -> the first entry that contains it
+        self.most_writers = self.read_grants = 0
+
+    def get(self, key: bytes) -> bytes | None:
+        return self.items.get(key)
+
+    def put(self, key: bytes, value: bytes | None) -> None:
+        if value is None:
+            self.items.pop(key, None)
+        else:
+            self.items[key] = value
+
+    def delete_range(self, start: bytes, end: bytes) -> None:
+        for key in [key for key in self.items if start <= key < end]:
+            del self.items[key]
+
+    def violations(self, journal: Mapping[int, bytes], salt: bytes) -> Iterator[str]:
+        for seq in range(2, max(journal) + 1):
+            kind, _, body = entries.decode(journal[seq])
+            if kind == entries.DATA:
+                for sid, _, _, changes in body[0]:
+                    yield from self._apply(seq, sid, changes)
+            else:
+                self.table.apply(seq, kind, body)
+                self.most_writers = max(self.most_writers, len(self.table.writers))
+                self.read_grants += kind == entries.DELEGATION and len(body) > 3 and body[3][1] == 1
+            if self.table.partitioned:
+                yield from self._overlaps(seq)
+            if self.items and (seq % CHECK_EVERY == 0 or seq == max(journal)):
+                for _, problem in check(sorted(self.items.items()), salt).problems:
+                    yield f"L3: after entry {seq}: {problem}"
+
+    def _apply(self, seq: int, sid: int, changes: tuple[effects.Effect, ...]) -> Iterator[str]:
+        inos = {int.from_bytes(change[1][:8]) for change in changes} - {items.ADMIN_INO}
+        holders = self._holders(inos)
+        effects.apply(self, changes)
+        if others := (holders | self._holders(inos)) - {sid}:
+            yield f"L2: entry {seq} of session {sid:x} changes what {min(others):x} has leased"
+        for change in changes:
+            if change[0] == effects.PUT and change[1][8] == items.ENTRY:
+                for name, _, _ in items.decode_entries(change[2]):
+                    self.created.setdefault(name, seq)
+
+    def _holders(self, inos: Iterable[int]) -> set[int]:
+        rows = self.table.by_root
+        return {sid for ino in inos for root in self._above(ino) for sid in rows.get(root, ())}
+
+    def _above(self, ino: int) -> list[int]:
+        found = []
+        while (value := self.items.get(items.inode_key(ino))) and ino not in found:
+            found.append(ino)
+            inode = items.Inode.decode(value)
+            if not inode.nlink:
+                return [*found, inode.parent, ROOT_INO]
+            ino = inode.parent
+        return found
+
+    def _overlaps(self, seq: int) -> Iterator[str]:
+        rows = self.table.by_root
+        for root, here in rows.items():
+            over = [row for ino in self._above(root) for row in rows.get(ino, {}).values()]
+            for row in here.values():
+                if any(other.sid != row.sid and (other.write or row.write) for other in over):
+                    yield f"L1: after entry {seq}, the lease on {root:x} overlaps another"

@@ -1,0 +1,438 @@
+"""Four mounted clients share a tree three deep, so that leases on its parts come and go.
+
+Three clients work in bursts, mostly in a directory of their own, and the fourth only reads. They
+create, link, move and remove files and directories, also across the borders of leases. In some runs
+one client acts as release 0.2 does. Meanwhile nodes lose power, clients are partitioned or killed,
+and restore points are made. Besides the checks of `lease_audit`:
+
+    S1  A lookup finds every name whose creation had returned before it.
+    S2  An open sees every version that was closed before it, and a stat those of 1.5 s before.
+    S3  The journal has a prefix of each session's operations, with all that were synced.
+    S4  A restore point contains everything that was synced before it.
+    S5  A lock has one owner, which sees what the previous owner wrote.
+    S6  Without faults, no operation fails or waits for a timeout.
+
+An operation counts for S1, S2 and S5 if it was synced, or if its session was never lost.
+"""
+
+import errno
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, NamedTuple
+from unittest import mock
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.filesystem import FileSystem
+from dfs.client.registry import open_volume_by_name
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.recovery import SessionRecovery
+from dfs.client.session.session import Session
+from dfs.errors import DfsError, FsError
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.testing.client.lease_audit import JournalAudit
+from dfs.testing.client.subtree_mutants import MUTANTS, broken
+from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.volume import entries
+
+__all__ = ["MUTANTS", "NAME", "run", "trace"]
+
+NAME = "subtrees"
+WRITERS = 3
+SECONDS = 18.0  # virtual, with faults
+SETTLE = 18.0  # virtual, until lost sessions are open again
+PATIENCE = 5.0  # virtual seconds that an operation may take without faults
+EXPECTED = (errno.ENOENT, errno.EEXIST, errno.EINVAL, errno.ESTALE, errno.EAGAIN)
+
+
+@dataclass
+class _Done:
+    """A completed operation."""
+
+    session: int
+    at: float
+    synced_at: float = math.inf
+
+
+class _Seen(NamedTuple):
+    """A read, and the completed operations that it did not show."""
+
+    text: str
+    missed: list[_Done]
+
+
+@dataclass
+class _File:
+    """A file whose content and size show a version. One client writes it, or all under a lock."""
+
+    ino: int
+    attempts: int = 0
+    versions: dict[int, _Done] = field(default_factory=dict)
+    owner: int = 0  # the session that has the lock
+
+    def missed(self, version: int, before: float) -> list[_Done]:
+        return [done for n, done in self.versions.items() if n > version and done.at < before]
+
+
+@dataclass
+class SubtreesTrace:
+    """The results of one run."""
+
+    violations: list[str] = field(default_factory=list)
+    local: int = 0  # operations that took no time while two sessions had write leases
+    audit: JournalAudit = field(default_factory=JournalAudit)
+
+
+class _Run:
+    """The shared state of one run."""
+
+    def __init__(self, world: WholeCluster, found: SubtreesTrace) -> None:
+        self.world, self.found = world, found
+        self.faulty = world.random.random() < 0.75
+        self.until = math.inf
+        self.homes: list[list[int]] = []  # the directories of each writer; the first is the top
+        self.places: dict[int, tuple[int, bytes]] = {}  # movable directory -> (parent, name)
+        self.files: list[_File] = []  # one for each writer
+        self.locked: list[_File] = []
+        self.names: list[tuple[int, bytes, _Done]] = []  # (directory, name); never removed
+        self.seen: list[_Seen] = []
+        self.overlaps: list[tuple[int, int]] = []  # sessions that both believed to have a lock
+        self.marks: list[tuple[float, int]] = []  # (when it was requested, its entry)
+        self.clients: list[_Client] = []
+
+    async def build(self, fs: FileSystem) -> None:
+        top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
+        for n in range(WRITERS):
+            home = (await fs.mkdir(top if n else ROOT_INO, b"home%d" % n, 0o755)).ino
+            names = [b"dir%d-%d" % (n, i) for i in range(2)]
+            below = [(await fs.mkdir(home, name, 0o755)).ino for name in names]
+            self.places[below[1]] = home, names[1]
+            self.homes.append([home, *below])
+            self.files.append(_File((await fs.mknod(below[0], b"file", 0o644)).ino))
+            self.locked.append(_File((await fs.mknod(home, b"lock", 0o644)).ino))
+        self.homes.append([ROOT_INO, top])
+
+    def judge(self, journal: dict[int, bytes], salt: bytes) -> Iterator[str]:
+        audit = self.found.audit
+        yield from audit.violations(journal, salt)
+        alive = {client.fs.session.sid for client in self.clients}
+        for text, missed in self.seen:
+            if any(done.session in alive or done.synced_at < math.inf for done in missed):
+                yield text
+        if any({*both} <= alive for both in self.overlaps):
+            yield "S5: two sessions had one lock"
+        newest: dict[int, float] = {}  # session -> the entry of its last name so far
+        for _, name, done in self.names:
+            seq = audit.created.get(name, math.inf)
+            if seq < newest.get(done.session, 0):
+                yield f"S3: {name!r} overtook an earlier operation of its session"
+            if seq == math.inf and (done.session in alive or done.synced_at < math.inf):
+                yield f"S3: {name!r} is lost"
+            if any(done.synced_at < at and seq > mark for at, mark in self.marks):
+                yield f"S4: a restore point lacks {name!r}"
+            newest[done.session] = seq
+
+
+class _Client:
+    """One mount, which is started again after it was killed."""
+
+    def __init__(self, run: _Run, number: int, *, older: bool) -> None:
+        self.run, self.number, self.name = run, number, f"client{number}"
+        self.fs: FileSystem
+        self.process = trio.CancelScope()
+        self.finished = trio.Event()
+        self._older = older
+        self._random = Random(run.world.random.random())
+        self._unsynced: list[_Done] = []
+        self._scratch: list[tuple[int, bytes]] = []  # names that any operation may remove
+        self._count = 0
+
+    async def live(self) -> None:
+        recovery, world = SessionRecovery(), self.run.world
+        mode = "rw" if self.number < WRITERS else "ro"
+        while True:
+            cluster = world.connect(self.name)
+            with trio.CancelScope() as self.process, suppress(DfsError):
+                async with world.filesystem(cluster, "v", mode=mode, succession=recovery) as fs:
+                    self.fs = fs
+                    if self._older:
+                        act_as_older_release(fs.session)
+                    await self._work()
+            recovery = SessionRecovery()
+            if hasattr(self, "fs") and self._random.random() < 0.7:
+                recovery.predecessors = (self.fs.session._state.nonce,)
+            await trio.sleep(self._random.uniform(0, 1))
+
+    async def _work(self) -> None:
+        run, random = self.run, self._random
+        while trio.current_time() < run.until:
+            await trio.sleep(random.uniform(0, 1.5))
+            own = self.number < WRITERS and random.random() < 0.85
+            home = self.number if own else random.randrange(len(run.homes))
+            async with trio.open_nursery() as nursery:
+                if self.number < WRITERS and random.random() < 0.15:  # a second program
+                    nursery.start_soon(self._burst, random.randrange(len(run.homes)), self._STIRS)
+                reading = self.number >= WRITERS or random.random() < 0.15
+                await self._burst(home, self._READS if reading else self._MIXED)
+        self.finished.set()
+        await trio.sleep_forever()
+
+    async def _burst(self, home: int, steps: "tuple[_Step, ...]") -> None:
+        run, random = self.run, self._random
+        if random.random() < 0.5:  # Otherwise the burst soon crosses a border.
+            self._scratch = []
+        for _ in range(random.randint(10, 40)):
+            began, step = trio.current_time(), random.choice(steps)
+            try:
+                await step(self, home if random.random() < 0.98 else random.randrange(WRITERS))
+            except FsError as e:
+                if e.errno not in EXPECTED and not run.faulty:
+                    run.found.violations.append(f"S6: {step.__name__} failed: {e}")
+            took = trio.current_time() - began
+            if took > PATIENCE and not run.faulty:
+                run.found.violations.append(f"S6: {step.__name__} took {took:.1f} s")
+            run.found.local += not took and len(self.fs.session._state.leases.writers) > 1
+            await trio.sleep(random.choice((0, 0.005, 0.05)))
+
+    def _directory(self, home: int) -> int:
+        return self._random.choice(self.run.homes[home])
+
+    def _new_name(self) -> bytes:
+        self._count += 1
+        return b"%d-%d" % (self.number, self._count)
+
+    def _done(self, sid: int) -> _Done:
+        """Record an operation that began in session `sid`; 0 stands for a session that is lost."""
+        done = _Done(sid if sid == self.fs.session.sid else 0, trio.current_time())
+        self._unsynced.append(done)
+        return done
+
+    # ------------------------------------------------------------------ changes
+
+    async def _create(self, home: int) -> None:
+        directory, name, sid = self._directory(home), self._new_name(), self.fs.session.sid
+        await self.fs.mknod(directory, name, 0o644)
+        if (done := self._done(sid)).session:
+            self.run.names.append((directory, name, done))
+
+    async def _sync(self, _home: int) -> None:
+        session, covered, self._unsynced = self.fs.session, self._unsynced, []
+        sid, was_open = session.sid, not session.over
+        await session.sync()
+        for done in covered:
+            if was_open and done.session == sid == session.sid and not session.over:
+                done.synced_at = trio.current_time()
+
+    async def _write(self, _home: int) -> None:
+        file, sid = self.run.files[self.number], self.fs.session.sid
+        handle = await self.fs.open(file.ino, writable=True)
+        try:
+            await self._store(file, handle, sid)
+        finally:
+            await self.fs.release(handle)
+
+    async def _store(self, file: _File, handle: int, sid: int) -> None:
+        version = file.attempts = file.attempts + 1
+        await self.fs.write(handle, 0, version.to_bytes(8) + bytes(version))
+        await self.fs.flush(handle)
+        file.versions[version] = self._done(sid)
+
+    async def _update_under_lock(self, home: int) -> None:
+        fs, file, sid = self.fs, self.run.locked[home % WRITERS], self.fs.session.sid
+        handle = await fs.open(file.ino, writable=True)
+        try:
+            claim = LockClaim(handle, flock=True)
+            await fs.lock(handle, claim, wait=self._random.random() < 0.7)
+            if file.owner:
+                self.run.overlaps.append((file.owner, sid))
+            file.owner, began = sid, trio.current_time()
+            try:
+                version = int.from_bytes(bytes(await fs.read(handle, 0, 8)))
+                self._saw(
+                    "S5: a lock's owner read an old version", file.missed(version, began), sid
+                )
+                await trio.sleep(self._random.choice((0, 0.02, 0.3)))
+                await self._store(file, handle, sid)
+            finally:
+                file.owner = 0
+        finally:
+            await fs.release(handle)
+
+    async def _add_scratch(self, home: int) -> None:
+        directory, name = self._directory(home), self._new_name()
+        _, handle = await self.fs.create(directory, name, 0o644)
+        self._scratch.append((directory, name))
+        try:
+            await self.fs.write(handle, 0, bytes(self._random.randrange(1, 500)))
+        finally:
+            await self.fs.release(handle)
+
+    async def _stir_scratch(self, home: int) -> None:
+        """Remove, move or link one of the last files, which may lie in another lease."""
+        if not self._scratch:
+            return await self._add_scratch(home)
+        old = self._scratch.pop(-self._random.randint(1, min(2, len(self._scratch))))
+        new, choice = (self._directory(home), self._new_name()), self._random.random()
+        if choice < 0.4:
+            await self.fs.unlink(*old)
+            return None
+        if choice < 0.7:
+            await self.fs.rename(*old, *new)
+        else:
+            await self.fs.link((await self.fs.lookup(*old)).ino, *new)
+            self._scratch.append(old)
+        return self._scratch.append(new)
+
+    async def _remove_tree(self, home: int) -> None:
+        """Leave an orphan whose directory is gone."""
+        directory, name = self._directory(home), self._new_name()
+        made = await self.fs.mkdir(directory, name, 0o755)
+        _, handle = await self.fs.create(made.ino, b"orphan", 0o644)
+        try:
+            await self.fs.unlink(made.ino, b"orphan")
+            await self.fs.rmdir(directory, name)
+            await self.fs.write(handle, 0, b"orphan")
+        finally:
+            await self.fs.release(handle)
+
+    async def _move_directory(self, home: int) -> None:
+        if self._random.random() < 0.1:
+            ino, target = self._random.choice([*self.run.places]), self._directory(home)
+            parent, name = self.run.places[ino]
+            await self.fs.rename(parent, name, target, name)
+            self.run.places[ino] = target, name
+
+    # ------------------------------------------------------------------ reads
+
+    def _saw(self, text: str, missed: list[_Done], sid: int) -> None:
+        if missed and (sid == self.fs.session.sid or not text.startswith("S5")):
+            self.run.seen.append(_Seen(text, missed))
+
+    async def _look_up(self, home: int) -> None:
+        directories = self.run.homes[home]
+        known = [each for each in self.run.names[-40:] if each[0] in directories]
+        if not known:
+            await self.fs.find(self._directory(home), b"absent")
+        elif await self.fs.find(*known[-1][:2]) is None:
+            self._saw(f"S1: {known[-1][1]!r} was not found", [known[-1][2]], 0)
+
+    async def _read(self, home: int) -> None:
+        file, began = self.run.files[home % WRITERS], trio.current_time()
+        handle = await self.fs.open(file.ino)
+        try:
+            version = int.from_bytes(bytes(await self.fs.read(handle, 0, 8)))
+        finally:
+            await self.fs.release(handle)
+        self._saw("S2: an open saw an old version", file.missed(version, began), 0)
+
+    async def _stat(self, home: int) -> None:
+        file, began = self.run.files[home % WRITERS], trio.current_time()
+        version = (await self.fs.getattr(file.ino)).size - 8
+        self._saw("S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), 0)
+
+    _READS: "tuple[_Step, ...]" = (_look_up, _read, _read, _stat)
+    _STIRS: "tuple[_Step, ...]" = (_add_scratch, _stir_scratch, _stir_scratch, _move_directory)
+    _MIXED: "tuple[_Step, ...]" = (
+        *(_create, _create, _create, _sync, _sync, _write, _update_under_lock, _remove_tree),
+        *_STIRS,
+        _look_up,
+    )
+
+
+_Step = Callable[[_Client, int], Awaitable[None]]
+
+
+def act_as_older_release(session: Session) -> None:
+    """Make an open session disregard subtree leases, as a client of release 0.2 does."""
+    state = session._state
+    session._watcher._unknown_until["vol.tail"] = math.inf
+    session._holder.subtrees._unsupported_until = math.inf
+    session._follower._note_leases = lambda entry: None  # type: ignore[method-assign]
+    state.leases.restore(0, {}, 0, 0)
+    state.leases_known = False
+    state.freshness.invalidate()
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    return trace(seed, mutant=mutant).violations
+
+
+def trace(seed: int, *, mutant: str | None = None) -> SubtreesTrace:
+    found = SubtreesTrace()
+    journals: dict[bytes, dict[int, bytes]] = {}
+    on_chosen = VolumeReplica._on_chosen
+
+    def record(self: VolumeReplica, seq: int, entry: bytes) -> None:
+        journals.setdefault(self.volume, {})[seq] = entry
+        on_chosen(self, seq, entry)
+
+    with broken(mutant), mock.patch.object(VolumeReplica, "_on_chosen", record):
+        run_seeded(_main, seed, found, journals, seed=seed)
+    return found
+
+
+async def _main(seed: int, found: SubtreesTrace, journals: dict[bytes, Any]) -> None:
+    random = Random(seed)
+    delay = random.choice(((0.0005, 0.002), (0.001, 0.02)))
+    async with make_whole_cluster(random, delay=delay) as world:
+        await world.create_volume("v")
+        run = _Run(world, found)
+        async with world.filesystem(world.connect("builder"), "v") as fs:
+            await run.build(fs)
+            volume, salt = fs.session.volume, fs.session.params["salt"]
+        older = random.randrange(WRITERS + 1) if random.random() < 0.15 else -1
+        run.clients = [_Client(run, n, older=n == older) for n in range(WRITERS + 1)]
+        run.until = trio.current_time() + SECONDS
+        async with trio.open_nursery() as nursery:
+            for client in run.clients:
+                nursery.start_soon(client.live)
+            nursery.start_soon(_mark, run)
+            if run.faulty:
+                await _faults(run)
+            for client in run.clients:
+                await client.finished.wait()
+            await trio.sleep(SETTLE if run.faulty else 1)
+            for client in run.clients:
+                await client.fs.session.refresh()
+                await client.fs.session.commit_pending()
+            found.violations += run.judge(journals[volume], salt)
+            nursery.cancel_scope.cancel()
+    del found.violations[10:]
+
+
+async def _mark(run: _Run) -> None:
+    cluster = run.world.connect("operator")
+    info = await open_volume_by_name(cluster, "v")
+    router = Session(cluster, info.volume_id)._state.router
+    while trio.current_time() < run.until:
+        await trio.sleep(cluster.random.uniform(0.5, 5))
+        began = trio.current_time()
+        with suppress(DfsError):  # no leader
+            args = (info.volume_id, entries.BARRIER)
+            run.marks.append((began, (await router.ask("vol.mark", args, timeout=3))[1]))
+
+
+async def _faults(run: _Run) -> None:
+    world, random = run.world, run.world.random
+    while trio.current_time() < run.until - 3:
+        await trio.sleep(random.uniform(1, 3))
+        kind = random.random()
+        holders = [c for c in run.clients if hasattr(c, "fs") and c.fs.session._holder.subtrees.own]
+        client = random.choice(holders or run.clients)
+        if kind < 0.3:
+            machine = random.choice(world.machines)
+            machine.crash()
+            await trio.sleep(random.uniform(0.1, 3))
+            await machine.start()
+        elif kind < 0.6 and not client.finished.is_set():
+            client.process.cancel()
+        else:
+            world.network.isolate(client.name)
+            await trio.sleep(random.choice((0.3, 2, 2, 4, 18)))
+            world.network.heal()

@@ -1,0 +1,168 @@
+"""Mutants that each break one rule of subtree leases, for `scenario_subtrees`."""
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from typing import Any
+from unittest import mock
+
+from dfs.client.posix.namespace import Namespace
+from dfs.client.session.committer import Committer
+from dfs.client.session.intents import IntentSender
+from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.session import Session
+from dfs.client.session.subtree_leases import SubtreeLeases
+from dfs.client.session.write_lease import WriteLease
+from dfs.metadata.intents.ring import IntentRing
+from dfs.metadata.leader import core, write_lease
+from dfs.metadata.leader.lock_table import LeaderLockTable
+from dfs.metadata.leader.recall import Access, LeaseRecall
+from dfs.metadata.leader.term import LeaderTerm
+from dfs.volume.conflict_window import ConflictWindow
+from dfs.volume.coverage import LeaseCoverage
+from dfs.volume.localtxn import TrackedTxn
+from dfs.volume.view import View
+
+MUTANTS = {
+    "never_flushed": "a stat below another session's write lease needs no flush",
+    "checked_once": "a refresh checks the table of leases only before its request",
+    "early_echo": "a holder answers a flush without naming its pending operations",
+    "leased_everywhere": "a session with any lease takes its whole view as current",
+    "never_expires": "a subtree lease lasts until the holder hears otherwise",
+    "grant_is_no_write": "a commit that did not know of a new lease does not conflict",
+    "table_ignored": "a lease is granted although the table has changed since the request",
+    "readers_ignored": "a commit does not recall read leases",
+    "own_lease_kept": "a change across the border of an own lease does not return it",
+    "link_moves_unseen": "a hard link becomes the primary name without a check of its directory",
+    "orphans_drift": "an orphan leaves its lease when it loses its name",
+    "old_coverage": "the cache of covered inodes outlives a change of the table",
+    "overtakes": "a validated commit does not wait for earlier batches",
+    "intent_past_gate": "intents are sent while a validated commit is in flight",
+    "one_log": "a witness drops the intents of lower epochs",
+    "one_replayed": "a replay commits the intents of only one holder",
+    "charged_twice": "sums are added again after a partial replay",
+    "pending_dropped": "a checkpoint drops the pending items from a holder's view",
+    "all_lent": "a holder is lent the locks of files that other sessions have locked",
+    "lock_without_recall": "a lock request does not recall the write lease on its file",
+    "old_watch_passes": "the watch of an older client passes subtree leases",
+}
+
+# A mutant replaces one attribute by a function, whose first argument is the original.
+_Patch = tuple[Any, str, Callable[..., Any]]
+
+
+async def _nothing(*_args: Any) -> None:
+    return
+
+
+async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -> None:
+    self._subtrees.note_demand(inos, wrote=False)
+    await (self.flush_writers(inos) if await self._find_writers(inos) else refresh())
+
+
+def _without(keep: Callable[[LeaseGuard, int], bool]) -> _Patch:
+    def obstacles(real: Any, self: LeaseGuard, txn: Any) -> dict[int, int]:
+        return {root: ino for root, ino in real(self, txn).items() if keep(self, root)}
+
+    return LeaseGuard, "obstacles", obstacles
+
+
+def _promote(real: Any, self: Namespace, *args: Any) -> Any:
+    with mock.patch.object(self, "_require_directory"):
+        return real(self, *args)
+
+
+def _orphans_drift(real: Any, self: TrackedTxn, root: int) -> Any:
+    with mock.patch.object(TrackedTxn, "patch"):
+        return real(self, root)
+
+
+def _old_coverage(real: Any, self: LeaseCoverage, *args: Any) -> Any:
+    self._version = self._table.version
+    return real(self, *args)
+
+
+async def _overtakes(_real: Any, self: Committer, step: Any) -> None:
+    lease = self._lease
+    gate = lease.cut(self._state.view)
+    if step == self._send_transactions:
+        await step()
+    while lease.batches and lease.batches[0].last_op < gate and self._state.active:
+        await self._send_batch(lease.batches[0])
+    if step != self._send_transactions:
+        await step()
+    lease.gate = 0
+
+
+def _past_gate(real: Any, self: IntentSender, now: float) -> Any:
+    with mock.patch.object(self._lease, "gate", 0):
+        return real(self, now)
+
+
+def _one_log(real: Any, self: IntentRing, volume: bytes, intent: Any) -> Any:
+    for _, epoch in [key for key in self.intents if key[1] < intent.epoch]:
+        self.forget(volume, epoch, lambda _: True)
+    return real(self, volume, intent)
+
+
+async def _one_replayed(real: Any, self: LeaderTerm, sid: int, *args: Any) -> None:
+    if sid == next(iter(self.core.leases.writers), sid):
+        await real(self, sid, *args)
+
+
+def _pending_dropped(real: Any, self: View, root: bytes, seq: int) -> None:
+    real(self, root, seq)
+    items = self._overlay.items
+    for key in [key for key, (at, _) in items.items() if at > self.seq]:
+        items[key] = items[key][0], self._tree_get(key) if root in self.nodes else items[key][1]
+
+
+def _old_watch(real: Any, self: LeaseRecall, sid: int, access: Access) -> Any:
+    return real(self, sid, Access.CHECKED if access is Access.READ else access)
+
+
+_PATCHES: dict[str, list[_Patch]] = {
+    "never_flushed": [(LeaseGuard, "_unflushed", lambda *_: {})],
+    "checked_once": [(LeaseGuard, "refresh", _checked_once)],
+    "early_echo": [(WriteLease, "hurry", lambda *_: 0)],
+    "leased_everywhere": [
+        (Session, "is_current", lambda real, s, *i: bool(s._holder.subtrees.own) or real(s, *i))
+    ],
+    "never_expires": [(SubtreeLeases, "renew", lambda real, self, _: real(self, math.inf))],
+    "grant_is_no_write": [(ConflictWindow, "leased", lambda *_: None)],
+    "table_ignored": [
+        (write_lease, "is_still_free", lambda real, r, c: real(replace(r, base=c.seq), c))
+    ],
+    "readers_ignored": [_without(lambda guard, root: guard._table.writer_at(root) > 0)],
+    "own_lease_kept": [_without(lambda guard, root: root not in guard._subtrees.own)],
+    "link_moves_unseen": [(Namespace, "_promote_backlink", _promote)],
+    "orphans_drift": [(TrackedTxn, "detach", _orphans_drift)],
+    "old_coverage": [(LeaseCoverage, "roots", _old_coverage)],
+    "overtakes": [(Committer, "_after_batches", _overtakes)],
+    "intent_past_gate": [(IntentSender, "send", _past_gate)],
+    "one_log": [(IntentRing, "append", _one_log)],
+    "one_replayed": [(LeaderTerm, "_commit_intents_of", _one_replayed)],
+    "charged_twice": [(core, "settle", lambda real, effects, _: real(effects, 0))],
+    "pending_dropped": [(View, "rebase", _pending_dropped)],
+    "all_lent": [(LeaderLockTable, "locked_by_others", lambda *_: ())],
+    "lock_without_recall": [(LeaseGuard, "recall_writers", _nothing)],
+    "old_watch_passes": [
+        (LeaseRecall, "_blocker", _old_watch),
+        (LeaseRecall, "may_grant_subtree", lambda *_, **__: True),
+    ],
+}
+
+
+def _bind(function: Callable[..., Any], real: Any) -> Callable[..., Any]:
+    return lambda *args, **options: function(real, *args, **options)
+
+
+@contextlib.contextmanager
+def broken(mutant: str | None) -> Iterator[None]:
+    """Apply the mutant inside the block."""
+    with contextlib.ExitStack() as stack:
+        for owner, name, function in _PATCHES[mutant] if mutant else ():
+            replacement = _bind(function, getattr(owner, name))
+            stack.enter_context(mock.patch.object(owner, name, replacement))
+        yield

@@ -1,0 +1,186 @@
+"""Mounts that share a volume need as few round trips as a lone one, counted in simulation."""
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import LockClaim
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from tests.unit.client.support import read_file, write_file
+
+ROUND_TRIP = 0.02
+FILES = 200
+
+
+@contextlib.asynccontextmanager
+async def mounts(*modes):
+    """A cluster with a fixed round trip, and a file system for each mode."""
+    delay = (ROUND_TRIP / 2, ROUND_TRIP / 2)
+    async with (
+        make_whole_cluster(Random(1), delay=delay) as world,
+        contextlib.AsyncExitStack() as s,
+    ):
+        await world.create_volume("v")
+        found = []
+        for n, mode in enumerate(modes):
+            cluster = world.connect(f"client{n}")
+            found.append(await s.enter_async_context(world.filesystem(cluster, "v", mode=mode)))
+        yield world, *found
+
+
+async def round_trips(work):
+    began = trio.current_time()
+    await work
+    return (trio.current_time() - began) / ROUND_TRIP
+
+
+async def extract(fs, directory, name):
+    """The calls of `tar` for one file."""
+    assert await fs.find(directory, name) is None
+    attr, handle = await fs.create(directory, name, 0o600)
+    await fs.write(handle, 0, name * 100)
+    await fs.setattr(attr.ino, mtime=1)
+    await fs.setattr(attr.ino, uid=1, gid=1)
+    await fs.setattr(attr.ino, mode=0o644)
+    await fs.flush(handle)
+    await fs.release(handle)
+
+
+async def untar(fs, top, files=FILES, prefix=b"", think=0.01):
+    """Extract directories of 20 files; returns the round trips for each file."""
+    total = 0
+    for n in range(files):
+        if n % 20 == 0:
+            began = trio.current_time()
+            directory = (await fs.mkdir(top, b"%sd%d" % (prefix, n), 0o755)).ino
+            total += (trio.current_time() - began) / ROUND_TRIP
+        total += await round_trips(extract(fs, directory, b"f%d" % n))
+        await trio.sleep(think)
+    return total / files
+
+
+async def median_fsync(fs, directory, name=b"log"):
+    _, handle = await fs.create(directory, name, 0o644)
+    took = []
+    for n in range(21):
+        await fs.write(handle, n * 100, bytes(100))
+        took.append(await round_trips(fs.fsync(handle)))
+        await trio.sleep(0.05)
+    await fs.release(handle)
+    return sorted(took)[10]
+
+
+async def together(*works):
+    results = [None] * len(works)
+
+    async def run(n):
+        results[n] = await works[n]
+
+    async with trio.open_nursery() as nursery:
+        for n in range(len(works)):
+            nursery.start_soon(run, n)
+    return results
+
+
+@pytest.mark.parametrize("count", [2, 5])
+async def test_writers_in_directories_of_their_own_need_no_round_trips(count):
+    async with mounts(*["rw"] * count) as (_, *writers):
+        data = (await writers[0].mkdir(ROOT_INO, b"data", 0o755)).ino
+
+        async def work(n, fs):
+            top = (await fs.mkdir(data, b"%d" % n, 0o755)).ino
+            return await untar(fs, top), await untar(fs, top, 40, b"b"), await median_fsync(fs, top)
+
+        results = await together(*(work(n, fs) for n, fs in enumerate(writers)))
+        print(results)
+        for from_the_start, later, fsync in results:
+            assert from_the_start < 0.5
+            assert later == 0
+            assert fsync == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("in_root", [False, True])
+async def test_a_mount_that_lists_the_root_every_second_leaves_the_writer_its_lease(in_root):
+    async with mounts("rw", "ro") as (_, writer, poller), trio.open_nursery() as nursery:
+        listings = []
+
+        async def poll():
+            while True:
+                listings.append(len(await poller.list(ROOT_INO)))
+                assert await poller.find(ROOT_INO, b"healthy") is None
+                await poller.statfs()
+                await trio.sleep(1)
+
+        nursery.start_soon(poll)
+        top = ROOT_INO if in_root else (await writer.mkdir(ROOT_INO, b"top", 0o755)).ino
+        first = await untar(writer, top)
+        print(first)
+        assert first < 0.5
+        assert await untar(writer, top, 100, b"b", think=0.05) == 0
+        assert await median_fsync(writer, top) == pytest.approx(1, abs=0.1)
+        assert len(listings) > 6
+        assert listings[-1] >= (15 if in_root else 1)
+        nursery.cancel_scope.cancel()
+
+
+async def import_all(fs, directory, names):
+    for name in names:
+        assert await fs.find(directory, name + b".so") is None
+        assert await read_file(fs, (await fs.lookup(directory, name)).ino) == name
+
+
+async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_writer():
+    async with mounts("rw", "ro", "ro", "rw") as (_, writer, *readers):
+        lib = (await writer.mkdir(ROOT_INO, b"lib", 0o755)).ino
+        logs = (await writer.mkdir(ROOT_INO, b"logs", 0o755)).ino
+        names = [b"module%d" % n for n in range(20)]
+        for name in names:
+            await write_file(writer, lib, name, name)
+        await trio.sleep(2)
+
+        async def read(fs):
+            await trio.sleep(0.5)
+            await import_all(fs, lib, names)
+            await import_all(fs, lib, names)
+            return await round_trips(import_all(fs, lib, names))
+
+        writing, *reading = await together(untar(writer, logs, 400), *map(read, readers))
+        print(writing, reading)
+        assert reading == [0, 0, 0]
+        assert writing < 0.5
+        await write_file(writer, lib, names[0] + b".so", b"new")
+        for fs in readers:
+            assert await read_file(fs, (await fs.lookup(lib, names[0] + b".so")).ino) == b"new"
+
+
+async def test_databases_in_one_directory_get_leases_on_their_files():
+    async with mounts("rw", "rw") as (_, *writers):
+
+        async def transaction(fs, handle):
+            claim = LockClaim(1)
+            await fs.lock(handle, claim)
+            await fs.write(handle, 0, b"page")
+            await fs.fsync(handle)
+            await fs.unlock(handle, claim)
+
+        async def work(n, fs):
+            _, handle = await fs.create(ROOT_INO, b"db%d" % n, 0o644)
+            took = [await round_trips(transaction(fs, handle)) for _ in range(100)]
+            await fs.release(handle)
+            return sorted(took[-21:])[10]
+
+        results = await together(*(work(n, fs) for n, fs in enumerate(writers)))
+        assert results == pytest.approx([1, 1], abs=0.1)
+
+
+async def test_writers_in_one_directory():
+    async with mounts("rw", "rw") as (_, *writers):
+
+        async def work(n, fs):
+            took = [await round_trips(extract(fs, ROOT_INO, b"%d-%d" % (n, i))) for i in range(30)]
+            return sorted(took)[15]
+
+        print(await together(*(work(n, fs) for n, fs in enumerate(writers))))
