@@ -40,6 +40,8 @@ _READS = _OPENS | {
     "vol.watch",
     "vol.follow",
     "vol.tail",
+    "vol.look",
+    "vol.promised",
     "vol.lease",
     "vol.held",
     "vol.sync",

@@ -231,8 +231,6 @@ class FileSystem:
             await self.files.truncator.truncate(ino, size, check)
             if mode is uid is gid is atime is mtime is ctime is None:
                 return await self.getattr(ino)
-        if mtime is not None or mode is not None:
-            await self._commits.commit_inode(ino)
         now = self._time_ns()
 
         def change(txn: Txn) -> items.Inode:
@@ -243,7 +241,10 @@ class FileSystem:
                 privileges.drop_capabilities(txn, ino, inode)
             return inode
 
-        inode = await self.session.transact(change)
+        if mtime is not None or mode is not None:  # A later commit of older writes would undo it.
+            inode = await self._commits.commit_and_change(ino, change)
+        else:
+            inode = await self.session.transact(change)
         if mtime is not None and (file := self.files.table.files.get(ino)):
             self.files.predictor.times_set(file)
         return self.files.overlay(Attr(ino, inode))

@@ -438,6 +438,21 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Busy (a holder has not answered within a second). Older nodes reply with UnknownMethod.",
             needed=7,
         ),
+        "vol.look": RpcMethod(
+            PROGRAM,
+            (_VOLUME, _SID, ("have", COUNT), ("held", many("inodes", COUNT)), _HOPS),
+            "as `vol.tail`, followed by (ballot, (member, ...)) or None",
+            "Like a `vol.tail` that does not wait and makes a holder of `/` commit. If the reply names a ballot, the "
+            "leader has not confirmed it. The caller may then rely on the reply only if the leader and the members "
+            "whose `vol.promised` is no higher are a majority. Older nodes reply with UnknownMethod.",
+            needed=4,
+        ),
+        "vol.promised": RpcMethod(
+            PROGRAM,
+            (_VOLUME, ("leader", COUNT)),
+            "(ballot or None,)",
+            "The highest ballot that this replica has promised. None if it would not answer a `Confirm` of `leader`.",
+        ),
         "vol.held": RpcMethod(
             PROGRAM,
             (_VOLUME, _SID, ("seq", COUNT), _HOPS),

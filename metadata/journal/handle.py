@@ -27,7 +27,8 @@ from dfs.metadata.journal.messages import (
     Message,
     Ticket,
 )
-from dfs.metadata.journal.records import JournalBase, RecoveredState
+from dfs.metadata.journal.proposer import LEADING
+from dfs.metadata.journal.records import Ballot, JournalBase, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 
 About = TypeVarTuple("About")
@@ -129,6 +130,13 @@ class JournalHandle:
     def leader(self) -> int | None:
         """The node with the highest ballot seen here, which is the best guess at the leader."""
         return self.replica.leader
+
+    @property
+    def leading_ballot(self) -> Ballot | None:
+        """The ballot of this leader, if a majority of `members` that keeps it would confirm it."""
+        proposer = self.replica.proposer
+        settled = proposer.role == LEADING and proposer.quorum.asked == self.members
+        return proposer.ballot if settled else None
 
     @property
     def is_leader(self) -> bool:

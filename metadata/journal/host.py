@@ -30,7 +30,7 @@ from dfs.metadata.journal.forks import KnownForks
 from dfs.metadata.journal.handle import JournalHandle, Trimmed
 from dfs.metadata.journal.log import SEGMENT_BYTES, JournalLog
 from dfs.metadata.journal.messages import ACCEPT, FILL, PREPARE, Message, Ticket
-from dfs.metadata.journal.records import RecoveredState
+from dfs.metadata.journal.records import Ballot, RecoveredState
 from dfs.metadata.journal.replica import PaxosReplica
 from dfs.metadata.journal.retries import RetryBudget
 
@@ -91,6 +91,13 @@ class JournalHost:
         """The journal of a volume; None when this node holds no entry of it."""
         journal = self._journals.get(volume)
         return None if journal is None or journal.replica.state.blank else journal
+
+    def promised(self, volume: bytes, leader: int) -> Ballot | None:
+        """The highest ballot promised here; None if a `CONFIRM` of `leader` might be ignored."""
+        journal = self.get(volume)
+        if journal is None or not self._running or self.forks.all or self.rule_excluded(leader):
+            return None
+        return journal.replica.state.promised
 
     def volumes(self) -> list[bytes]:
         """The volumes that have a journal here. The map journal is not included."""

@@ -23,6 +23,7 @@ _OF_SESSIONS = frozenset(
         "vol.watch",
         "vol.follow",
         "vol.tail",
+        "vol.look",
         "vol.held",
         "vol.delegate",
         "vol.return",

@@ -173,6 +173,8 @@ class VolumeDispatcher:
             "vol.watch": self._watch,
             "vol.follow": self._follow,
             "vol.tail": self._tail,
+            "vol.look": self._look,
+            "vol.promised": lambda _ctx, args, _data: ((self._journals.promised(*args),), b""),
             "vol.held": self._held,
             "vol.sync": self._sync,
             "vol.delegate": self._delegate,
@@ -307,6 +309,10 @@ class VolumeDispatcher:
             return await service.tail(sid, have, waits, *rest)
 
         return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
+
+    async def _look(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        volume, own, hops = _parse(args, 3)
+        return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.look(*own))
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch. Older releases forward long watches with a short deadline."""

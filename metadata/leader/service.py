@@ -13,7 +13,7 @@ from typing import Any
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import SYSTEM_VOLUME, SessionId
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, Fenced
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.batches import Answer, CommitResults
@@ -43,6 +43,7 @@ from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.waiter import AnswerCallback
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
+from dfs.volume.leases import LeaseNeed
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
@@ -357,6 +358,17 @@ class VolumeService:
         await self._await_entries(term, sid, have, wait, mark, Access.JOURNAL)
         recall.heartbeat(sid)
         return *self._watch_reply(term, sid, have), recall.notice(sid)
+
+    async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> tuple[Any, ...]:
+        """Serve `vol.look`: an immediate `tail` whose caller confirms the ballot itself."""
+        term, journal = self.replica.current_term(), self.replica.journal
+        core, recall, ballot = term.core, term.recall, journal.leading_ballot
+        if ballot is None or sid not in core.sessions or core.holder or core.control_pending:
+            flush = (ROOT_INO, 0, LeaseNeed.FLUSH)
+            return *await self.tail(sid, have, 0.0, held, (), (flush,)), None
+        recall.heartbeat(sid)
+        term.open_orphans.report(sid, have, held, core.sessions)
+        return *self._watch_reply(term, sid, have), recall.notice(sid), (ballot, journal.members)
 
     async def _await_entries(
         self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access

@@ -95,7 +95,6 @@ async def test_writers_in_directories_of_their_own_need_no_round_trips(count):
             return await untar(fs, top), await untar(fs, top, 40, b"b"), await median_fsync(fs, top)
 
         results = await together(*(work(n, fs) for n, fs in enumerate(writers)))
-        print(results)
         for from_the_start, later, fsync in results:
             assert from_the_start < 0.5
             assert later == 0
@@ -117,7 +116,6 @@ async def test_a_mount_that_lists_the_root_every_second_leaves_the_writer_its_le
         nursery.start_soon(poll)
         top = ROOT_INO if in_root else (await writer.mkdir(ROOT_INO, b"top", 0o755)).ino
         first = await untar(writer, top)
-        print(first)
         assert first < 0.5
         assert await untar(writer, top, 100, b"b", think=0.05) == 0
         assert await median_fsync(writer, top) == pytest.approx(1, abs=0.1)
@@ -148,7 +146,6 @@ async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_write
             return await round_trips(import_all(fs, lib, names))
 
         writing, *reading = await together(untar(writer, logs, 400), *map(read, readers))
-        print(writing, reading)
         assert reading == [0, 0, 0]
         assert writing < 0.5
         await write_file(writer, lib, names[0] + b".so", b"new")
@@ -176,11 +173,18 @@ async def test_databases_in_one_directory_get_leases_on_their_files():
         assert results == pytest.approx([1, 1], abs=0.1)
 
 
-async def test_writers_in_one_directory():
+async def test_a_file_costs_ten_round_trips_when_writers_share_a_directory():
     async with mounts("rw", "rw") as (_, *writers):
 
         async def work(n, fs):
             took = [await round_trips(extract(fs, ROOT_INO, b"%d-%d" % (n, i))) for i in range(30)]
             return sorted(took)[15]
 
-        print(await together(*(work(n, fs) for n, fs in enumerate(writers))))
+        # One for the lookup, and two for each of four commits, which may queue behind the other's.
+        assert max(await together(*(work(n, fs) for n, fs in enumerate(writers)))) < 10.5
+
+
+async def test_an_absent_name_costs_one_round_trip_without_a_lease():
+    async with mounts("ro", "rw") as (_, reader, _writer):
+        await reader.find(ROOT_INO, b"absent")
+        assert await round_trips(reader.find(ROOT_INO, b"absent")) == pytest.approx(1, abs=0.1)

@@ -18,6 +18,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
+from typing import TypeVar
 
 import trio
 
@@ -50,6 +51,9 @@ APPEND_LOCK_BIT = 1 << 63  # turns an inode number into the target of the file's
 _APPEND_LOCK = RangeLock(0, END, EXCLUSIVE, (0, 1))
 
 _Result = tuple[int, bool]  # (the file's new size, whether the written range is fragmented)
+
+_Then = Callable[[Txn], None]
+T = TypeVar("T")
 
 
 class _Dropped(FsError):
@@ -127,20 +131,38 @@ class FileCommitter:
             if not self.commit_nowait(file):
                 await self.commit(file)
 
+    async def commit_and_change(self, ino: int, change: Callable[[Txn], T]) -> T:
+        """Commit the inode's writes and then `change`, in one transaction if that saves a request.
+
+        `change` may fail only if the inode is gone.
+        """
+        file, results = self._dirty.files.get(ino), []
+        if file is None or self._session.has_write_lease(ino):
+            await self.commit_inode(ino)
+        else:
+            file.end_append()
+            async with file.lock:
+                if await self.commit_locked(file, lambda txn: results.append(change(txn))):
+                    return results[-1]
+        return await self._session.transact(change)
+
     async def commit(self, file: OpenFile) -> None:
         """Commit the file's buffered writes. Raises `FsError`, but not the file's pending error."""
         async with file.lock:
             await self.commit_locked(file)
 
-    async def commit_locked(self, file: OpenFile) -> None:
-        """`commit` for a caller that holds `file.lock`."""
+    async def commit_locked(self, file: OpenFile, then: _Then | None = None) -> bool:
+        """`commit` for a caller that holds `file.lock`; returns whether it committed anything.
+
+        `then` runs at the end of the last transaction.
+        """
         if file.in_doubt is not None:
             await self._resolve_doubt(file, file.in_doubt)
         if not file.buffer:
-            return
+            return False
         if file.orphan and not file.handles:
             self._dirty.drop(file)
-            return
+            return False
         began, buffer = self._clock.monotonic(), file.buffer
         try:
             while True:
@@ -150,13 +172,13 @@ class FileCommitter:
                 segments, oldest = await self._store_chunks(file.ino, buffer)
                 try:
                     last, done = await self._commit_extents(
-                        file, buffer, segments, oldest, position
+                        file, buffer, segments, oldest, position, then
                     )
                     break
                 except Outdated as e:  # a GC cycle may have deleted the chunks
                     log.debug("storing the data of inode %x again: %s", file.ino, e)
         except _Dropped:  # the code that dropped the writes has recorded any loss
-            return
+            return False
         except FsError as e:
             if e.errno == errno.ESTALE:  # the file was deleted
                 self._dirty.drop(file)
@@ -167,6 +189,7 @@ class FileCommitter:
         self._remove_segments(file, last)
         self._finish(file, last, began, *done)
         self._dirty.recorder.data_committed(file.ino, position)
+        return True
 
     async def _store_chunks(self, ino: int, buffer: WriteBuffer) -> tuple[list[DirtySegment], int]:
         """Make the buffered data durable on the chunkservers, unless it can be stored inline.
@@ -197,6 +220,7 @@ class FileCommitter:
         segments: list[DirtySegment],
         oldest: int,
         position: int,
+        then: _Then | None,
     ) -> tuple[list[DirtySegment], _Result]:
         """Commit stored segments, in several transactions if they are too many for one.
 
@@ -216,6 +240,8 @@ class FileCommitter:
                 CommitTrace(record) if last else CommitTrace(), part, last and appends
             )
             op = self._make_operation(file, buffer, part, position, last=last)
+            if last and then is not None:
+                op = partial(_run_both, op, then)
             try:
                 done = await self._transact(file, op, oldest, attempt)
             except TooLarge:
@@ -344,6 +370,12 @@ class FileCommitter:
             bulk = isinstance(done[0].source, ChunkUpload)
             self._compactor.schedule(file, done[0].start, done[-1].end, bulk=bulk)
         self._table.remove_if_unused(file)
+
+
+def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result:
+    result = first(txn)
+    then(txn)
+    return result
 
 
 async def _wait_for_whole_append(file: OpenFile) -> None:

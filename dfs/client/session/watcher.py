@@ -22,6 +22,7 @@ from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
+from dfs.client.session.quick_look import QuickLook
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
 from dfs.client.session.state import SessionPhase, SessionState
@@ -75,6 +76,7 @@ class Watcher:
         self.follower = follower
         self._holder = holder
         self._subtrees = holder.subtrees
+        self._quick_look = QuickLook(state)
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
@@ -321,6 +323,8 @@ class Watcher:
         ask = router.ask if wait else router.ask_any  # A caller waits for a refresh: hedge it.
         shared = state.open_sessions.has_peers(state.sid)
         if (shared or state.leases.partitioned) and self._is_known("vol.tail"):
+            if not (wait or needs) and (reply := await self._quick_look.send(self._open_orphans())):
+                return reply
             if flush and all(root != ROOT_INO for root, _, _ in needs):
                 needs = (*needs, _FLUSH_WHOLE)
             waits = wait or (HOLDER_WAIT if needs != (_FLUSH_WHOLE,) else 0.0)

@@ -198,7 +198,9 @@ async def test_a_home_that_was_deposed_gives_no_permit():
 
 def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
     core, made = (
-        SimpleNamespace(holder=7, epoch=3, seq=10, control_pending=False),
+        SimpleNamespace(
+            leases=SimpleNamespace(writers={7: 3, 8: 4}), seq=10, control_pending=False
+        ),
         IntentGenerations(),
     )
     made.inherit(core)
@@ -206,8 +208,11 @@ def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
         made.permit(core, 3)
     core.seq = 11
     assert made.permit(core, 3) == 11
+    with pytest.raises(Busy, match="not committed an entry yet"):
+        made.permit(core, 4)  # The generation of another holder needs another name.
     core.seq = 12
     assert made.permit(core, 3) == 11
+    assert made.permit(core, 4) == 12
     assert made.seal(core) == 12
     core.seq = 13
     with pytest.raises(Busy, match="about to change"):

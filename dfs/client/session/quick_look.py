@@ -1,0 +1,90 @@
+"""A linearizable read of the journal in one round trip.
+
+A leader normally confirms a read with a majority, which makes two round trips in a row. Here the
+client does that itself: it asks the leader and, at the same time, enough other replicas for the
+highest ballot that they have promised. If a majority has promised nothing above the leader's
+ballot after the read began, no other leader can have committed anything before it.
+"""
+
+import logging
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.client.session.router import ATTEMPT_TIMEOUT
+from dfs.client.session.state import SessionState
+from dfs.cluster.map import METADATA
+from dfs.errors import DfsError, UnknownMethod
+
+log = logging.getLogger(__name__)
+
+GRACE = 0.05  # seconds by which the other replicas may at least be slower than the leader
+PAUSE = 2.0  # seconds without quick looks after a failure, times the failures in a row
+MAX_FAILURES = 15
+
+
+class QuickLook:
+    """Sends `vol.look` and `vol.promised` side by side."""
+
+    def __init__(self, state: SessionState) -> None:
+        self._state = state
+        self._now = state.clock.monotonic
+        self._not_before = float("-inf")
+        self._failures = 0
+        self._rotation = 0
+
+    async def send(self, held: tuple[int, ...]) -> Any:
+        """A confirmed reply as of `vol.tail`, or None if the caller must send that request.
+
+        `held` are the open orphans. Raises the errors of the leader.
+        """
+        state, router, began = self._state, self._state.router, self._now()
+        leader, replicas = router.leader, router.replicas()
+        if began < self._not_before or leader not in replicas:
+            return None
+        promises: dict[int, Any] = {}
+        arrived = trio.lowlevel.ParkingLot()
+
+        def on_reply(node: int, reply: tuple[Any, Any] | DfsError) -> None:
+            promises[node] = None if isinstance(reply, DfsError) else reply[0][0]
+            arrived.unpark_all()
+
+        current, others = state.cluster.get_map(), [node for node in replicas if node != leader]
+        asked = [others[(self._rotation + n) % len(others)] for n in range(len(replicas) // 2)]
+        try:
+            for node in asked:
+                state.cluster.rpc.request(
+                    current.address(METADATA, node),
+                    "vol.promised",
+                    (state.volume, leader),
+                    timeout=ATTEMPT_TIMEOUT,
+                    on_reply=partial(on_reply, node),
+                )
+            args = (state.volume, state.sid, state.view.seq, held)
+            *reply, claim = await router.ask_any("vol.look", args, timeout=ATTEMPT_TIMEOUT)
+        except UnknownMethod:  # COMPAT(0.2)
+            self._failures = MAX_FAILURES
+            return self._fail()
+        if claim is not None:
+            with trio.move_on_after(max(GRACE, self._now() - began)):
+                while len(promises) < len(asked):
+                    await arrived.park()
+            if reply[3] != leader or not is_confirmed(leader, claim[0], claim[1], promises):
+                return self._fail()
+            self._failures = 0
+        return reply
+
+    def _fail(self) -> Any:
+        log.debug("volume %s: the replicas did not confirm a read", self._state.volume.hex())
+        self._failures = min(self._failures + 1, MAX_FAILURES)
+        self._not_before = self._now() + PAUSE * self._failures
+        self._rotation += 1
+
+
+def is_confirmed(
+    leader: int, ballot: Any, members: tuple[int, ...], promises: dict[int, Any]
+) -> bool:
+    """Whether the leader and the replicas that promised no higher ballot are a majority."""
+    loyal = {node for node, seen in promises.items() if seen is not None and seen <= ballot}
+    return len({leader, *loyal}.intersection(members)) > len(members) // 2
