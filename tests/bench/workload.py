@@ -2,10 +2,12 @@
 """Fixed file-system workloads: one JSON line per workload on stdout.
 
     workload.py MOUNT_DIR [--only a,b] [--skip a,b] [--peer NAME] [--run N]
-                [--remount CMD] [--pids CMD] [--scratch DIR] [--fast]
+                [--remount CMD] [--pids CMD] [--scratch DIR] [--scale X]
 
 Pure standard library (Python 3.11).  Names and definitions are STABLE: change
 a definition only together with its name, or old numbers stop comparing.
+--scale multiplies the sizes, file counts and durations in the definitions, except
+for those of readdir_1k and mdtest.  Compare only results of the same scale.
 
 One file of standard library only, long on purpose: it is copied beside any file system
 that one wants to compare.
@@ -90,6 +92,10 @@ def res(n, dt, unit, xs=None, **more):
     return lat(xs, **d) if xs is not None else d
 
 
+def scaled(n):
+    return max(1, round(n * A.scale))
+
+
 def p(*a):
     return os.path.join(A.dir, *a)
 
@@ -135,7 +141,7 @@ def seq_write():
     t = pc()
     fd = os.open(p("seq"), os.O_CREAT | os.O_WRONLY | os.O_TRUNC, 0o644)
     gen = 0.0
-    for i in range(SEQ_MIB):
+    for i in range(scaled(SEQ_MIB)):
         g = pc()
         b = mib_block(i)
         gen += pc() - g
@@ -146,7 +152,7 @@ def seq_write():
     os.fsync(fd)
     os.close(fd)
     e = pc()
-    return res(SEQ_MIB, e - t - gen, "MiB/s", fsync_s=round(e - tw, 3), gen_s=round(gen, 3))
+    return res(scaled(SEQ_MIB), e - t - gen, "MiB/s", fsync_s=round(e - tw, 3), gen_s=round(gen, 3))
 
 
 def _seq_read(check=True):
@@ -165,7 +171,7 @@ def _seq_read(check=True):
     os.close(fd)
     e = pc() - t
     r = res(n / MIB, e, "MiB/s")
-    if bad or n != SEQ_MIB * MIB:
+    if bad or n != scaled(SEQ_MIB) * MIB:
         r["corrupt"] = [bad, n]
     return r
 
@@ -195,7 +201,7 @@ def rand_read_4k():
     fd = os.open(p("seq"), os.O_RDONLY)
     xs = []
     t0 = pc()
-    end = t0 + 5
+    end = t0 + 5 * A.scale
     while True:
         off = rnd.randrange(nblk) * 4096
         t = pc()
@@ -216,7 +222,7 @@ def rand_write_4k():
     fd = os.open(p("seq"), os.O_WRONLY)
     xs = []
     t0 = pc()
-    end = t0 + 5
+    end = t0 + 5 * A.scale
     while True:
         off = rnd.randrange(nblk) * 4096
         t = pc()
@@ -243,7 +249,7 @@ def fsync_append():
         os.fdatasync(fd)
         e = pc()
         xs.append(e - t)
-        if e - t0 > 5:
+        if e - t0 > 5 * A.scale:
             break
     os.close(fd)
     return res(len(xs), e - t0, "ops/s", xs)
@@ -272,7 +278,7 @@ def _create(d, n, sync, cap=CAP):
 
 def small_create():
     """Create + write 4 KiB + close, 2000 files in one directory, 1 process."""
-    xs, dt = _create(p("small"), NSMALL, False)
+    xs, dt = _create(p("small"), scaled(NSMALL), False)
     return res(len(xs), dt, "files/s", xs)
 
 
@@ -289,7 +295,7 @@ def small_create_4p():
             n = 0
             try:
                 data = os.urandom(4096)
-                for i in range(NSMALL // 4):
+                for i in range(scaled(NSMALL // 4)):
                     put(f"{d}/p{k}f{i:05d}", data)
                     n += 1
                     if pc() - t0 > CAP:
@@ -308,7 +314,7 @@ def small_create_4p():
 
 def small_create_fsync():
     """Create + write 4 KiB + fsync + close, 2000 files, 1 process."""
-    xs, dt = _create(p("smallf"), NSMALL, True)
+    xs, dt = _create(p("smallf"), scaled(NSMALL), True)
     return res(len(xs), dt, "files/s", xs)
 
 
@@ -499,7 +505,7 @@ def git():
     o["init"] = run(["git", "init", "-q", repo], env=env)
     rnd = random.Random(3)
     t = pc()
-    for i in range(2000):
+    for i in range(scaled(2000)):
         d = f"{repo}/m{i % 40:02d}"
         if i < 40:
             os.mkdir(d)
@@ -517,20 +523,20 @@ def git():
     tot = o["add"] + o["commit"] + o["status"] + o["clone"]
     n = sum(len(f) for d, s, f in os.walk(p("clone")) if ".git" not in d)
     r = {"rate": round(tot, 2), "unit": "s", "phases": {k: round(v, 2) for k, v in o.items()}}
-    if n != 2000:
+    if n != scaled(2000):
         r["corrupt"] = n
     return r
 
 
 def _tar():
     """3000 files, 60 dirs, 0.5-16 KiB, the same bytes at every run."""
-    path = os.path.join(A.scratch, "wl-3000.tar")
+    path = os.path.join(A.scratch, f"wl-{scaled(3000)}.tar")
     if not os.path.exists(path):
         rnd = random.Random(4)
         with tarfile.open(path + ".t", "w") as tf:
             import io
 
-            for i in range(3000):
+            for i in range(scaled(3000)):
                 b = rnd.randbytes(rnd.choice([512, 1024, 2048, 4096, 8192, 16384]))
                 ti = tarfile.TarInfo(f"src/d{i % 60:02d}/f{i:04d}")
                 ti.size, ti.mode, ti.mtime = len(b), 0o644, 1700000000
@@ -544,7 +550,7 @@ def untar():
     a = _tar()
     os.mkdir(p("tree"))
     dt = run(["tar", "-xf", a, "-C", p("tree")], timeout=110)
-    return res(3000, dt, "files/s")
+    return res(scaled(3000), dt, "files/s")
 
 
 def cp_r():
@@ -552,8 +558,8 @@ def cp_r():
     drop_caches()
     dt = run(["cp", "-r", p("tree"), p("tree2")], timeout=110)
     n = sum(len(f) for _, _, f in os.walk(p("tree2")))
-    r = res(3000, dt, "files/s")
-    if n != 3000:
+    r = res(scaled(3000), dt, "files/s")
+    if n != scaled(3000):
         r["corrupt"] = n
     return r
 
@@ -561,7 +567,7 @@ def cp_r():
 def rm_rf():
     """rm -rf of the copy."""
     dt = run(["rm", "-rf", p("tree2")], timeout=110)
-    return res(3000, dt, "files/s")
+    return res(scaled(3000), dt, "files/s")
 
 
 def _sqlite(mode):
@@ -573,12 +579,12 @@ def _sqlite(mode):
     xs = []
     v = "x" * 100
     t0 = pc()
-    for i in range(2000):
+    for i in range(scaled(2000)):
         t = pc()
         c.execute("INSERT INTO t(v) VALUES(?)", (v,))
         e = pc()
         xs.append(e - t)
-        if e - t0 > CAP / 2:
+        if e - t0 > CAP / 2 * A.scale:
             break
     dt = pc() - t0
     n = c.execute("SELECT count(*) FROM t").fetchone()[0]
@@ -625,9 +631,9 @@ def pgbench():
             if subprocess.run([f"{b}/pg_isready", *c], stdout=subprocess.DEVNULL).returncode == 0:
                 break
             time.sleep(0.5)
-        load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", "10", "postgres"], timeout=170)
+        load = run([f"{b}/pgbench", *c, "-i", "-q", "-s", str(scaled(10)), "postgres"], timeout=170)
         o = subprocess.run(
-            [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "-T", "20", "postgres"],
+            [f"{b}/pgbench", *c, "-c", "4", "-j", "2", "-T", str(scaled(20)), "postgres"],
             capture_output=True,
             text=True,
             timeout=120,
@@ -826,6 +832,7 @@ def main():
     ap.add_argument(
         "--scratch", default="/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir()
     )
+    ap.add_argument("--scale", type=float, default=1.0, help="factor for sizes and durations")
     ap.add_argument("--keep", action="store_true", help="leave the files there at the end")
     ap.add_argument("--list", action="store_true")
     A = ap.parse_args()
