@@ -22,7 +22,11 @@ RESULT = r"\| readdir_1k \|.*\d"
     ("command", "result"),
     [
         ("kv.py --seconds 0.5 --depths 1 --no-kill", r"\| get \|.*\d"),
-        (f"second_mount.py {ONE}", RESULT),
+        (
+            "rivals.py --systems dfs --scale 0.1 --only readdir_1k,create_own_2m,read_once_4m",
+            rf"(?s){RESULT}.*\| create_own_2m \|.*\| read_once_4m \|.*\d",
+        ),
+        ("volumes.py 3 --seconds 1", r"synced write.*\d"),
         (f"compare.py {ONE}", RESULT),
         (f"transports.py {ONE}", RESULT),
         (f"versions.py . {ONE}", RESULT),
