@@ -8,6 +8,18 @@ from dfs.fuse.transport import FuseTransport
 SESSION = (
     MetricSpec("commits", COUNTER, "mount_commits", "Commit requests that changed the volume"),
     MetricSpec(
+        "transactions",
+        COUNTER,
+        "mount_transactions",
+        "Operations sent to the leader for validation, because no write lease covered them",
+    ),
+    MetricSpec(
+        "subtree_leases",
+        GAUGE,
+        "mount_subtree_leases",
+        "Read and write leases that this mount holds on subtrees",
+    ),
+    MetricSpec(
         "conflicts",
         COUNTER,
         "mount_conflicts",
@@ -44,7 +56,11 @@ def measure(
         page.counter("fuse_requests", "FUSE requests received from the kernel", count, kind=kind)
     session = fs.session.statistics()
     delegated = session["delegation"] > 0
-    page.gauge("mount_delegated", "1 if this mount holds the volume's write lease", delegated)
+    page.gauge(
+        "mount_delegated",
+        "1 if this mount holds a write lease, on the volume or on a subtree",
+        delegated,
+    )
     page.table(SESSION, session)
     page.table(FILES, fs.files.statistics())
     page.table(NOTICES, cache.invalidator.statistics())
