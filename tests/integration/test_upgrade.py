@@ -15,31 +15,12 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import LocalCluster, wait_gone, wait_until
+from localcluster import wait_gone, wait_until
+from versions import ROOT, Versions
 
 from dfs.admin.mounts import servers_of
 
-ROOT = Path(__file__).resolve().parents[2]
 pytestmark = pytest.mark.mount
-
-
-class Versions(LocalCluster):
-    """A cluster whose commands, and the processes they start, are of the version in `tree`."""
-
-    tree = ROOT
-
-    def dfs(self, *args, **kw):
-        self.env["PYTHONPATH"] = str(self.tree)
-        return super().dfs(*args, cwd=self.tree, **kw)
-
-    def exchange(self, node, tree):
-        """Stop a node with the version that runs and start it with another."""
-        self.down(node)
-        self.tree = tree
-        self.up(node)
-        for role in self.roles:
-            environment = Path(f"/proc/{self.pid(node, role)}/environ").read_bytes()
-            assert f"PYTHONPATH={tree}".encode() in environment.split(b"\0")
 
 
 class Diary(threading.Thread):

@@ -1,0 +1,115 @@
+"""Real mounts whose leases a test observes through their metrics, and ways to acquire leases.
+
+A test cannot request a lease. It can only behave like a program that deserves one, until the
+metrics show the lease.
+"""
+
+import json
+import os
+import re
+import time
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor, wait
+
+from localcluster import free_ports
+
+from dfs.client.session.lease_planner import READ_AFTER
+from dfs.client.session.write_lease import LEASE_SECONDS
+
+PATIENCE = 90  # seconds; a contended directory is not requested for up to a minute
+PROMPT = LEASE_SECONDS - 2  # An operation that takes longer has waited for a lease to expire.
+SAMPLE = re.compile(r'^dfs_(?:mount_|fuse_requests_total\{kind=")(\w+)\S* (\S+)', re.MULTILINE)
+
+
+class MeteredMount:
+    """A mount that serves metrics. `mount / name` is a path in it."""
+
+    def __init__(self, cluster, volume, where, *options):
+        self.cluster = cluster
+        self._port = free_ports(1)
+        self._pid_file = where.with_suffix(".pid")
+        self.path = cluster.mount(
+            volume, where, f"--metrics={self._port}", f"--pid-file={self._pid_file}", *options
+        )
+
+    def __truediv__(self, name):
+        return self.path / name
+
+    @property
+    def pid(self):
+        """The mount process, or its supervisor."""
+        return int(self._pid_file.read_text())
+
+    def metric(self, name):
+        """The value of `dfs_mount_NAME`, or the count of FUSE requests of the kind NAME."""
+        with urllib.request.urlopen(f"http://127.0.0.1:{self._port}/metrics") as reply:
+            return int(float(dict(SAMPLE.findall(reply.read().decode()))[name]))
+
+    def writes_locally(self, directory):
+        """Change the directory and undo it; returns whether a subtree lease covered both steps."""
+        before = self.metric("transactions_total")
+        (self / directory / "probe").mkdir()
+        (self / directory / "probe").rmdir()
+        return self.metric("subtree_leases") > 0 and self.metric("transactions_total") == before
+
+    def umount(self):
+        if self.path in self.cluster.mounts:
+            self.cluster.umount(self.path)
+            self.cluster.mounts.remove(self.path)
+
+
+def acquire_write_leases(*places):
+    """Work in each (mount, directory) in turn, until write leases on subtrees cover them all.
+
+    At least two mounts must take part, because a lone writer gets the lease on the whole volume.
+    """
+    give_up = time.monotonic() + PATIENCE
+    while not all(found := [mount.writes_locally(directory) for mount, directory in places]):
+        assert time.monotonic() < give_up, f"write leases on {[d for _, d in places]}: {found}"
+        time.sleep(0.02)
+
+
+def acquire_read_lease(mount, file):
+    """Open the file again and again, until the mount's only lease is a read lease."""
+    give_up = time.monotonic() + PATIENCE
+    while True:
+        for _ in range(READ_AFTER):
+            (mount / file).read_bytes()
+        if (mount.metric("subtree_leases"), mount.metric("delegated")) == (1, 0):
+            return
+        assert time.monotonic() < give_up, f"no read lease on {file}"
+        time.sleep(0.02)
+
+
+def promptly(*calls):
+    """Run the calls at the same time, and fail if one of them waits for a lease to expire."""
+    with ThreadPoolExecutor(len(calls)) as pool:
+        futures = [pool.submit(call) for call in calls]
+        _, late = wait(futures, PROMPT)
+    assert not late, f"calls {[futures.index(each) for each in late]} took over {PROMPT} s"
+    return [future.result() for future in futures]
+
+
+def revocations(cluster):
+    """How often a leader has closed the session of a holder that did not return its lease."""
+    return "".join(map(cluster.log, cluster.nodes)).count("did not return its")
+
+
+def write_synced(path, data):
+    with open(path, "wb", buffering=0) as file:
+        file.write(data)
+        os.fsync(file.fileno())
+
+
+def tree(top):
+    """Relative path -> content, or None for a directory."""
+    found = top.rglob("*")
+    return {str(p.relative_to(top)): None if p.is_dir() else p.read_bytes() for p in found}
+
+
+def assert_sound(cluster, volume, top):
+    """`dfs fsck`, which compares the usage with a recount, agrees with the tree at `top`."""
+    sizes = {p.stat().st_ino: p.stat().st_size if p.is_file() else 0 for p in top.rglob("*")}
+    report = json.loads(cluster.dfs("fsck", "--json", volume).stdout)
+    assert report["ok"], report
+    assert (report["inodes"], report["bytes"]) == (len(sizes) + 1, sum(sizes.values()))

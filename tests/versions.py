@@ -1,0 +1,26 @@
+"""A local cluster in which nodes and mounts of different releases run side by side."""
+
+from pathlib import Path
+
+from localcluster import LocalCluster
+
+ROOT = Path(__file__).resolve().parents[1]
+
+
+class Versions(LocalCluster):
+    """A cluster whose commands, and the processes they start, are of the version in `tree`."""
+
+    tree = ROOT
+
+    def dfs(self, *args, **kw):
+        self.env["PYTHONPATH"] = str(self.tree)
+        return super().dfs(*args, cwd=self.tree, **kw)
+
+    def exchange(self, node, tree):
+        """Stop a node with the version that runs and start it with another."""
+        self.down(node)
+        self.tree = tree
+        self.up(node)
+        for role in self.roles:
+            environment = Path(f"/proc/{self.pid(node, role)}/environ").read_bytes()
+            assert f"PYTHONPATH={tree}".encode() in environment.split(b"\0")
