@@ -145,7 +145,7 @@ class FileLocks:
         return None
 
     def _commit_nowait(self, handle: FileHandle, target: LockTarget, owner: int) -> bool:
-        """Fast path of `_commit`. A local commit suffices: other clients must recall the lease."""
+        """Fast path of `_commit`. A local commit suffices; see `LockClient`."""
         handle.end_append()
         file, commits = handle.file, self._files.commits
         if not file.buffer.size and commits.commit_nowait(file):  # nothing to commit or to report

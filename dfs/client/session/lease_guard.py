@@ -150,11 +150,6 @@ class LeaseGuard:
         if later := {r: ino for r, ino in later.items() if r not in first and r != ROOT_INO}:
             await self._flush(later, need)
 
-    async def flush_writers(self, inos: Collection[Ino]) -> None:
-        """Wait until the view has what other sessions have changed in these inodes so far."""
-        if found := await self._find_writers(inos):
-            await self._flush(found, LeaseNeed.FLUSH)
-
     async def _find_writers(self, inos: Collection[Ino]) -> dict[Ino, Ino]:
         table, state = self._table, self._state
         if not state.active:

@@ -7,7 +7,8 @@ One numbered `vol.lock` request is in flight at a time, and it carries all that 
 reply is final, as that of a commit is. A second task polls for the grants of blocked requests.
 
 A grant is returned only when the view contains all earlier commits. An unlock does not wait,
-because `dfs.client.data.filelocks` has already committed the writes made under the lock.
+because `dfs.client.data.filelocks` has already committed the writes made under the lock. Under
+subtree leases that commit may be local, so the request task first waits for the journal.
 """
 
 import errno
@@ -18,6 +19,7 @@ from enum import Enum, auto
 
 import trio
 
+from dfs.client.session.committer import Committer
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_guard import LeaseGuard
@@ -72,13 +74,19 @@ class LockClient:
     """
 
     def __init__(
-        self, state: SessionState, follower: JournalFollower, holder: LeaseHolder, guard: LeaseGuard
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        holder: LeaseHolder,
+        guard: LeaseGuard,
+        committer: Committer,
     ) -> None:
         self.lost = LockTable()
         self._state = state
         self._follower = follower
         self._holder = holder
         self._guard = guard
+        self._committer = committer
         self._clock = state.clock
         self._local = LocalLocks()  # its table holds all granted locks, in every mode
         self._mode = LockMode.LOCAL if state.exclusive else LockMode.REMOTE
@@ -293,12 +301,15 @@ class LockClient:
         table_id = self._leader_table_id if is_report else 0
         generation, give_up, attempt = state.generation, self._clock.monotonic() + state.deadline, 0
         wanted = {item[2] for item in items if item[0] in GRANTING}
+        may_release = is_report or self._local.table or any(item[0] == FREE for item in items)
         while state.is_current(generation):
             try:
+                if may_release and state.lease.partial:
+                    await self._committer.commit_pending()
                 if wanted:  # The holder of a write lease may have granted locks that only it knows.
                     await self._guard.recall_writers(wanted)
-                    if not state.is_current(generation):
-                        return
+                if not state.is_current(generation):
+                    return
                 args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
                 roots = frozenset(
                     r for r, own in self._holder.subtrees.own.items() if own.row.write
@@ -442,9 +453,6 @@ class LockClient:
             await state.router.back_off(8)
         if not decided or not await self._catch_up(seq, received, generation):
             return
-        # The previous owner's writes may be pending under a lease that it got during the wait.
-        if inos := {self._blocked[t].request[2] for t, _ in decided if t in self._blocked}:
-            await self._guard.flush_writers(inos)
         if reports != self._reports_sent or self._report is not LockReport.CURRENT:
             return  # A report omits these grants, and the leader releases what a report omits.
         for ticket, granted in decided:

@@ -84,8 +84,8 @@ class Session(OldSessionNames):
         self._holder = LeaseHolder(state, self._follower, delegate=delegate)
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
-        self.locks = LockClient(state, self._follower, self._holder, self._guard)
         self._committer = Committer(state, self._follower, self._holder)
+        self.locks = LockClient(state, self._follower, self._holder, self._guard, self._committer)
         self._flush_responder = FlushResponder(state, self._committer)
         self.cluster = cluster
         self.volume = volume

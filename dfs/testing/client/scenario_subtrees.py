@@ -9,7 +9,7 @@ and restore points are made. Besides the checks of `lease_audit`:
     S2  An open sees every version that was closed before it, and a stat those of 1.5 s before.
     S3  The journal has a prefix of each session's operations, with all that were synced.
     S4  A restore point contains everything that was synced before it.
-    S5  A lock has one owner, which sees what the previous owner wrote.
+    S5  A lock has one owner, which sees what the previous owner had closed, in any file.
     S6  Without faults, no operation fails or waits for a timeout.
 
 An operation counts for S1, S2 and S5 if it was synced, or if its session was never lost.
@@ -20,6 +20,7 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 from unittest import mock
@@ -39,7 +40,8 @@ from dfs.testing.client.lease_audit import JournalAudit
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from dfs.volume import entries
+from dfs.volume import entries, items
+from dfs.volume.view import Txn
 
 __all__ = ["MUTANTS", "NAME", "run", "trace"]
 
@@ -75,6 +77,7 @@ class _File:
     attempts: int = 0
     versions: dict[int, _Done] = field(default_factory=dict)
     owner: int = 0  # the session that has the lock
+    unlocked: tuple[int, float] = (0, 0.0)  # the writer that had it last, and until when
 
     def missed(self, version: int, before: float) -> list[_Done]:
         return [done for n, done in self.versions.items() if n > version and done.at < before]
@@ -257,10 +260,17 @@ class _Client:
                 self._saw(
                     "S5: a lock's owner read an old version", file.missed(version, began), sid
                 )
+                other, until = self.run.files[file.unlocked[0]], file.unlocked[1]
+                version = await fs.session.read(partial(_version_in_view, other.ino))
+                self._saw(
+                    "S5: a lock's owner lacks another file", other.missed(version, until), sid
+                )
                 await trio.sleep(self._random.choice((0, 0.02, 0.3)))
+                if self._random.random() < 0.5:
+                    await self._write(home)
                 await self._store(file, handle, sid)
             finally:
-                file.owner = 0
+                file.owner, file.unlocked = 0, (self.number, trio.current_time())
         finally:
             await fs.release(handle)
 
@@ -348,6 +358,11 @@ class _Client:
 _Step = Callable[[_Client, int], Awaitable[None]]
 
 
+def _version_in_view(ino: int, txn: Txn) -> int:
+    """The version that the kernel could have cached; reading it through `txn` would refresh it."""
+    return items.Inode.decode(txn.view.get(items.inode_key(ino)) or b"").size - 8
+
+
 def act_as_older_release(session: Session) -> None:
     """Make an open session disregard subtree leases, as a client of release 0.2 does."""
     state = session._state
@@ -430,9 +445,22 @@ async def _faults(run: _Run) -> None:
             machine.crash()
             await trio.sleep(random.uniform(0.1, 3))
             await machine.start()
-        elif kind < 0.6 and not client.finished.is_set():
+        elif kind < 0.4:  # The client may go on asking a leader that has been deposed.
+            await _strand(run, client)
+        elif kind < 0.65 and not client.finished.is_set():
             client.process.cancel()
         else:
             world.network.isolate(client.name)
             await trio.sleep(random.choice((0.3, 2, 2, 4, 18)))
             world.network.heal()
+
+
+async def _strand(run: _Run, client: _Client) -> None:
+    world = run.world
+    leader = f"m{client.fs.session._state.router.leader}" if hasattr(client, "fs") else ""
+    for other in (*(m.names()[0] for m in world.machines), *(c.name for c in run.clients)):
+        if other not in (leader, client.name):
+            world.network.block(leader, other)
+            world.network.block(other, leader)
+    await trio.sleep(world.random.uniform(2, 5))
+    world.network.heal()

@@ -8,6 +8,7 @@ from typing import Any
 from unittest import mock
 
 from dfs.client.posix.namespace import Namespace
+from dfs.client.session import quick_look
 from dfs.client.session.committer import Committer
 from dfs.client.session.intents import IntentSender
 from dfs.client.session.lease_guard import LeaseGuard
@@ -21,6 +22,7 @@ from dfs.metadata.leader.recall import Access, LeaseRecall
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.coverage import LeaseCoverage
+from dfs.volume.leases import LeaseNeed
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import View
 
@@ -45,6 +47,8 @@ MUTANTS = {
     "pending_dropped": "a checkpoint drops the pending items from a holder's view",
     "all_lent": "a holder is lent the locks of files that other sessions have locked",
     "lock_without_recall": "a lock request does not recall the write lease on its file",
+    "unlock_overtakes": "an unlock reaches the leader before the pending operations do",
+    "look_unconfirmed": "a client accepts the reply of a leader that no majority confirms",
     "old_watch_passes": "the watch of an older client passes subtree leases",
 }
 
@@ -58,7 +62,8 @@ async def _nothing(*_args: Any) -> None:
 
 async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -> None:
     self._subtrees.note_demand(inos, wrote=False)
-    await (self.flush_writers(inos) if await self._find_writers(inos) else refresh())
+    found = await self._find_writers(inos)
+    await (self._flush(found, LeaseNeed.FLUSH) if found else refresh())
 
 
 def _without(keep: Callable[[LeaseGuard, int], bool]) -> _Patch:
@@ -147,6 +152,8 @@ _PATCHES: dict[str, list[_Patch]] = {
     "pending_dropped": [(View, "rebase", _pending_dropped)],
     "all_lent": [(LeaderLockTable, "locked_by_others", lambda *_: ())],
     "lock_without_recall": [(LeaseGuard, "recall_writers", _nothing)],
+    "unlock_overtakes": [(Committer, "commit_pending", _nothing)],
+    "look_unconfirmed": [(quick_look, "is_confirmed", lambda *_: True)],
     "old_watch_passes": [
         (LeaseRecall, "_blocker", _old_watch),
         (LeaseRecall, "may_grant_subtree", lambda *_, **__: True),
