@@ -661,7 +661,8 @@ class FileSystem:
     async def copy(self, source: int, start: int, handle: int, at: int, length: int) -> int:
         """Copy a range between open files, or within one, and return the number of bytes copied.
 
-        No data moves: both ranges then share the same chunks. Raises EINVAL if the ranges overlap.
+        Both ranges then share the same chunks, unless that would end a lease for a small copy.
+        Raises EINVAL if the ranges overlap.
         """
         h = self.handles.file(source)
         if not h.readable:
@@ -669,6 +670,10 @@ class FileSystem:
         if h.locks_lost:
             self.locks.check(h)
         file, check = self._file_to_change(handle)
+        if (
+            few := await self.ranges.cheaper_to_rewrite(h.file, start, file, at, length)
+        ) is not None:
+            return few and await self.write(handle, at, await self.read(source, start, few))
         return await self.ranges.copy(h.file, start, file, at, length, check)
 
     async def find_data(self, handle: int, start: int) -> int:

@@ -83,6 +83,7 @@ class LeaseTable:
                 self._remove(ended)
         elif kind == entries.CONFIG:
             self.supported = False
+            self.granted_at = self.write_granted_at = seq  # Earlier requests checked other members.
 
     def lease_whole_volume(self, seq: int, holder: SessionId) -> None:
         """Replace all rows by the write lease on `/`, or by nothing if `holder` is 0."""
@@ -97,7 +98,7 @@ class LeaseTable:
             self._remove([row for row in self.of(sid) if row.root in roots])
             return
         self._remove(self.of(closed))
-        self.supported = True
+        self.supported |= step != LeaseStep.INHERIT
         for root in roots:
             self._add(seq, Lease(sid, root, step != LeaseStep.READ, self.epoch), self.epoch)
 

@@ -44,6 +44,18 @@ class LocalTxn(Txn):
             found.append((DELETE, key) if value is None else (PUT, key, value))
         return found
 
+    def usage_of_inodes(self) -> tuple[int, int]:
+        """The (bytes, inodes) that the changed INODE items add to the view's. Raises `Missing`."""
+        size = count = 0
+        for key, after in self.changes.items():
+            if key[8] == items.INODE:
+                for sign, value in ((1, after), (-1, self.view.get(key))):
+                    if value is not None:
+                        inode = items.Inode.decode(value)
+                        size += sign * inode.size if inode.kind == items.REG else 0
+                        count += sign
+        return size, count
+
     def reads(self, group: bytes) -> None:
         """Do nothing, because reads are not validated."""
 

@@ -98,6 +98,8 @@ def plan(core: CoreView, request: Request) -> ControlPlan | None:
             return None
         return ControlPlan(number, entries.MARK, ((), number))
     if isinstance(request, Configure):
+        if core.leases.partitioned and not request.keeps_leases:  # COMPAT(0.2)
+            return ControlPlan(lease_busy(next(iter(core.leases.by_session))))
         return ControlPlan((), entries.CONFIG, (request.version, request.members))
     raise TypeError(f"unknown request {type(request).__name__}")
 

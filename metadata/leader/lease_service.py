@@ -1,6 +1,5 @@
 """The leader's implementation of the requests that grant and return leases."""
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 from dfs.base.clock import Clock
@@ -16,17 +15,13 @@ from dfs.volume.leases import LeaseStep
 
 UNSUPPORTED = 10.0  # seconds until a client asks again, if a replica runs an older release
 
-# Whether all these nodes know subtree leases, so that each of them could become the leader.
-SupportCheck = Callable[[tuple[int, ...]], Awaitable[bool]]
-
 
 class LeaseService:
     """The lease requests of one volume at its leader. It raises the errors of `VolumeService`."""
 
-    def __init__(self, replica: VolumeReplica, clock: Clock, supported_by: SupportCheck) -> None:
+    def __init__(self, replica: VolumeReplica, clock: Clock) -> None:
         self._replica = replica
         self._clock = clock
-        self._supported_by = supported_by
 
     async def grant_volume(self, sid: SessionId) -> tuple[Any, ...]:
         """Serve `vol.delegate`: grant the write lease on `/` if no other session is active."""
@@ -85,8 +80,8 @@ class LeaseService:
         """Try to grant the lease; returns the seconds for which the client should not ask again."""
         if request.write:
             _require_writer(term, request.sid)
-        members = self._replica.journal.members
-        if not (term.core.leases.supported or await self._supported_by(members)):
+        members, support = self._replica.journal.members, self._replica.support
+        if not (term.core.leases.supported or await support.know_subtree_leases(members)):
             return UNSUPPORTED
         if term.ended or not term.recall.may_grant_subtree(
             request.sid, request.root, write=request.write

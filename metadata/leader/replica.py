@@ -17,6 +17,7 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.replay import Seal
 from dfs.metadata.leader.requests import Configure
+from dfs.metadata.leader.support import ReplicaSupport
 from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.waiter import AnswerWaiter
@@ -55,6 +56,7 @@ class VolumeReplica:
         seal: Seal,
         quorum: Latency,
         on_term_began: Callable[[], None],
+        support: ReplicaSupport,
     ) -> None:
         """Subscribe to the journal. `number` is this node's; for `quorum` see `LeaderTerm`.
 
@@ -63,6 +65,7 @@ class VolumeReplica:
         self.volume = volume
         self.journal = journal
         self.number = number
+        self.support = support
         self.term: LeaderTerm | None = None
         self.take_overs = 0
         self.tail = JournalTail()  # of this term
@@ -301,6 +304,10 @@ class VolumeReplica:
             return
         self._configuring = True
         try:
-            await term.execute(Configure(journal.config_version + 1, members))
+            added = tuple(member for member in members if member not in journal.members)
+            keeps = term.core.leases.partitioned and await self.support.know_subtree_leases(added)
+            if term.ended:
+                raise OwnershipLost(f"volume {self.volume.hex()} has another leader")
+            await term.execute(Configure(journal.config_version + 1, members, keeps))
         finally:
             self._configuring = False

@@ -147,6 +147,7 @@ class Configure(Request):
 
     version: int  # must follow the current one
     members: tuple[int, ...]
+    keeps_leases: bool = False  # all new members know subtree leases; otherwise those must end
 
 
 @dataclass(slots=True, eq=False)

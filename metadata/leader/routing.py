@@ -575,12 +575,18 @@ class VolumeDispatcher:
             clock, nursery = self._env.clock, self._nursery
             tick_soon = partial(self._ticks.visit_soon, volume)
             replica = VolumeReplica(
-                volume, journal, self._number, clock, nursery, self._seal, self.quorum, tick_soon
+                volume,
+                journal,
+                self._number,
+                clock,
+                nursery,
+                self._seal,
+                self.quorum,
+                tick_soon,
+                self._support,
             )
             checkpoints = Checkpointer(replica, clock, nursery, self._builder)
-            service = VolumeService(
-                replica, checkpoints, clock, nursery, self._support.all_know_subtree_leases
-            )
+            service = VolumeService(replica, checkpoints, clock, nursery)
             self._services[volume] = service
             self._routes[volume] = _Route()
         return service

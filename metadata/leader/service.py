@@ -20,7 +20,7 @@ from dfs.metadata.leader.batches import Answer, CommitResults
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.exclusion import Excluded, in_use
-from dfs.metadata.leader.lease_service import LeaseService, SupportCheck
+from dfs.metadata.leader.lease_service import LeaseService
 from dfs.metadata.leader.lock_service import LockService
 from dfs.metadata.leader.recall import RECALL_WAIT, Access, Need
 from dfs.metadata.leader.replica import VolumeReplica
@@ -49,7 +49,7 @@ from dfs.volume.validation import validate
 log = logging.getLogger(__name__)
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
-PACE = 0.1  # seconds for which entries accumulate for a passive watch while write leases exist
+PACE = 0.25  # seconds for which entries accumulate for a passive watch while write leases exist
 BEHIND = 8  # entries that a session may lack and still be paced
 LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
@@ -66,12 +66,7 @@ class VolumeService:
     """
 
     def __init__(
-        self,
-        replica: VolumeReplica,
-        checkpoints: Checkpointer,
-        clock: Clock,
-        nursery: trio.Nursery,
-        supported_by: SupportCheck,
+        self, replica: VolumeReplica, checkpoints: Checkpointer, clock: Clock, nursery: trio.Nursery
     ) -> None:
         self.replica = replica
         self._checkpoints = checkpoints
@@ -81,7 +76,7 @@ class VolumeService:
         self._holder_has: dict[SessionId, int] = {}  # the last entry that a lease holder has
         self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
         self._reported = trio.Event()  # set when a session completes a flush
-        self.leases = LeaseService(replica, clock, supported_by)
+        self.leases = LeaseService(replica, clock)
         self.locks = LockService(replica, clock, self._close_for)
         # A resent open that arrives after the close would create a session without a client.
         self._closed_nonces: deque[bytes] = deque(maxlen=CLOSED_NONCES)

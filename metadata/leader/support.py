@@ -22,7 +22,7 @@ class ReplicaSupport:
         self._get_map = get_map
         self._known = {number}
 
-    async def all_know_subtree_leases(self, members: tuple[int, ...]) -> bool:
+    async def know_subtree_leases(self, members: tuple[int, ...]) -> bool:
         """Whether each of the nodes has said so since this node started."""
         for member in members:
             if member in self._known:

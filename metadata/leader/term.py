@@ -30,7 +30,7 @@ from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.open_orphans import OpenOrphanReports
 from dfs.metadata.leader.recall import RECALL_WAIT, Access, LeaseRecall
 from dfs.metadata.leader.replay import Intent, Seal, group_into_commits, missing_intents
-from dfs.metadata.leader.requests import Commit, Request
+from dfs.metadata.leader.requests import Commit, Configure, Request
 from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.rpc.latency import Latency
@@ -45,6 +45,8 @@ class OwnershipLost(NotHome):
 
 def access_of(request: Request) -> Access:
     """Which leases of other sessions block a request."""
+    if isinstance(request, Configure):
+        return Access.WRITE
     if type(request) is not Commit or request.checked:
         return Access.CHECKED
     return Access.WRITE if request.writing else Access.READ

@@ -153,6 +153,20 @@ async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_write
             assert await read_file(fs, (await fs.lookup(lib, names[0] + b".so")).ino) == b"new"
 
 
+async def test_a_lease_is_granted_beside_holders_that_keep_changing_their_roots():
+    async with mounts(*["rw"] * 4) as (_, *writers):
+
+        async def work(n, fs):
+            top = (await fs.mkdir(ROOT_INO, b"%d" % n, 0o755)).ino
+            total = 0
+            for i in range(50):
+                total += await round_trips(fs.mknod(top, b"%d" % i, 0o644))
+                await trio.sleep(0.03)
+            return total
+
+        assert max(await together(*(work(n, fs) for n, fs in enumerate(writers)))) < 30
+
+
 async def test_databases_in_one_directory_get_leases_on_their_files():
     async with mounts("rw", "rw") as (_, *writers):
 

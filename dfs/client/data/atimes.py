@@ -7,6 +7,7 @@ crash loses only the access times of the last few seconds.
 """
 
 import logging
+from functools import partial
 
 import trio
 
@@ -66,21 +67,29 @@ class AccessTimes:
             await self._work.wait()
             await trio.sleep(INTERVAL)
             try:
-                await self.commit()
+                await self.commit(spare_leases=True)
             except DfsError as e:  # the next round retries
                 log.warning("access times are not committed yet: %s", e)
 
-    async def commit(self) -> None:
-        """Commit all pending access times. After an `FsError` the rest stays pending."""
-        while self._pending:
-            part = list(self._pending.items())[:BATCH]
+    async def commit(self, *, spare_leases: bool = False) -> None:
+        """Commit all pending access times. After an `FsError` the rest stays pending.
 
-            def op(txn: Txn, part: list[tuple[int, int]] = part) -> None:
-                for ino, atime in part:  # has no effect on a deleted inode
-                    patch_inode(txn, ino, (items.F_ATIME, fx.LAST, atime))
+        With `spare_leases`, so do those of inodes on which another session has a write lease.
+        """
+        session, pending = self._session, self._pending
+        for inos in (await session.group_by_lease(pending)).values():
+            if spare_leases and session.is_leased_elsewhere(inos[0]):
+                continue
+            for first in range(0, len(inos), BATCH):
+                part = {ino: pending[ino] for ino in inos[first : first + BATCH] if ino in pending}
+                await session.transact(partial(_set_access_times, part))
+                for ino, atime in part.items():
+                    if pending.get(ino) == atime:
+                        del pending[ino]
+        if not pending:
+            self._work = trio.Event()
 
-            await self._session.transact(op)
-            for ino, atime in part:
-                if self._pending.get(ino) == atime:
-                    del self._pending[ino]
-        self._work = trio.Event()
+
+def _set_access_times(times: dict[int, int], txn: Txn) -> None:
+    for ino, atime in times.items():  # has no effect on a deleted inode
+        patch_inode(txn, ino, (items.F_ATIME, fx.LAST, atime))

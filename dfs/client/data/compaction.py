@@ -175,6 +175,8 @@ class Compactor:
         prepared = await self._chunks.prepare(pieces)
         gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
         new = [extents.in_chunk(offset, length, prepared.chunk_id, 0, length)]
+        if self._session.is_leased_elsewhere(ino):  # Its new writer compacts it.
+            return True
         if not await self._session.transact(
             lambda txn: self._contents.replace(txn, ino, seen, new), oldest=gc_epoch or began
         ):

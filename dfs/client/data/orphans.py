@@ -138,10 +138,10 @@ class OrphanPurger:
                 self._new.setdefault(ino, _Candidate(now, ours=False))
         return len(found)
 
-    async def purge(self) -> int:
+    async def purge(self, *, urgent: bool = False) -> int:
         """Delete the tracked orphans that no client has open, and return their number."""
         async with self._purging:
-            purged = await self._delete(await self._find_unused())
+            purged = await self._delete(await self._find_unused(), urgent=urgent)
             if self._promote_journaled() or purged:
                 self._purge_delay = BATCH_DELAY
             more = self._new or self._journaled
@@ -181,26 +181,17 @@ class OrphanPurger:
         unused = [ino for ino in candidates if reply.allows_deleting(ino)]
         return unused if reply.all_writers_report else [i for i in unused if candidates[i].ours]
 
-    async def _delete(self, inos: Sequence[int]) -> int:
-        if not inos:
-            return 0
+    async def _delete(self, inos: Sequence[int], *, urgent: bool = False) -> int:
+        """Purge orphans. Unless it is `urgent`, holders of write leases purge their own."""
         purged, session = 0, self._session
-        # One transaction must stay within one write lease. Other holders purge their own orphans.
-        groups = await session.read_committed(lambda _: self._group_by_lease(inos))
-        for root, group in groups.items():
+        for root, group in (await session.group_by_lease(inos)).items():
             for first in range(0, len(group), BATCH):
                 batch = group[first : first + BATCH]
-                if not (root and session.is_leased_elsewhere(root)):
+                if urgent or not (root and session.is_leased_elsewhere(root)):
                     purged += await session.transact(partial(self._delete_in, batch))
                 for ino in batch:
                     self._journaled.pop(ino, None)
         return purged
-
-    def _group_by_lease(self, inos: Sequence[int]) -> dict[int, list[int]]:
-        groups: dict[int, list[int]] = {}
-        for ino in inos:
-            groups.setdefault(self._session.write_lease_root(ino), []).append(ino)
-        return groups
 
     def _delete_in(self, inos: Sequence[int], txn: Txn) -> int:
         return sum([self._namespace.purge(txn, ino) for ino in inos])
@@ -219,7 +210,7 @@ class OrphanPurger:
         if now < self._quota_futile_until or not await self.scan():
             return False
         self._promote_journaled()
-        while not await self.purge():
+        while not await self.purge(urgent=True):
             if self._clock.monotonic() > now + QUOTA_TIMEOUT:
                 self._quota_futile_until = self._clock.monotonic() + INTERVAL
                 return False

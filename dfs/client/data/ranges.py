@@ -13,12 +13,13 @@ import trio
 from dfs.client.data.files import Files
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.truncation import LockCheck
-from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_inode
+from dfs.client.posix.attributes import MAX_SIZE, fs_error, get_attr, get_inode
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.view import Txn
 
 MAX_COPY = 1 << 30  # bytes that one call copies
+MAX_REWRITE = 1 << 20  # bytes that a copy moves rather than end a lease
 
 
 class RangeOperations:
@@ -88,6 +89,17 @@ class RangeOperations:
             if not step or copied == total:
                 return copied
             await trio.lowlevel.checkpoint()
+
+    async def cheaper_to_rewrite(
+        self, source: OpenFile, start: int, file: OpenFile, at: int, length: int
+    ) -> int | None:
+        """The length of a small copy whose transaction would cross the border of a write lease."""
+        valid = min(start, at, length) >= 0 and at + length <= MAX_SIZE
+        if not valid or len(await self._session.group_by_lease((source.ino, file.ino))) == 1:
+            return None
+        attr = await self._session.read(lambda txn: get_attr(txn, source.ino))
+        length = max(0, min(length, self._files.overlay(attr).size - start))
+        return length if length <= MAX_REWRITE else None
 
     async def find(self, file: OpenFile, start: int, finder: Callable[[Txn, int, int], int]) -> int:
         """Commit the file's writes, and return the offset that `find_data` or `find_hole` finds."""

@@ -548,7 +548,8 @@ class Namespace:
             raise FsError(f"inode {ino:x} has more links than names; run `dfs fsck`", errno.EIO)
         key, value = found[0]
         parent = items.suffix_u64(key)
-        self._require_directory(txn, parent)  # The file moves into the leases on that directory.
+        # The file moves below that directory, which leases on it must see as a change.
+        patch_inode(txn, parent, (items.F_SIZE, fx.ADD, 0))
         self._remove_backlink(txn, ino, parent, items.decode_backlinks(value)[0])
         return parent
 

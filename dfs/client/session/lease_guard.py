@@ -14,6 +14,7 @@ A change that crosses the border of an own write lease first returns that lease 
 commit therefore writes anything that a lease covers.
 """
 
+import errno
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from typing import TypeVar
 
@@ -24,12 +25,12 @@ from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.state import SessionState
 from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLeases
 from dfs.client.session.watcher import Need, Watcher
-from dfs.errors import DfsError
+from dfs.errors import DfsError, FsError
 from dfs.volume import items
 from dfs.volume.coverage import LeaseCoverage, ancestry, inodes_in
 from dfs.volume.effects import PATCH
 from dfs.volume.leases import LeaseNeed
-from dfs.volume.localtxn import TrackedTxn
+from dfs.volume.localtxn import LocalTxn, TrackedTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn
 
@@ -192,6 +193,24 @@ class LeaseGuard:
             raise error
         return result
 
+    async def redo(self, op: Callable[[Txn], None], oldest: int, generation: int) -> None:
+        """Apply the final values of a predecessor's operation under the leases inherited from it.
+
+        They need no renewal: no caller sees the result, and the leader fences a late commit.
+        """
+        state = self._state
+        while state.is_current(generation):
+            txn = LocalTxn(state.view)
+            op(txn)
+            try:
+                usage = txn.usage_of_inodes()
+            except Missing as e:
+                await self._watcher.follower.fetch(e.hashes)
+            else:
+                state.lease.apply(state.view, txn, oldest, self._now(), usage)
+                return
+        raise FsError("the session was lost while it redid its predecessor's changes", errno.EIO)
+
     def obstacles(self, txn: Txn) -> dict[Ino, Ino]:
         """The roots of the leases that forbid a validated commit of `txn`, each with an inode.
 
@@ -250,6 +269,8 @@ class LeaseGuard:
 
     async def recall_writers(self, inos: Collection[Ino]) -> None:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""
+        if not self._state.leases_known:
+            await self._watcher.look(())
         while self._table.partitioned and (found := await self._find_writers(inos)):
             self._state.planner.note_contended(found, self._now(), True)
             await self._watcher.look(

@@ -27,6 +27,7 @@ from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.local_locks import LocalLocks, PendingLockRequest
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
+from dfs.client.session.subtree_leases import OwnLease
 from dfs.errors import DfsError, Fenced, FsError, UnknownMethod
 from dfs.volume.lock_requests import (
     DONE,
@@ -311,9 +312,7 @@ class LockClient:
                 if not state.is_current(generation):
                     return
                 args = (state.volume, state.sid, self._last_number, state.view.seq, table_id, items)
-                roots = frozenset(
-                    r for r, own in self._holder.subtrees.own.items() if own.row.write
-                )
+                leases = [own for own in self._holder.subtrees.own.values() if own.row.write]
                 results, epoch, seq, received, leader = await state.router.ask(
                     "vol.lock", args, timeout=ATTEMPT_TIMEOUT
                 )
@@ -336,7 +335,7 @@ class LockClient:
             else:
                 if isinstance(epoch, tuple):
                     self._on_reply(results, 0, is_report)
-                    self._borrow(roots, wanted, epoch)
+                    self._borrow(leases, wanted, epoch)
                 else:
                     self._on_reply(results, epoch, is_report)
                 return
@@ -373,14 +372,13 @@ class LockClient:
         elif epoch:
             self._mode, self._lent_epoch, self._lent_roots = LockMode.LENT, epoch, frozenset()
 
-    def _borrow(self, roots: frozenset[int], wanted: set[int], excluded: Sequence[int]) -> None:
-        """Accept the loan for the subtree leases `roots`, if it would have served the request."""
+    def _borrow(self, leases: list[OwnLease], wanted: set[int], excluded: Sequence[int]) -> None:
+        """Accept the loan for these subtree leases, if it would have served the request."""
         subtrees = self._holder.subtrees
         if self._blocked or self._report is not LockReport.CURRENT or subtrees.is_stopping:
             return
-        if roots <= subtrees.own.keys() and any(
-            self._is_covered(ino, roots) for ino in wanted.difference(excluded)
-        ):
+        roots = frozenset(own.row.root for own in leases if subtrees.own.get(own.row.root) is own)
+        if any(self._is_covered(ino, roots) for ino in wanted.difference(excluded)):
             self._mode, self._lent_epoch, self._state.locks_on_loan = LockMode.LENT, 0, True
             self._lent_roots, self._excluded = roots, frozenset(excluded)
 

@@ -6,7 +6,8 @@ package lists the background tasks and what each may write, and describes the ro
 
 import contextlib
 import errno
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -32,10 +33,9 @@ from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission
 from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
-from dfs.client.session.write_lease import ADDED_USAGE_KEY, LEASE_SECONDS
+from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError, Outdated
 from dfs.volume import items
-from dfs.volume.effects import usage_changes
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.validation import sets_limits
@@ -279,13 +279,21 @@ class Session(OldSessionNames):
             return self.commits_locally
         return any(own.row.write for own in self._guard.protectors((ino,)))
 
-    def write_lease_root(self, ino: int) -> int:
-        """The root of the subtree write lease on an inode, whoever holds it, or 0.
+    async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
+        """The inodes by the root of the subtree write lease on them, whoever holds it, or by 0.
 
-        A transaction on inodes with different roots ends those leases. Raises `Missing`.
+        A transaction on inodes of different groups ends those leases.
         """
-        roots = self._guard.roots(ino) if self._table.partitioned else None
-        return next((root for root in roots or () if self._table.writer_at(root)), 0)
+        left, groups = [*inos], defaultdict(list)
+        left.reverse()
+        while left:
+            try:
+                roots = self._guard.roots(left[-1]) if self._table.partitioned else None
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+            else:
+                groups[next(filter(self._table.writer_at, roots or ()), 0)].append(left.pop())
+        return groups
 
     def is_current(self, *inos: int) -> bool:
         """`view_is_current` for these inodes, which subtree leases can guarantee as well."""
@@ -608,7 +616,7 @@ class Session(OldSessionNames):
     # ------------------------------------------------------------------ session recovery
 
     async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
-        """Replay and commit the operations that a dead predecessor made under the write lease.
+        """Replay and commit the operations that a dead predecessor made under write leases.
 
         Each is `(oldest, deleted ranges, changes)`. Raises the errors of `transact`.
         """
@@ -619,15 +627,19 @@ class Session(OldSessionNames):
             for key, value in changes:
                 if value is None:
                     txn.delete(key)
-                elif key == ADDED_USAGE_KEY:
-                    txn.patch(items.USAGE_KEY, usage_changes(*items.decode_usage(value)))
                 else:
                     txn.put(key, value)
 
         if done:
             await self._holder.inherit(self._clock.monotonic() + INHERIT)
+        in_subtrees, generation = self._lease.partial, self.generation
         for oldest, ranges, changes in done:
-            await self.transact(partial(replay, ranges, changes), oldest=oldest)
+            op = partial(replay, ranges, changes)
+            if in_subtrees:
+                self._require_recent_chunks(oldest)
+                await self._guard.redo(op, oldest, generation)
+            else:
+                await self.transact(op, oldest=oldest)
         await self.commit_pending()
 
     def report_inherited_loss(self, inos: set[int], *, dirty: bool) -> None:

@@ -301,7 +301,8 @@ class SubtreeLeases:
             other = ancestry(state.view, rival)
             if rival in path or wish.root in other:
                 return ()
-            read.update(dict.fromkeys(other))
+            # A leased root cannot move, and its holder may change its other fields all the time.
+            read.update(dict.fromkeys(other[1:]))
         return tuple(map(inode_key, read))
 
     async def _send(self, step: LeaseStep, roots: tuple[Ino, ...], proof: object) -> float:

@@ -116,6 +116,7 @@ class Watcher:
         state.last_commits.update(zip(state.recovery.predecessors, commits, strict=False))
         state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
         state.recovery.after_open(commits)
+        self._subtrees.renew(asked_at)  # for those that it inherits
         self.follower.begin(sid, root, base, dict(params))
         # Notify before the next await: the session is open even if its tree is unreadable.
         for opened in state.hooks.opened:
@@ -125,7 +126,6 @@ class Watcher:
         await self.follower.absorb(tail)
         if state.view.seq >= seq:
             self._holder.note_reply(asked_at, leader, NO_LEASE)
-            self._subtrees.renew(asked_at)  # for those of a predecessor
         else:  # A long tail arrives in parts, and `watch` fetches the rest.
             state.router.note_leader(leader)
 

@@ -27,7 +27,7 @@ from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.errors import DfsError
 from dfs.volume import commitsize
 from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect
-from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent, encode_usage
+from dfs.volume.items import EXTENT, USAGE_KEY, decode_extent
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
@@ -47,7 +47,6 @@ MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
 # exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
 RECENT = 1.0  # seconds for which committed batches count as this session's current work
-ADDED_USAGE_KEY = USAGE_KEY + b"+"  # names the sums of an operation for the `ChangeRecorder`
 PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 
@@ -239,7 +238,6 @@ class WriteLease:
             self._charges.append(charge := (self.last_op, *usage))
             batch.charges.append(charge)
             self.added_usage = self.added_usage[0] + usage[0], self.added_usage[1] + usage[1]
-            changes = {**changes, ADDED_USAGE_KEY: encode_usage(*usage)}
         self.recorder.operation_applied(batch.number, changes, ranges, oldest)
         if not batch.witnessed:
             if batch.size >= BATCH_BYTES:

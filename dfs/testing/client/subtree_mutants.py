@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 from unittest import mock
 
+from dfs.client.posix import namespace
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session import quick_look
 from dfs.client.session.committer import Committer
@@ -16,7 +17,7 @@ from dfs.client.session.session import Session
 from dfs.client.session.subtree_leases import SubtreeLeases
 from dfs.client.session.write_lease import WriteLease
 from dfs.metadata.intents.ring import IntentRing
-from dfs.metadata.leader import core, write_lease
+from dfs.metadata.leader import control, core, write_lease
 from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.recall import Access, LeaseRecall
 from dfs.metadata.leader.term import LeaderTerm
@@ -24,7 +25,7 @@ from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.coverage import LeaseCoverage
 from dfs.volume.leases import LeaseNeed
 from dfs.volume.localtxn import TrackedTxn
-from dfs.volume.view import View
+from dfs.volume.view import LOCAL, View
 
 MUTANTS = {
     "never_flushed": "a stat below another session's write lease needs no flush",
@@ -34,6 +35,8 @@ MUTANTS = {
     "never_expires": "a subtree lease lasts until the holder hears otherwise",
     "grant_is_no_write": "a commit that did not know of a new lease does not conflict",
     "table_ignored": "a lease is granted although the table has changed since the request",
+    "moves_ignored": "a lease is granted although a root has moved since the request",
+    "heir_gets_one": "a successor inherits only one of the write leases",
     "readers_ignored": "a commit does not recall read leases",
     "own_lease_kept": "a change across the border of an own lease does not return it",
     "link_moves_unseen": "a hard link becomes the primary name without a check of its directory",
@@ -74,7 +77,7 @@ def _without(keep: Callable[[LeaseGuard, int], bool]) -> _Patch:
 
 
 def _promote(real: Any, self: Namespace, *args: Any) -> Any:
-    with mock.patch.object(self, "_require_directory"):
+    with mock.patch.object(namespace, "patch_inode"):
         return real(self, *args)
 
 
@@ -118,9 +121,15 @@ async def _one_replayed(real: Any, self: LeaderTerm, sid: int, *args: Any) -> No
 
 def _pending_dropped(real: Any, self: View, root: bytes, seq: int) -> None:
     real(self, root, seq)
-    items = self._overlay.items
-    for key in [key for key, (at, _) in items.items() if at > self.seq]:
-        items[key] = items[key][0], self._tree_get(key) if root in self.nodes else items[key][1]
+    self._overlay.drop(LOCAL + (1 << 32))
+
+
+def _one_root(real: Any, *args: Any) -> Any:
+    found = real(*args)
+    if found is None or len(found[2]) < 4:
+        return found
+    sid, step, roots = found[2][3]
+    return *found[:2], (*found[2][:3], (sid, step, roots[:1]))
 
 
 def _old_watch(real: Any, self: LeaseRecall, sid: int, access: Access) -> Any:
@@ -139,6 +148,10 @@ _PATCHES: dict[str, list[_Patch]] = {
     "table_ignored": [
         (write_lease, "is_still_free", lambda real, r, c: real(replace(r, base=c.seq), c))
     ],
+    "moves_ignored": [
+        (write_lease, "is_still_free", lambda real, r, c: real(replace(r, keys=()), c))
+    ],
+    "heir_gets_one": [(control, "hand_over", _one_root)],
     "readers_ignored": [_without(lambda guard, root: guard._table.writer_at(root) > 0)],
     "own_lease_kept": [_without(lambda guard, root: root not in guard._subtrees.own)],
     "link_moves_unseen": [(Namespace, "_promote_backlink", _promote)],
