@@ -113,14 +113,15 @@ class JournalFollower:
 
     def _on_data(self, parts: Sequence[tuple[Any, ...]], changed: list[bytes]) -> None:
         state, lease = self._state, self._state.lease
-        foreign = [part[0] for part in parts if part[0] != state.sid]
-        if lease.partial and len(foreign) < len(parts):
-            (number,) = (part[1] for part in parts if part[0] == state.sid)
-            if lease.is_pending(number):
+        foreign = False
+        for sid, number, _, effects in parts:
+            if sid != state.sid:
+                foreign = True
+                if sid not in state.leases.writers:
+                    state.planner.note_foreign(effects, state.clock.monotonic())
+            elif lease.partial and lease.is_pending(number):
                 lease.confirm(state.view, number, state.view.seq)
         if changed and foreign:
-            if any(sid not in state.leases.writers for sid in foreign):
-                state.planner.note_foreign(changed, state.clock.monotonic())
             state.hooks.notify_changed(changed)
 
     def _note_leases(self, entry: entries.JournalEntry) -> None:

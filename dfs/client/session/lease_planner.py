@@ -16,6 +16,7 @@ from typing import NamedTuple
 from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.volume import items
 from dfs.volume.coverage import ancestry
+from dfs.volume.effects import Effect
 from dfs.volume.leases import MAX_LEASES, LeaseTable
 from dfs.volume.tree import Missing
 from dfs.volume.view import View
@@ -27,6 +28,7 @@ BUSY = 2.0  # seconds
 REMEMBERED = 12.0  # seconds for which a round trip counts towards a write lease
 FOREIGN = 1.0  # seconds for which a commit of another session keeps its directories from leases
 SAMPLE = 4  # inodes that are looked at in each such commit
+SCANNED = 32  # effects among which they are sought
 PAUSE_MIN, PAUSE_MAX = 1.0, 60.0  # seconds for which a contended inode is not requested
 MAX_DEPTH = 1024  # of a root
 
@@ -50,7 +52,7 @@ class LeasePlanner:
     def __init__(self, table: LeaseTable) -> None:
         self._table = table
         self._demands: deque[_Demand] = deque(maxlen=32)
-        self._foreign: deque[tuple[float, Sequence[bytes]]] = deque(maxlen=8)
+        self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
         self._contended: dict[Wish, tuple[float, float]] = {}  # -> (until when, pause)
 
     def note_demand(self, view: View, inos: Iterable[Ino], now: float, *, wrote: bool) -> None:
@@ -62,9 +64,9 @@ class LeasePlanner:
                 common = tuple(ino for ino in found[0] if all(ino in path for path in others))
                 self._demands.append(_Demand(now, common, wrote))
 
-    def note_foreign(self, keys: Sequence[bytes], now: float) -> None:
-        """Record the items that another session has changed without a lease."""
-        self._foreign.append((now, keys))
+    def note_foreign(self, effects: Sequence[Effect], now: float) -> None:
+        """Record a commit of another session that has no write lease."""
+        self._foreign.append((now, effects[:SCANNED]))
 
     def note_contended(self, inos: Iterable[Ino], now: float, *modes: bool) -> None:
         """Request no lease on these inodes for a while; a mode is True for write leases.
@@ -138,9 +140,9 @@ class LeasePlanner:
     def _written(self, now: float) -> set[Ino]:
         """Some directories and files that other sessions have just changed."""
         found: set[Ino] = set()
-        for at, keys in self._foreign:
+        for at, effects in self._foreign:
             if at >= now - FOREIGN:
-                changed = (key for key in keys if key[8] in (items.ENTRY, items.EXTENT))
+                changed = (e[1] for e in effects if e[1][8] in (items.ENTRY, items.EXTENT))
                 found.update(int.from_bytes(key[:8]) for key in islice(changed, SAMPLE))
                 found.add(ROOT_INO)
         return found

@@ -283,6 +283,8 @@ class SubtreeLeases:
                 if wish.root in self.own:
                     state.planner.forget_demands()
                     log.debug("volume %s: acquired %s", state.volume.hex(), self.own[wish.root].row)
+                else:  # Usually another grant came first, so the next round trip asks again.
+                    self._unplanned = WRITE_AFTER
         except UnknownMethod:
             self.note_unsupported()
         except (DfsError, Missing) as e:
