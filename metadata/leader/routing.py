@@ -49,13 +49,14 @@ from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.metadata.leader.replay import rpc_sealer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
-from dfs.metadata.leader.service import LONG_WATCH, MAX_WATCH, VolumeService
+from dfs.metadata.leader.service import VolumeService
 from dfs.metadata.leader.sessionids import SessionIds
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.leader.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.term import OwnershipLost
 from dfs.metadata.leader.usage import WRITE_BACK, UsageReader
 from dfs.metadata.leader.users import DeleteOnlyVolume, check_user
+from dfs.metadata.leader.watch_service import LONG_WATCH, MAX_WATCH
 from dfs.metadata.store.engine import Store
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
@@ -286,7 +287,7 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, waits)
+            return await service.watches.watch(sid, have, waits)
 
         return await self._serve(ctx, "vol.watch", volume, own, hops, local, waits=waits)
 
@@ -296,7 +297,7 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.watch(sid, have, waits, held)
+            return await service.watches.watch(sid, have, waits, held)
 
         return await self._serve(ctx, "vol.follow", volume, own, hops, local, waits=waits)
 
@@ -306,13 +307,13 @@ class VolumeDispatcher:
         waits = self._watch_time(ctx, wait)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.tail(sid, have, waits, *rest)
+            return await service.watches.tail(sid, have, waits, *rest)
 
         return await self._serve(ctx, "vol.tail", volume, own, hops, local, waits=waits)
 
     async def _look(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, own, hops = _parse(args, 3)
-        return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.look(*own))
+        return await self._serve(ctx, "vol.look", volume, own, hops, lambda s: s.watches.look(*own))
 
     def _watch_time(self, ctx: RequestContext, wait: float) -> float:
         """Seconds to hold a watch. Older releases forward long watches with a short deadline."""

@@ -7,13 +7,13 @@ caller is not being fenced.
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
 
 from dfs.base.clock import Clock
-from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, SessionId
+from dfs.base.ids import SYSTEM_VOLUME, SessionId
 from dfs.errors import Busy, Corrupt, DfsError, Fenced
 from dfs.metadata.leader import deletion
 from dfs.metadata.leader.batches import Answer, CommitResults
@@ -22,7 +22,7 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.exclusion import Excluded, in_use
 from dfs.metadata.leader.lease_service import LeaseService
 from dfs.metadata.leader.lock_service import LockService
-from dfs.metadata.leader.recall import RECALL_WAIT, Access, Need
+from dfs.metadata.leader.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import (
     MANY,
@@ -42,16 +42,12 @@ from dfs.metadata.leader.requests import (
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.waiter import AnswerCallback
+from dfs.metadata.leader.watch_service import MAX_WATCH, WatchService
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
-from dfs.volume.leases import LeaseNeed
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
 
-MAX_WATCH = 0.5  # seconds that a long poll waits
-PACE = 0.25  # seconds for which entries accumulate for a passive watch while write leases exist
-BEHIND = 8  # entries that a session may lack and still be paced
-LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 MAX_BACKLOG = 64 << 20  # bytes of effects that wait
 SESSION_TTL = 24 * 3600.0  # seconds without a request after which a session is closed
 CLOSED_NONCES = 256  # nonces of closed sessions that are kept; resent opens come within seconds
@@ -73,9 +69,9 @@ class VolumeService:
         self._clock = clock
         self._nursery = nursery
         self._backlog = 0  # bytes of effects in commits without an outcome
-        self._holder_has: dict[SessionId, int] = {}  # the last entry that a lease holder has
         self._flushed: dict[SessionId, int] = {}  # the newest flush that each session completed
         self._reported = trio.Event()  # set when a session completes a flush
+        self.watches = WatchService(replica, clock)
         self.leases = LeaseService(replica, clock)
         self.locks = LockService(replica, clock, self._close_for)
         # A resent open that arrives after the close would create a session without a client.
@@ -269,7 +265,7 @@ class VolumeService:
         sid, size, mark = request.sid, request.size, core.batches_proposed
         recall.touch(sid)
         if request.epoch:
-            self._note_holder_has(sid, have, core)
+            self.watches.note_holder_has(sid, have, core)
         self._backlog += size
 
         def decided(outcome: Answer) -> None:
@@ -302,93 +298,6 @@ class VolumeService:
         request.token = AnswerCallback(decided)
         term.submit(request)
         return True
-
-    def _note_holder_has(self, sid: SessionId, have: int, core: LeaderCore) -> None:
-        known = self._holder_has
-        if sid not in known:
-            known = self._holder_has = {s: known[s] for s in known if s in core.leases.writers}
-        known[sid] = have
-
-    async def watch(
-        self, sid: SessionId, have: int, wait: float, held: tuple[int, ...] | None = None
-    ) -> tuple[Any, ...]:
-        """Serve `vol.watch` and `vol.follow`: wait up to `wait` seconds for entries after `have`.
-
-        `held` lists the orphans that the session has open, or is None if it does not report them.
-        """
-        term = self.replica.current_term()
-        term.recall.touch(sid)
-        if held is not None and sid in term.core.sessions:
-            term.open_orphans.report(sid, have, held, term.core.sessions)
-        await self._await_entries(term, sid, have, wait, term.core.batches_proposed, Access.READ)
-        term.recall.touch(sid)
-        return self._watch_reply(term, sid, have)
-
-    async def tail(
-        self,
-        sid: SessionId,
-        have: int,
-        wait: float,
-        held: tuple[int, ...],
-        echo: tuple[int, ...],
-        needs: Sequence[Need],
-    ) -> tuple[Any, ...]:
-        """Serve `vol.tail`: a watch that waits only for the lease holders that `needs` names."""
-        term = self.replica.current_term()
-        core, recall = term.core, term.recall
-        recall.heartbeat(sid)
-        mark = core.batches_proposed
-        if sid in core.sessions:
-            term.open_orphans.report(sid, have, held, core.sessions)
-            if echo:
-                recall.acknowledge(sid, *echo)
-            if needs:
-                await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
-            # Holders commit in a steady stream, and a reply for each entry would cost every mount
-            # more CPU time than its own work.
-            paced = wait > PACE and core.leases.writers and core.seq - have < BEHIND
-            if paced and not recall.has_notice(sid):
-                await self.replica.wait_for_notice(sid, PACE)
-                have, wait = max(have, self._holder_has.get(sid, 0)), wait - PACE
-        await self._await_entries(term, sid, have, wait, mark, Access.JOURNAL)
-        recall.heartbeat(sid)
-        return *self._watch_reply(term, sid, have), recall.notice(sid)
-
-    async def look(self, sid: SessionId, have: int, held: tuple[int, ...]) -> tuple[Any, ...]:
-        """Serve `vol.look`: an immediate `tail` whose caller confirms the ballot itself."""
-        term, journal = self.replica.current_term(), self.replica.journal
-        core, recall, ballot = term.core, term.recall, journal.leading_ballot
-        if ballot is None or sid not in core.sessions or core.holder or core.control_pending:
-            flush = (ROOT_INO, 0, LeaseNeed.FLUSH)
-            return *await self.tail(sid, have, 0.0, held, (), (flush,)), None
-        recall.heartbeat(sid)
-        term.open_orphans.report(sid, have, held, core.sessions)
-        return *self._watch_reply(term, sid, have), recall.notice(sid), (ballot, journal.members)
-
-    async def _await_entries(
-        self, term: LeaderTerm, sid: SessionId, have: int, wait: float, mark: int, access: Access
-    ) -> None:
-        """Wait until a watch may be answered; `mark` is `batches_proposed` at its arrival."""
-        core = term.core
-        if sid in core.sessions:
-            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, access)
-            if have >= core.seq and wait > 0 and not term.recall.has_notice(sid):
-                await self.replica.wait_for_entry(sid, wait)
-        if core.batches_chosen <= mark:  # see `_proven`
-            await term.confirm_leadership()
-        if sid in core.sessions:
-            await term.wait_may_answer(sid, self._clock.monotonic() + MAX_WATCH, access)
-        if sid not in core.sessions:
-            raise deletion.session_ended(sid, core.params, core.deletion)
-
-    def _watch_reply(self, term: LeaderTerm, sid: SessionId, have: int) -> tuple[Any, ...]:
-        replica, core, state = self.replica, term.core, term.recall.lease_state(sid)
-        have = max(have, self._holder_has.get(sid, 0))  # It has its own commits since the request.
-        found = replica.entries_after(have, core.seq)
-        if found is not None:
-            return core.seq, found, None, replica.number, state
-        found = replica.entries_after(core.covered, core.seq) or ()
-        return core.seq, found, (core.covered, core.root), replica.number, state
 
     async def open_orphans(self, sid: SessionId, seq: int) -> tuple[Any, ...]:
         """Serve `vol.held`: report the use of the orphans that were removed up to entry `seq`."""

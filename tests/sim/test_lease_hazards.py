@@ -17,7 +17,7 @@ from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import Wish
 from dfs.client.session.recovery import SessionRecovery
 from dfs.cluster.map import METADATA
-from dfs.errors import FsError
+from dfs.errors import DfsError, FsError
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.scenario_subtrees import act_as_older_release
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
@@ -205,6 +205,29 @@ async def older_client():
             assert await older.find(a, b"new"), "stale"
 
 
+async def replica_of_an_older_release():
+    with mock.patch("dfs.metadata.leader.routing.FEATURES", ()):
+        async with two_directories() as (_, a, _b, holder, _other):
+            subtrees(holder).wish = Wish(a, True)
+            await trio.sleep(2)
+            await holder.mknod(a, b"wakes the commit task", 0o644)
+            await trio.sleep(1)
+            assert subtrees(holder).wish is None
+            assert not subtrees(holder).own, "granted"
+
+
+async def new_member_of_an_older_release():
+    async with two_directories("ro") as (world, a, b, holder, reader):
+        await lease(holder, a)
+        await lease(reader, b, write=False)
+        replica = leader_of(world, holder).homes.find(holder.session.volume)
+        with trio.move_on_after(2), contextlib.suppress(DfsError):  # The node does not answer.
+            await replica.configure((1, 2, 3, 9))
+        assert replica.journal.members == (1, 2, 3, 9)
+        assert not subtrees(holder).own
+        assert not subtrees(reader).own
+
+
 # ---------------------------------------------------------------------------- grants and borders
 
 
@@ -305,8 +328,10 @@ async def crosswise_renames():
         await lease(second, b)
         await first.mknod(a, b"x", 0o644)
         await second.mknod(b, b"y", 0o644)
-        with trio.fail_after(1):
+        await together(first.session.refresh(), second.session.refresh())
+        with trio.move_on_after(1) as waited:
             await together(first.rename(a, b"x", b, b"x"), second.rename(b, b"y", a, b"y"))
+        assert not waited.cancelled_caught, "deadlock"
         await require_consistent(first)
 
 
@@ -510,6 +535,8 @@ STORIES = {
     "own_lease_kept": (directory_that_leaves_a_lease, "stale"),
     "link_moves_unseen": (link_that_becomes_the_primary_name, "stale"),
     "orphans_drift": (orphan_in_a_removed_directory, "stale"),
+    "recall_in_slot": (crosswise_renames, "deadlock"),
+    "old_replica_ignored": (replica_of_an_older_release, "granted"),
     "overtakes": (validated_commit_after_a_local_one, "reordered"),
     "intent_past_gate": (sync_during_a_validated_commit, "overtaken"),
     "one_log": (two_holders_that_sync_and_die, "lost"),
@@ -523,11 +550,12 @@ STORIES = {
 }
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "story",
     [
         *dict.fromkeys(story for story, _ in STORIES.values()),
-        crosswise_renames,
+        new_member_of_an_older_release,
         background_work_and_small_copies,
     ],
 )

@@ -8,6 +8,7 @@ import pytest
 from dfs.cli.check_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
 from tests.pinned import expect_violation
+from tests.sim.test_lease_hazards import STORIES
 
 SCENARIOS = scenarios()
 
@@ -239,6 +240,7 @@ OWN_TABLES = {
 # Random schedules expose these mutants too rarely, so a fixed sequence of steps does.
 DIRECTED = {
     "kv": set(SCHEDULES),  # test_kv_directed.py
+    "subtrees": set(STORIES),  # test_lease_hazards.py
     "sweep": {"unaware"},  # tests/unit/metadata/gc/test_missed_rounds.py
     "sync": {"oldhint", "nograce"},  # test_sync.py
 }

@@ -85,7 +85,7 @@ async def together(*works):
     return results
 
 
-@pytest.mark.parametrize("count", [2, 5])
+@pytest.mark.parametrize("count", [2, pytest.param(5, marks=pytest.mark.full)])
 async def test_writers_in_directories_of_their_own_need_no_round_trips(count):
     async with mounts(*["rw"] * count) as (_, *writers):
         data = (await writers[0].mkdir(ROOT_INO, b"data", 0o755)).ino
@@ -101,7 +101,15 @@ async def test_writers_in_directories_of_their_own_need_no_round_trips(count):
             assert fsync == pytest.approx(1, abs=0.1)
 
 
-@pytest.mark.parametrize("in_root", [False, True])
+async def test_a_writer_beside_an_idle_mount_needs_no_round_trips():
+    async with mounts("rw", "ro") as (_, writer, _idle):
+        await trio.sleep(2)
+        await untar(writer, ROOT_INO, 20)
+        assert await untar(writer, ROOT_INO, 40, b"b") == 0
+        assert await median_fsync(writer, ROOT_INO) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("in_root", [False, pytest.param(True, marks=pytest.mark.full)])
 async def test_a_mount_that_lists_the_root_every_second_leaves_the_writer_its_lease(in_root):
     async with mounts("rw", "ro") as (_, writer, poller), trio.open_nursery() as nursery:
         listings = []
@@ -130,6 +138,7 @@ async def import_all(fs, directory, names):
         assert await read_file(fs, (await fs.lookup(directory, name)).ino) == name
 
 
+@pytest.mark.full
 async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_writer():
     async with mounts("rw", "ro", "ro", "rw") as (_, writer, *readers):
         lib = (await writer.mkdir(ROOT_INO, b"lib", 0o755)).ino

@@ -8,7 +8,6 @@ import contextlib
 import errno
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -30,21 +29,16 @@ from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.state import SessionState
-from dfs.client.session.submission import Submission
+from dfs.client.session.transactions import Change, TransactionRunner
 from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
 from dfs.client.session.write_lease import LEASE_SECONDS
-from dfs.errors import DfsError, FsError, Outdated
-from dfs.volume import items
+from dfs.errors import DfsError, FsError
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
-from dfs.volume.validation import sets_limits
 from dfs.volume.view import NodeCache, Txn, View
 
 T = TypeVar("T")
-Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
-INHERIT = 5.0  # seconds that `redo` waits for the predecessor's write lease
-FASTER = 3  # conflicts after which `transact` awaits `turn`
 DEADLINE = 30.0  # seconds until an operation fails with EIO
 
 
@@ -86,6 +80,9 @@ class Session(OldSessionNames):
         self._guard = LeaseGuard(state, self._holder.subtrees, self._watcher)
         self._committer = Committer(state, self._follower, self._holder)
         self.locks = LockClient(state, self._follower, self._holder, self._guard, self._committer)
+        self._transactions = TransactionRunner(
+            state, self._follower, self._holder, self._guard, self._committer
+        )
         self._flush_responder = FlushResponder(state, self._committer)
         self.cluster = cluster
         self.volume = volume
@@ -270,8 +267,7 @@ class Session(OldSessionNames):
     @property
     def commits_locally(self) -> bool:
         """Whether the write lease on `/` is valid, so that `transact` needs no request."""
-        lease = self._lease
-        return lease.held and not lease.recalled and self._freshness.is_fresh
+        return self._transactions.owns_volume
 
     def has_write_lease(self, ino: int) -> bool:
         """Whether a change of this inode alone needs no request."""
@@ -423,109 +419,7 @@ class Session(OldSessionNames):
         Raises `FsError` (EIO at the deadline, ENOSPC if the metadata disks are full), `TooLarge` if
         the changes exceed one commit, and `Outdated` if the chunks must be stored again.
         """
-        lease = self._lease
-        give_up = 0.0
-        conflicts = 0
-        while True:
-            if self._holder.subtrees.own:
-                give_up = give_up or self._clock.monotonic() + self.deadline
-                if done := await self._try_in_subtrees(op, oldest, give_up):
-                    return done[0]
-            if not self._freshness.is_fresh:
-                give_up = give_up or self._clock.monotonic() + self.deadline
-                # The leader validates reads of an older view, but a lease must be valid right now.
-                began = None if lease.held else give_up - self.deadline
-                await self._state.wait_fresh(give_up, began)
-                if lease.held and not self._freshness.is_fresh:
-                    continue
-                if self._holder.subtrees.own and self._freshness.age <= FRESH_SECONDS:
-                    continue  # The reply may have renewed them.
-            self._require_recent_chunks(oldest)
-            if lease.held:
-                if lease.recalled or lease.backlogged:
-                    give_up = give_up or self._clock.monotonic() + self.deadline
-                    await self._committer.wait_unblocked(give_up)
-                    continue
-                try:
-                    return self._apply_locally(op, oldest)
-                except Missing as e:
-                    await self._follower.fetch(e.hashes)
-                    continue
-            # Without a lease, the leader validates the transaction.
-            give_up = give_up or self._clock.monotonic() + self.deadline
-            txn = self.view.begin()
-            error: DfsError | None = None
-            try:
-                result = op(txn)
-            except Missing as e:
-                await self._follower.fetch(e.hashes)
-                continue
-            except DfsError as e:
-                error = e
-                txn.effects.clear()
-            if txn.effects and self.mode != "rw" and not sets_limits(txn.effects):
-                raise FsError("volume is mounted read-only", errno.EROFS)
-            if not await self._make_way(txn, give_up):
-                continue
-            trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
-            submission = Submission(txn, oldest, kept=kept, trace=trace)
-            self._committer.submit(submission)
-            if await submission.wait():
-                if error is not None:
-                    raise error
-                return result
-            conflicts += 1
-            self._committer.counts["conflicts"] += 1
-            if self._clock.monotonic() > give_up:
-                raise FsError(f"{conflicts} conflicts on volume {self.volume.hex()}", errno.EIO)
-            if turn is not None and conflicts == FASTER:
-                await turn()
-            elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
-                await trio.sleep(self.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
-
-    def _require_recent_chunks(self, oldest: int) -> None:
-        if 0 < oldest < self._state.min_gc_epoch:
-            raise Outdated("a GC cycle has started since the chunks were stored")
-
-    async def _try_in_subtrees(
-        self, op: Callable[[Txn], T], oldest: int, give_up: float
-    ) -> tuple[T] | None:
-        """`(result,)` if the own subtree leases suffice. It does not yield before it says no."""
-        while True:
-            self._require_recent_chunks(oldest)
-            if self._lease.backlogged:
-                await self._committer.wait_unblocked(give_up)
-                continue
-            try:
-                return self._apply_in_subtrees(op, oldest)
-            except Missing as e:
-                await self._follower.fetch(e.hashes)
-
-    def _apply_in_subtrees(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
-        last_op = self._lease.last_op
-        done = self._guard.try_locally(op, oldest)
-        if self._lease.last_op != last_op:
-            self._committer.wake()
-        return done
-
-    async def _make_way(self, txn: Txn, give_up: float) -> bool:
-        """Whether `txn` may be submitted. If not, this has waited, and the operation runs again."""
-        state = self._state
-        if not state.leases_known:
-            if outdated := self._table.partitioned:
-                await self._holder.refresh()
-            return not outdated
-        try:
-            if obstacles := self._guard.obstacles(txn):
-                if self._clock.monotonic() > give_up:
-                    raise state.router.no_quorum(self.deadline)
-                await self._guard.clear(obstacles, give_up, self._committer.stall.check)
-                return False
-        except Missing as e:
-            await self._follower.fetch(e.hashes)
-            return False
-        txn.keys[items.LEASES_KEY] = None
-        return True
+        return await self._transactions.run(op, oldest, sent, turn, kept=kept)
 
     def transact_nowait(
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
@@ -534,24 +428,7 @@ class Session(OldSessionNames):
 
         `settling` promises that the caller starts a sync before it yields, which sends the changes.
         """
-        if not (self.commits_locally or self._lease.partial) or self._lease.backlogged:
-            return None
-        try:
-            if self._lease.partial:
-                return self._apply_in_subtrees(op, oldest)
-            return (self._apply_locally(op, oldest, wake=not settling),)
-        except Missing:
-            return None
-
-    def _apply_locally(self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True) -> T:
-        """Run an operation under the write lease and apply it to the view; raises `Missing`."""
-        txn = LocalTxn(self._feed.view)
-        result = op(txn)
-        if txn.changes or txn.ranges:
-            self._lease.apply(self._feed.view, txn, oldest, self._clock.monotonic())
-            if wake:
-                self._committer.wake()
-        return result
+        return self._transactions.run_nowait(op, oldest, settling=settling)
 
     async def outcome(self, sent: CommitTrace) -> bool | None:
         """Whether a transaction took effect whose reply was lost; None if that cannot be known.
@@ -620,26 +497,7 @@ class Session(OldSessionNames):
 
         Each is `(oldest, deleted ranges, changes)`. Raises the errors of `transact`.
         """
-
-        def replay(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
-            for start, end in ranges:
-                txn.delete_range(start, end)
-            for key, value in changes:
-                if value is None:
-                    txn.delete(key)
-                else:
-                    txn.put(key, value)
-
-        if done:
-            await self._holder.inherit(self._clock.monotonic() + INHERIT)
-        in_subtrees, generation = self._lease.partial, self.generation
-        for oldest, ranges, changes in done:
-            op = partial(replay, ranges, changes)
-            if in_subtrees:
-                self._require_recent_chunks(oldest)
-                await self._guard.redo(op, oldest, generation)
-            else:
-                await self.transact(op, oldest=oldest)
+        await self._transactions.redo(done)
         await self.commit_pending()
 
     def report_inherited_loss(self, inos: set[int], *, dirty: bool) -> None:

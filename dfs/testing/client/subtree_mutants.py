@@ -20,6 +20,7 @@ from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.leader import control, core, write_lease
 from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.recall import Access, LeaseRecall
+from dfs.metadata.leader.support import ReplicaSupport
 from dfs.metadata.leader.term import LeaderTerm
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.coverage import LeaseCoverage
@@ -52,6 +53,8 @@ MUTANTS = {
     "lock_without_recall": "a lock request does not recall the write lease on its file",
     "unlock_overtakes": "an unlock reaches the leader before the pending operations do",
     "look_unconfirmed": "a client accepts the reply of a leader that no majority confirms",
+    "old_replica_ignored": "subtree leases are granted while a replica runs an older release",
+    "recall_in_slot": "the commit task itself waits for the recall of other leases",
     "old_watch_passes": "the watch of an older client passes subtree leases",
 }
 
@@ -61,6 +64,18 @@ _Patch = tuple[Any, str, Callable[..., Any]]
 
 async def _nothing(*_args: Any) -> None:
     return
+
+
+async def _agreed(*_args: Any) -> bool:
+    return True
+
+
+async def _recall_in_slot(real: Any, self: LeaseGuard, obstacles: Any, *args: Any) -> None:
+    subtrees = self._subtrees
+    foreign = {root: ino for root, ino in obstacles.items() if root not in subtrees.own}
+    with mock.patch.object(subtrees, "due_returns", list) if foreign else contextlib.nullcontext():
+        await real(self, foreign or obstacles, *args)
+    subtrees._wake()
 
 
 async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -> None:
@@ -167,6 +182,8 @@ _PATCHES: dict[str, list[_Patch]] = {
     "lock_without_recall": [(LeaseGuard, "recall_writers", _nothing)],
     "unlock_overtakes": [(Committer, "commit_pending", _nothing)],
     "look_unconfirmed": [(quick_look, "is_confirmed", lambda *_: True)],
+    "old_replica_ignored": [(ReplicaSupport, "know_subtree_leases", _agreed)],
+    "recall_in_slot": [(LeaseGuard, "clear", _recall_in_slot)],
     "old_watch_passes": [
         (LeaseRecall, "_blocker", _old_watch),
         (LeaseRecall, "may_grant_subtree", lambda *_, **__: True),

@@ -10,6 +10,7 @@ from dfs.metadata.leader.sessions import ControlState, SessionRecord
 from dfs.metadata.leader.tail import kind_of
 from dfs.volume import entries
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT
+from dfs.volume.leases import LeaseStep, LeaseTable
 
 GOLDEN = Path(__file__).parents[3] / "data" / "home-entries-v1.txt"
 
@@ -29,6 +30,15 @@ EFFECTS = (
     (DELETE, b"l" * 9),
     (DELETE_RANGE, b"m" * 9, b"n" * 9),
 )
+
+
+def with_subtree_leases():
+    table = LeaseTable()
+    table.apply(340, entries.DELEGATION, (4, 0, 0, (7, LeaseStep.WRITE, (99,))))
+    table.apply(341, entries.DELEGATION, (5, 0, 0, (8, LeaseStep.READ, (100,))))
+    return ControlState(table.save(345, {"n": 3}), [], table.epoch, 0, 0).encode()
+
+
 ENTRIES = {
     "data": (entries.DATA, (((3 << 26) + 1, 12, (True, False), EFFECTS),)),
     "config": (entries.CONFIG, 2, (1, 2, 4)),
@@ -43,6 +53,10 @@ ENTRIES = {
     "delegation": (entries.DELEGATION, 2, 0),
     "revocation": (entries.DELEGATION, 3, 0, (3 << 26) + 1),
     "inheritance": (entries.DELEGATION, 3, (3 << 26) + 2, (3 << 26) + 1),
+    "subtree_grant": (entries.DELEGATION, 4, 0, 0, (7, int(LeaseStep.WRITE), (99,))),
+    "subtree_return": (entries.DELEGATION, 5, 0, 0, (7, int(LeaseStep.RETURN), (99, 100))),
+    "subtree_inheritance": (entries.DELEGATION, 6, 0, 7, (8, int(LeaseStep.INHERIT), (99,))),
+    "subtree_checkpoint": (entries.CHECKPOINT, 344, b"r" * 32, with_subtree_leases()),
 }
 
 
@@ -83,6 +97,7 @@ def test_entries_say_which_sessions_end():
     ended = {name: entries.closed(entries.decode(bytes.fromhex(h))) for name, h in golden().items()}
     sid = (3 << 26) + 1
     assert {name: sids for name, sids in ended.items() if sids} == {
+        "subtree_inheritance": (7,),
         "close": (sid,),
         "succession": (sid,),
         "revocation": (sid,),

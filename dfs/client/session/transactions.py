@@ -1,0 +1,217 @@
+"""Runs a session's transactions: locally under a write lease, or else through the leader."""
+
+import errno
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import TypeVar
+
+import trio
+
+from dfs.client.session.change_recorder import Ranges
+from dfs.client.session.commit_trace import CommitTrace
+from dfs.client.session.committer import Committer
+from dfs.client.session.follower import JournalFollower
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.client.session.lease_guard import LeaseGuard
+from dfs.client.session.lease_holder import LeaseHolder
+from dfs.client.session.state import SessionState
+from dfs.client.session.submission import Submission
+from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume import items
+from dfs.volume.localtxn import LocalTxn
+from dfs.volume.tree import Missing
+from dfs.volume.validation import sets_limits
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+Change = tuple[bytes, bytes | None]  # a key and its new value; None deletes the key
+INHERIT = 5.0  # seconds that `redo` waits for the predecessor's write lease
+FASTER = 3  # conflicts after which `run` awaits `turn`
+
+
+class TransactionRunner:
+    """The implementation of `Session.transact` and its variants, in the caller's task."""
+
+    def __init__(
+        self,
+        state: SessionState,
+        follower: JournalFollower,
+        holder: LeaseHolder,
+        guard: LeaseGuard,
+        committer: Committer,
+    ) -> None:
+        self._state = state
+        self._follower = follower
+        self._holder = holder
+        self._subtrees = holder.subtrees
+        self._guard = guard
+        self._committer = committer
+        self._clock = state.clock
+        self._freshness = state.freshness
+        self._lease = state.lease
+
+    @property
+    def owns_volume(self) -> bool:
+        """See `Session.commits_locally`."""
+        lease = self._lease
+        return lease.held and not lease.recalled and self._freshness.is_fresh
+
+    async def run(
+        self,
+        op: Callable[[Txn], T],
+        oldest: int,
+        sent: CommitTrace | None = None,
+        turn: Callable[[], Awaitable[None]] | None = None,
+        *,
+        kept: bool = False,
+    ) -> T:
+        """See `Session.transact`."""
+        lease = self._lease
+        give_up = 0.0
+        conflicts = 0
+        while True:
+            if self._subtrees.own:
+                give_up = give_up or self._clock.monotonic() + self._state.deadline
+                if done := await self._try_in_subtrees(op, oldest, give_up):
+                    return done[0]
+            if not self._freshness.is_fresh:
+                give_up = give_up or self._clock.monotonic() + self._state.deadline
+                # The leader validates reads of an older view, but a lease must be valid right now.
+                began = None if lease.held else give_up - self._state.deadline
+                await self._state.wait_fresh(give_up, began)
+                if lease.held and not self._freshness.is_fresh:
+                    continue
+                if self._subtrees.own and self._freshness.age <= FRESH_SECONDS:
+                    continue  # The reply may have renewed them.
+            self._require_recent_chunks(oldest)
+            if lease.held:
+                if lease.recalled or lease.backlogged:
+                    give_up = give_up or self._clock.monotonic() + self._state.deadline
+                    await self._committer.wait_unblocked(give_up)
+                    continue
+                try:
+                    return self._apply_locally(op, oldest)
+                except Missing as e:
+                    await self._follower.fetch(e.hashes)
+                    continue
+            # Without a lease, the leader validates the transaction.
+            give_up = give_up or self._clock.monotonic() + self._state.deadline
+            txn = self._state.view.begin()
+            error: DfsError | None = None
+            try:
+                result = op(txn)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+                continue
+            except DfsError as e:
+                error = e
+                txn.effects.clear()
+            if txn.effects and self._state.mode != "rw" and not sets_limits(txn.effects):
+                raise FsError("volume is mounted read-only", errno.EROFS)
+            if not await self._make_way(txn, give_up):
+                continue
+            trace = sent or (lease.recorder.trace_next_commit() if txn.effects else None)
+            submission = Submission(txn, oldest, kept=kept, trace=trace)
+            self._committer.submit(submission)
+            if await submission.wait():
+                if error is not None:
+                    raise error
+                return result
+            conflicts += 1
+            self._committer.counts["conflicts"] += 1
+            if self._clock.monotonic() > give_up:
+                raise FsError(
+                    f"{conflicts} conflicts on volume {self._state.volume.hex()}", errno.EIO
+                )
+            if turn is not None and conflicts == FASTER:
+                await turn()
+            elif conflicts > 4:  # Other clients commit faster than one round trip: add jitter.
+                await trio.sleep(self._state.cluster.random.uniform(0, 0.002 * min(conflicts, 50)))
+
+    def _require_recent_chunks(self, oldest: int) -> None:
+        if 0 < oldest < self._state.min_gc_epoch:
+            raise Outdated("a GC cycle has started since the chunks were stored")
+
+    async def _try_in_subtrees(
+        self, op: Callable[[Txn], T], oldest: int, give_up: float
+    ) -> tuple[T] | None:
+        """`(result,)` if the own subtree leases suffice. It does not yield before it says no."""
+        while True:
+            self._require_recent_chunks(oldest)
+            if self._lease.backlogged:
+                await self._committer.wait_unblocked(give_up)
+                continue
+            try:
+                return self._apply_in_subtrees(op, oldest)
+            except Missing as e:
+                await self._follower.fetch(e.hashes)
+
+    def _apply_in_subtrees(self, op: Callable[[Txn], T], oldest: int) -> tuple[T] | None:
+        last_op = self._lease.last_op
+        done = self._guard.try_locally(op, oldest)
+        if self._lease.last_op != last_op:
+            self._committer.wake()
+        return done
+
+    async def _make_way(self, txn: Txn, give_up: float) -> bool:
+        """Whether `txn` may be submitted. If not, this has waited, and the operation runs again."""
+        state = self._state
+        if not state.leases_known:
+            if outdated := self._state.leases.partitioned:
+                await self._holder.refresh()
+            return not outdated
+        try:
+            if obstacles := self._guard.obstacles(txn):
+                if self._clock.monotonic() > give_up:
+                    raise state.router.no_quorum(self._state.deadline)
+                await self._guard.clear(obstacles, give_up, self._committer.stall.check)
+                return False
+        except Missing as e:
+            await self._follower.fetch(e.hashes)
+            return False
+        txn.keys[items.LEASES_KEY] = None
+        return True
+
+    def run_nowait(self, op: Callable[[Txn], T], oldest: int, *, settling: bool) -> tuple[T] | None:
+        """See `Session.transact_nowait`."""
+        if not (self.owns_volume or self._lease.partial) or self._lease.backlogged:
+            return None
+        try:
+            if self._lease.partial:
+                return self._apply_in_subtrees(op, oldest)
+            return (self._apply_locally(op, oldest, wake=not settling),)
+        except Missing:
+            return None
+
+    def _apply_locally(self, op: Callable[[Txn], T], oldest: int, *, wake: bool = True) -> T:
+        """Run an operation under the lease on `/` and apply it to the view; raises `Missing`."""
+        txn = LocalTxn(self._state.view)
+        result = op(txn)
+        if txn.changes or txn.ranges:
+            self._lease.apply(self._state.view, txn, oldest, self._clock.monotonic())
+            if wake:
+                self._committer.wake()
+        return result
+
+    async def redo(self, done: Sequence[tuple[int, Ranges, Sequence[Change]]]) -> None:
+        """Apply a predecessor's operations; see `Session.redo`."""
+
+        def replay(ranges: Ranges, changes: Sequence[Change], txn: Txn) -> None:
+            for start, end in ranges:
+                txn.delete_range(start, end)
+            for key, value in changes:
+                if value is None:
+                    txn.delete(key)
+                else:
+                    txn.put(key, value)
+
+        if done:
+            await self._holder.inherit(self._clock.monotonic() + INHERIT)
+        in_subtrees, generation = self._lease.partial, self._state.generation
+        for oldest, ranges, changes in done:
+            op = partial(replay, ranges, changes)
+            if in_subtrees:
+                self._require_recent_chunks(oldest)
+                await self._guard.redo(op, oldest, generation)
+            else:
+                await self.run(op, oldest)

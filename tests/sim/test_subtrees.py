@@ -1,0 +1,20 @@
+"""Leases on parts of a tree move among mounted clients under faults, and every guarantee holds."""
+
+import pytest
+
+from dfs.testing.client import scenario_subtrees
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", [0, 1, 3])
+def test_clients_that_share_a_tree(seed):
+    found = scenario_subtrees.trace(seed)
+    assert found.violations == []
+    assert found.local
+    assert found.audit.most_writers > 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100, 300))
+def test_soak(seed):
+    assert scenario_subtrees.run(seed) == []
