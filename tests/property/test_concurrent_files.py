@@ -666,10 +666,10 @@ def syncs_nothing(patch):
 def sets_times_back(patch):
     """A mode or time that is set does not wait for what was written before."""
 
-    async def commit(self, ino):
-        await trio.lowlevel.checkpoint()
+    async def only_change(self, ino, change):
+        return await self._session.transact(change)
 
-    patch(FileCommitter, "commit_inode", commit)
+    patch(FileCommitter, "commit_and_change", only_change)
 
 
 # Each mutant with the mode and the seed that expose it, and the violation.
@@ -678,10 +678,10 @@ MUTANTS = {
     commits_what_is_left: ("shared", 3, "check_disk: assert content in possible"),
     cuts_beside_commits: ("failing", 8, "check_size: assert size in seen"),
     cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
-    does_not_wait_for_cuts: ("shared", 164, "check_disk: assert content in possible"),
+    does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
     commits_what_was_dropped: ("lost_delegated", 7, "quiet: assert content in"),
     loses_what_it_cut: ("lost", 508, "check_disk: assert content in possible"),
-    spends_errors: ("lost", 50, "assert not model.owed"),
+    spends_errors: ("lost", 44, "assert not model.owed"),
     counts_twice: ("limited", 207, "there is room"),
     does_not_reserve: ("limited", 136, "more than the limit"),
     leaves_orphans: ("shared", 117, "quiet: assert left == wanted"),

@@ -129,4 +129,4 @@ def test_it_sees_clients_that_ignore_each_other(monkeypatch):
         return real(self, number, tuple(((), (), effects) for _, _, effects in txns), *rest)
 
     monkeypatch.setattr(Committer, "_request", request)
-    expect_violation(lambda seed: run_seeded(run, seed, 0, seed=seed), 0, "assert not check(stored")
+    expect_violation(lambda seed: run_seeded(run, seed, 0, seed=seed), 2, "assert not check(stored")

@@ -31,9 +31,9 @@ PINS = {
         "fixed": (0, "A1:"),
     },
     "bursts": {
-        "following_is_fresh": (0, "B2:"),
-        "passive_refresh": (0, "B1:"),
-        "statfs_recalls": (0, "B3:"),
+        "following_is_fresh": (4, "B2:"),
+        "passive_refresh": (3, "B1:"),
+        "stat_recalls": (0, "B3:"),
     },
     "chunks": {
         "ack-before-sync": (0, "C1a:"),

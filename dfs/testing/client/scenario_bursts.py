@@ -6,7 +6,7 @@ power, and clients are partitioned, some for longer than a lease.
 
     B1  An open sees every version that was closed before it.
     B2  A stat sees every version that was closed 1.5 s before it.
-    B3  A client that is idle, apart from `statfs`, recalls no lease.
+    B3  A client that is idle, apart from an occasional `statfs` and `stat`, recalls no lease.
 
 A version counts for B1 and B2 if it was synced, or if its session was never lost.
 """
@@ -23,9 +23,9 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.freshness import FRESH_SECONDS, Freshness
-from dfs.client.session.session import Session
 from dfs.client.session.watcher import Watcher
 from dfs.errors import FsError
+from dfs.metadata.leader.recall import LeaseRecall
 from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
 
@@ -39,7 +39,7 @@ STRIKE = 0.1  # of the versions written under the lease are followed at once by 
 MUTANTS = {
     "following_is_fresh": "a reply that names another lease holder makes the view fresh",
     "passive_refresh": "a refresh does not make the lease holder commit",
-    "statfs_recalls": "statfs needs a fresh view",
+    "stat_recalls": "a reader recalls the lease instead of making its holder commit",
 }
 
 
@@ -198,13 +198,14 @@ async def _observe(fs: FileSystem, owner: _Client, *, opens: bool) -> None:
 async def _idle(clients: list[_Client], found: BurstsTrace) -> None:
     writer, *others = clients
     while not writer.fs.session.commits_locally:  # the backoff may be a minute long
-        await _write(writer, sync=False)
+        await writer.fs.setattr(ROOT_INO, mode=0o755)
         await trio.sleep(0.5)
     epoch = writer.fs.session.statistics()["delegation"]
     for _ in range(math.ceil(IDLE / 5)):
         await trio.sleep(5)
         for client in others:
             await client.fs.statfs()
+            await client.fs.getattr(ROOT_INO)
     if writer.fs.session.statistics()["delegation"] != epoch:
         found.violations.append("B3: an idle client has recalled the lease")
 
@@ -221,7 +222,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
     where, name, broken = {
         "following_is_fresh": (Freshness, "follow", Freshness.confirm),
         "passive_refresh": (Watcher, "_send_watch", passive_refresh),
-        "statfs_recalls": (Session, "read_committed", Session.read),
+        "stat_recalls": (LeaseRecall, "_flushes", lambda *_: False),
     }.get(mutant or "", (Watcher, "_send_watch", send))
     kept = getattr(where, name)
     setattr(where, name, broken)
