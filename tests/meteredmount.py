@@ -11,7 +11,7 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from localcluster import free_ports
+from localcluster import free_ports, wait_until
 
 from dfs.client.session.lease_planner import READ_AFTER
 from dfs.client.session.write_lease import LEASE_SECONDS
@@ -110,6 +110,12 @@ def tree(top):
 def assert_sound(cluster, volume, top):
     """`dfs fsck`, which compares the usage with a recount, agrees with the tree at `top`."""
     sizes = {p.stat().st_ino: p.stat().st_size if p.is_file() else 0 for p in top.rglob("*")}
-    report = json.loads(cluster.dfs("fsck", "--json", volume).stdout)
-    assert report["ok"], report
-    assert (report["inodes"], report["bytes"]) == (len(sizes) + 1, sum(sizes.values()))
+    wanted, reports = (len(sizes) + 1, sum(sizes.values())), []
+
+    def agrees():
+        reports.append(report := json.loads(cluster.dfs("fsck", "--json", volume).stdout))
+        assert report["ok"], report
+        return (report["inodes"], report["bytes"]) == wanted
+
+    # On a shared volume, a removed file counts until its orphan is purged in the background.
+    wait_until(agrees, PATIENCE, lambda: f"(inodes, bytes) are {wanted}, but not in {reports[-1]}")
