@@ -70,7 +70,7 @@ PINS = {
         "drops_on_return": (1, "a live session lost what it had acknowledged"),
     },
     "endings": {
-        "names_only": (1, "E2:"),
+        "names_only": (0, "E2:"),
         "volatile": (0, "E3:"),
         "uncarried": (0, "E1:"),
         "stranger": (0, "E1:"),

@@ -20,7 +20,8 @@ AT_ONCE = 16  # missing nodes that a caller waits for; the rest are fetched in t
 
 Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
 OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
-EffectsOf = Callable[[entries.JournalEntry, int], Sequence[fx.Effect] | None]
+IsOwn = Callable[[entries.JournalEntry, int], bool]
+EffectsOf = Callable[[entries.JournalEntry], Sequence[fx.Effect]]
 
 
 class Gone(FsError):
@@ -30,9 +31,10 @@ class Gone(FsError):
 class JournalFeed:
     """Owns a view and applies entries to it, which several tasks deliver in any order.
 
-    No lock is needed, because an entry leaves `_pending` in the same step that applies it.
-    `effects_of(entry, seq)` selects the effects that the view lacks. If it returns None, it must
-    have advanced the view itself. `on_applied(entry, changed keys)` is called after every entry.
+    No lock is needed, because an entry leaves `_pending` in the same step that applies it. An entry
+    is skipped if `is_own(entry, seq)` returns True, which must then have advanced the view itself.
+    Otherwise `effects_of(entry)` selects the effects that the view lacks.
+    `on_applied(entry, changed keys)` is called after every entry.
     """
 
     def __init__(
@@ -41,8 +43,9 @@ class JournalFeed:
         volume: bytes,
         nodes: NodeCache,
         timeout: float,
-        effects_of: EffectsOf,
+        is_own: IsOwn,
         on_applied: OnApplied,
+        effects_of: EffectsOf = fx.of_entry,
     ) -> None:
         """`timeout` is the limit for one fetch of tree nodes, in seconds."""
         self.nodes = nodes
@@ -50,6 +53,7 @@ class JournalFeed:
         self.fetched = 0
         self._blobs = blobs
         self._volume = volume
+        self._is_own = is_own
         self._effects_of = effects_of
         self._on_applied = on_applied
         self._timeout = timeout
@@ -100,12 +104,12 @@ class JournalFeed:
         while (entry := pending.get(view.seq + 1)) is not None:
             seq = view.seq + 1
             decoded = entries.decode(entry)
-            if (effects := self._effects_of(decoded, seq)) is None:
+            if self._is_own(decoded, seq):
                 del pending[seq]
                 self._on_applied(decoded, [])
                 continue
             try:
-                changed = view.apply_effects(seq, effects)
+                changed = view.apply_effects(seq, self._effects_of(decoded))
             except Missing as e:
                 return e
             if entries.rolls_back(decoded, seq):

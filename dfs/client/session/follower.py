@@ -27,8 +27,9 @@ class JournalFollower:
             state.volume,
             nodes,
             state.deadline,
-            self._effects_of,
+            self._is_own,
             self._on_applied,
+            self._effects_of,
         )
 
     def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
@@ -86,22 +87,23 @@ class JournalFollower:
             self._state.freshness.invalidate()
         self._state.hooks.notify_changed(None)
 
-    def _effects_of(self, entry: entries.JournalEntry, seq: int) -> Sequence[fx.Effect] | None:
-        """The effects that the view lacks, which excludes those made under own write leases."""
+    def _is_own(self, entry: entries.JournalEntry, seq: int) -> bool:
+        """Whether the entry holds changes made under the lease on `/`; if so, confirm them."""
         state, lease = self._state, self._state.lease
-        if entry.kind != entries.DATA or not lease.batches:
-            return fx.of_entry(entry)
-        if lease.partial:
-            return self._effects_beside_batches(entry)
+        if entry.kind != entries.DATA or not lease.batches or lease.partial:
+            return False
         sid, number, *_ = entry.body[0][0]
         if sid != state.sid or not lease.is_pending(number):
             state.lose("another client changed the volume while this session held the write lease")
-            return fx.of_entry(entry)
+            return False
         lease.confirm(state.view, number, seq)
-        return None
+        return True
 
-    def _effects_beside_batches(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
+    def _effects_of(self, entry: entries.JournalEntry) -> Sequence[fx.Effect]:
+        """The effects that the view lacks, which excludes those made under own subtree leases."""
         state, found = self._state, []
+        if entry.kind != entries.DATA or not state.lease.batches:
+            return fx.of_entry(entry)
         for sid, number, _, effects in entry.body[0]:
             if sid == state.sid and state.lease.is_pending(number):
                 found += [effect for effect in effects[-1:] if effect[1] == USAGE_KEY]

@@ -1,6 +1,7 @@
 """How long the kernel may rely on names, and that it hears in time when others may change them."""
 
 import contextlib
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -70,17 +71,15 @@ async def test_nobody_changes_a_name_that_the_kernel_relies_on():
 
 
 async def test_a_page_that_is_being_filled_is_waited_for():
-    told = []
-    async with delegated(told.append) as (home, _, known):
+    told = threading.Event()
+    async with delegated(lambda _names: told.set()) as (home, _, known):
         with known.filling():
             known.for_listing(ROOT_INO, entries(b"f1"))
             home.recall(b"v" * 16)
             await trio.sleep(0.7)
-            assert not told
-        for _ in range(500):
-            if not told:  # a thread does that
-                await trio.sleep(0.01)
-        assert told
+            assert not told.is_set()
+        await trio.sleep(0.01)
+        assert told.wait(30)  # A thread expires the names, so this waits in real time.
 
 
 async def test_what_is_valid_for_a_second_only(monkeypatch):
