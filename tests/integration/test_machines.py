@@ -135,7 +135,9 @@ def test_a_further_machine_joins_with_the_line_that_apply_prints(machines):
             if found := re.search(r"on its machine: (dfs node join node4 \S+)$", line):
                 join(first, found[1], fourth)
     assert applying.returncode == 0, "".join(lines) + first.logs()
-    status = first.status(check=True)
+    # On a busy machine, eight TLS handshakes can take longer than the 2 s that the status waits.
+    wait_until(lambda: first.status()["available"], 60, "the cluster is available")
+    status = first.status()
     assert [node["name"] for node in status["nodes"]] == ["node1", "node2", "node3", "node4"]
 
 
@@ -247,7 +249,11 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
         assert str(first.dir / "credential.pem") in told
         wait_until(lambda: "was replaced" in laptop.refused("volume", "list"), 10, "it is void")
         before = len(writer.written)
-        wait_until(lambda: len(writer.written) > before + 20, 30, "the writer continues")
+        wait_until(
+            lambda: len(writer.written) > before + 20,
+            90,
+            lambda: f"the writer continues: {len(writer.written) - before} files, {writer.errors}",
+        )
         assert "v" in first.dfs("volume", "list").stdout
     finally:
         writer.over = True

@@ -607,11 +607,6 @@ def commits_what_was_dropped(patch):
     patch(FileCommitter, "_make_operation", publication)
 
 
-def loses_what_it_cut(patch):
-    """A truncation that fails does not give back what it cut from the buffer."""
-    patch(WriteBuffer, "restore", lambda *_: None)
-
-
 def spends_errors(patch):
     """A close takes the error that a sync should tell."""
     real = Files.close
@@ -680,7 +675,6 @@ MUTANTS = {
     cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
     commits_what_was_dropped: ("lost_delegated", 7, "quiet: assert content in"),
-    loses_what_it_cut: ("lost", 508, "check_disk: assert content in possible"),
     spends_errors: ("lost", 44, "assert not model.owed"),
     counts_twice: ("limited", 207, "there is room"),
     does_not_reserve: ("limited", 136, "more than the limit"),

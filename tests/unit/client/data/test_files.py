@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from dfs.client.data import compaction, contents, writeback
+from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
@@ -526,6 +527,12 @@ async def test_a_truncation_that_fails_leaves_what_was_written():
         await fs.release(fh)
         want = b"a" * 50 + b"b" * 10 + b"c" * 10 + b"b" * 80
         assert await read_file(fs, ino) == want
+
+
+async def test_the_mutant_that_keeps_what_a_failed_truncation_cut_is_found(monkeypatch):
+    monkeypatch.setattr(WriteBuffer, "restore", lambda *_: None)
+    with violates('["uncommitted"] == 100'):
+        await test_a_truncation_that_fails_leaves_what_was_written()
 
 
 async def test_fsync_beside_a_truncation_waits_for_it():
