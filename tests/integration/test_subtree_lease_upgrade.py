@@ -6,8 +6,8 @@ import time
 import pytest
 from localcluster import wait_until
 from meteredmount import MeteredMount, acquire_write_leases, assert_sound, tree
+from mixedversions import ROOT, Versions
 from syncedwriter import Writer
-from versions import ROOT, Versions
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 from localcluster import wait_gone, wait_until
-from versions import ROOT, Versions
+from mixedversions import ROOT, Versions
 
 from dfs.admin.mounts import servers_of
 
