@@ -122,7 +122,7 @@ PINS = {
         "closing": (0, "I3:"),
         "succeeding": (0, "I1:"),
         "marking": (0, "I3:"),
-        "moving": (4, "I3:"),
+        "moving": (8, "I3:"),
         "heedless": (0, "I3:"),
         "patient": (0, "I5:"),
     },
