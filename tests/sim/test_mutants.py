@@ -158,11 +158,11 @@ PINS = {
     },
     "locks": {
         "forgetful": (2, "got a lock that somebody else has"),
-        "unfenced": (0, " where only "),
+        "unfenced": (3, " where only "),
         "kept_book": (5, "got a lock that somebody else has"),
         "unlock_first": (0, " where only "),
         "blind": (1, " where only "),
-        "data_kept": (0, " where only "),
+        "data_kept": (3, " where only "),
     },
     "maps": {
         "phase_early": (0, "is not at"),
@@ -172,8 +172,8 @@ PINS = {
         "fork_accepted": (3, "took a map that contradicts its own"),
     },
     "orphans": {
-        "deaf": (0, "O1:"),
-        "trusting": (1, "O1:"),
+        "deaf": (3, "O1:"),
+        "trusting": (0, "O1:"),
         "silent": (1, "O1:"),
     },
     "recovery": {
@@ -222,11 +222,11 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (16, "C1:"),
+        "no_barrier": (0, "C1:"),
         "fold_drops": (2, "C3:"),
         "wrong_nlink": (4, "has nlink"),
         "newest_first": (3, "liveness: after the faults the volume is not usable"),
-        "early_sync": (4, "V4:"),
+        "early_sync": (0, "V4:"),
     },
 }
 
@@ -253,5 +253,5 @@ def test_a_mutant_causes_its_violation(name, mutant):
 
 
 def test_every_mutant_has_a_test():
-    tested = {name: {*PINS[name], *DIRECTED.get(name, ())} for name in PINS}
+    tested = {name: {*PINS.get(name, ()), *DIRECTED.get(name, ())} for name in PINS | DIRECTED}
     assert tested == {n: set(s.MUTANTS) for n, s in SCENARIOS.items() if n not in OWN_TABLES}
