@@ -118,7 +118,7 @@ PINS = {
         "lone": (0, "I3:"),
         "few": (2, "I3:"),
         "unsealed": (0, "I3:"),
-        "unsynced": (19, "I3:"),
+        "unsynced": (39, "I3:"),
         "closing": (0, "I3:"),
         "succeeding": (0, "I1:"),
         "marking": (0, "I3:"),
