@@ -318,6 +318,8 @@ class LeaseRecall:
                     await self._submit(RevokeLease(core.epoch) if whole else Close((holder,)))
                 except DfsError as e:
                     log.info("cannot revoke a lease now: %s", e)
+                    # The journal accepts nothing, so the holder could not commit either.
+                    timers.restart_recall(holder, self._clock.monotonic())
                     await trio.sleep(RETRY)
         finally:
             self._revoking.discard(holder)

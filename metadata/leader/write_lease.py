@@ -263,6 +263,11 @@ class LeaseTimers:
         self._not_before = now + self._backoff
         self._calm_at = self._not_before + CALM
 
+    def restart_recall(self, holder: SessionId, now: float) -> None:
+        """Give a holder the full time to commit again. An unresponsive holder gains nothing."""
+        if (recall := self.recalls.get(holder)) is not None:
+            recall.began_at = recall.moved_at = now
+
     def revoke_delay(self, holder: SessionId, progress: int, now: float) -> float:
         """Seconds until the holder's recalled leases may be revoked; zero or less means now."""
         recall = self.recalls.get(holder)

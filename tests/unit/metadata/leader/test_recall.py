@@ -309,6 +309,25 @@ async def test_a_holder_that_beats_is_revoked_in_the_end(commits, limit):
         assert limit <= trio.current_time() - start < limit + 2
 
 
+@pytest.mark.parametrize("stall", [40, 130])
+async def test_a_holder_gets_time_to_commit_after_the_journal_was_full(stall, monkeypatch):
+    def refuse(_journal, _payload, _timeout, then):
+        then(DiskFull("the log is full"))
+
+    async with cluster() as c:
+        a, b = await two(c)
+        epoch, _ = await a.hold()
+        with monkeypatch.context() as full:
+            full.setattr(JournalHandle, "propose_with_callback", refuse)
+            with pytest.raises(Busy):
+                await b.ask("sync")
+            await a.beat(stall)
+        await a.beat(2)
+        assert (await a.commit(txn(5), epoch=epoch))[2] == (True,)
+        with pytest.raises(Fenced):  # It must still return the lease.
+            await a.beat(write_lease.NO_PROGRESS + 2)
+
+
 async def test_a_new_owner_waits_for_a_lease_before_it_revokes():
     async with cluster() as c:
         a, b = await two(c)
