@@ -31,6 +31,7 @@ T = TypeVar("T")
 SCAN_DELAY = 5.0  # seconds between the end of another session and the scan for its orphans
 BATCH_DELAY = 1.0  # seconds to collect orphans; by then other sessions have seen the unlink
 INTERVAL = 30.0  # seconds between scans, and the longest delay between queries
+MAX_SCAN_GAP = 60.0  # seconds between scans, however often the end of a session postpones one
 UNCONFIRMED_DELAY = 600.0  # seconds until a purge if the leader is too old to answer the query
 QUOTA_TIMEOUT = 2.0  # seconds that an operation over quota waits for a purge
 BATCH = 200  # orphans per transaction
@@ -57,6 +58,7 @@ class OrphanPurger:
         self._journaled: dict[int, _Candidate] = {}  # the unlink is in an entry up to `_seq`
         self._seq = 0
         self._scan_at = -math.inf
+        self._scan_by = self._clock.monotonic() + MAX_SCAN_GAP
         self._scan_needed = True  # even if no other session exists
         self._scan_cursor = b""  # the last key of an incomplete scan
         self._purge_at = math.inf
@@ -69,7 +71,8 @@ class OrphanPurger:
 
     def _on_session_closed(self, _sids: Sequence[int]) -> None:
         # All remaining clients get here. The jitter lets one of them do the work.
-        self._scan_at = self._clock.monotonic() + SCAN_DELAY * self._random.uniform(1.0, 1.4)
+        delay = SCAN_DELAY * self._random.uniform(1.0, 1.4)
+        self._scan_at = min(self._clock.monotonic() + delay, self._scan_by)
         self._scan_needed = True
         self._rescheduled.set()
 
@@ -113,6 +116,7 @@ class OrphanPurger:
             try:
                 if now >= self._scan_at:
                     self._scan_at = now + INTERVAL * self._random.uniform(1.0, 1.4)
+                    self._scan_by = now + MAX_SCAN_GAP
                     wanted = self._scan_needed or self._session.has_peers
                     if wanted and not self._session.leased_elsewhere:  # the holder scans itself
                         self._scan_needed = False

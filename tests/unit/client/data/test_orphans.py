@@ -93,6 +93,20 @@ async def test_of_very_many_some_are_remembered_and_the_others_found(monkeypatch
         assert await inodes(a) == 1
 
 
+async def test_short_sessions_do_not_postpone_the_scan_forever():
+    home = new_home()
+    async with filesystem(home) as a, filesystem(home, seed=1, mode="ro") as b:
+        handle = await b.open(await write_file(a, 1, b"f", b"x"))
+        await a.unlink(1, b"f")
+        await trio.sleep(SOON)
+        await b.release(handle)  # A read-only client purges nothing, so only a scan finds the file.
+        for seed in range(2, 25):
+            async with filesystem(home, seed=seed, mode="ro", flush=False) as command:
+                await trio.sleep(orphans.SCAN_DELAY - 2)
+                await command.session.close()
+        assert await inodes(a) == 1
+
+
 async def test_who_is_alone_pays_nothing():
     home = new_home()
     async with filesystem(home) as fs:
