@@ -14,10 +14,12 @@ from dfs.volume import items
 from dfs.volume.view import Txn
 
 PIN_TIME = "%Y%m%dT%H%M%SZ"
-_PIN = re.compile(r"(?:sending|reading)-until-(\d{8}T\d{6}Z)-[0-9a-f]+")
+_PIN = re.compile(r"(?:sending|reading|discarded)-until-(\d{8}T\d{6}Z)-[0-9a-f]+")
 
 
 READING = "reading"  # prefix of readers' pins
+DISCARDED = "discarded"  # prefix of the pins that hold versions which lost a conflict
+INTERNAL = "."  # prefix of the rows that retain the trees of `dfs.client.geo`
 
 
 class State(NamedTuple):
@@ -43,6 +45,11 @@ def until(name: str) -> int | None:
 def is_readers(name: str) -> bool:
     """Whether a snapshot name is that of a reader's pin."""
     return name.startswith(f"{READING}-") and until(name) is not None
+
+
+def is_partial(name: str) -> bool:
+    """Whether a snapshot holds only discarded versions, instead of a state of the volume."""
+    return name.startswith(f"{DISCARDED}-") and until(name) is not None
 
 
 def history(txn: Txn, volume_id: bytes) -> list[State]:
@@ -72,6 +79,11 @@ def drop_history(txn: Txn, volume_id: bytes, seq: int) -> None:
 
 def snapshots(txn: Txn, volume_id: bytes) -> list[State]:
     """The snapshots of a volume, by name."""
+    return [state for state in named_trees(txn, volume_id) if not state.name.startswith(INTERNAL)]
+
+
+def named_trees(txn: Txn, volume_id: bytes) -> list[State]:
+    """The snapshots of a volume, and its internal trees, which are no states of the volume."""
     start, end = _names(volume_id)
     return [_snapshot(key[len(start) :], value) for key, value in txn.scan_range(start, end)]
 

@@ -117,7 +117,8 @@ def _read(key: bytes, value: bytes, salt: bytes, found: Findings, state: _State)
         _read_extent(ino, items.suffix_u64(key), value, found, state)
     elif kind == items.XATTR:
         items.decode_xattr(value)
-        state.attached[ino] = None
+        if not key.startswith(items.SITE_KEYS):
+            state.attached[ino] = None
     else:
         found.problem("format", f"item {key.hex()} has unknown type {kind}")
 

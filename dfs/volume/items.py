@@ -149,6 +149,8 @@ COMPANY_KEY = _head.pack(ADMIN_INO, COMPANY)
 LEASES_KEY = _head.pack(ADMIN_INO, LEASES)
 COPIES_KEY = _head.pack(ADMIN_INO, COPIES)
 SECRET_KEY = _head.pack(ADMIN_INO, SECRET)
+# The prefix of the items of `dfs.client.geo.merge.receipts`, which belong to no file.
+SITE_KEYS = _head.pack(REGISTRY_INO, XATTR) + b"dfs.site."
 
 
 def volume_key(name: bytes) -> bytes:

@@ -27,20 +27,27 @@ _Side = list[_Next]  # the nearest last
 
 
 def changes(
-    get_node: GetNode, old: bytes, new: bytes, after: bytes = b"", limit: int = 256
+    get_node: GetNode,
+    old: bytes,
+    new: bytes,
+    after: bytes = b"",
+    limit: int = 256,
+    get_new: GetNode | None = None,
 ) -> list[Difference]:
     """The first `limit` differences with a key above `after`; a shorter list is the last.
 
-    `Missing` also names up to `AHEAD` nodes that will be needed next.
+    `Missing` also names up to `AHEAD` nodes that will be needed next. `get_new` reads the new
+    tree, if its nodes come from elsewhere.
     """
-    sides = (_root(get_node, old), _root(get_node, new))
+    getters = get_node, get_new or get_node
+    sides = (_root(getters[0], old), _root(getters[1], new))
     found: list[Difference] = []
     while len(found) < limit and (heads := [side[-1] for side in sides if side]):
         if len(heads) == 2 and heads[0] == heads[1]:
             sides[0].pop()
             sides[1].pop()
         elif (level := max(head.level for head in heads)) > ITEM:
-            _open(get_node, sides, level, after)
+            _open(getters, sides, level, after)
         else:
             key = min(head.key for head in heads)
             was, is_now = (s.pop().value if s and s[-1].key == key else None for s in sides)
@@ -55,11 +62,13 @@ def _root(get_node: GetNode, root: bytes) -> _Side:
     return [_Next(node.level, node.keys[-1], root)]
 
 
-def _open(get_node: GetNode, sides: tuple[_Side, _Side], level: int, after: bytes) -> None:
+def _open(
+    getters: tuple[GetNode, GetNode], sides: tuple[_Side, _Side], level: int, after: bytes
+) -> None:
     """Replace each side's next node with its children, if that node is on this level."""
     opened = []
     absent: list[bytes] = []
-    for side, other in (sides, sides[::-1]):
+    for get_node, side, other in zip(getters, sides, sides[::-1], strict=True):
         if side and side[-1].level == level:
             try:
                 opened.append((side, get_node(side[-1].value)))

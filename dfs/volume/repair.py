@@ -157,7 +157,7 @@ class _Repair:
             end = items.suffix_u64(key) + items.decode_extent(value)[0]
             self.end[ino] = max(end, self.end.get(ino, 0))
             self.attached.setdefault(ino, []).append(key)
-        elif kind == items.XATTR:
+        elif kind == items.XATTR and not key.startswith(items.SITE_KEYS):
             items.decode_xattr(value)
             self.attached.setdefault(ino, []).append(key)
 

@@ -55,7 +55,8 @@ class Namespace:
     """The directory operations of one volume.
 
     `salt` keys the hashes of names, and `bits` is their width; tests use few bits to force
-    collisions. Without `quota` there is no limit.
+    collisions. Without `quota` there is no limit. Without `sets_mtime`, directories keep their
+    mtime when their entries change.
     """
 
     def __init__(
@@ -64,7 +65,9 @@ class Namespace:
         *,
         bits: int = items.HASH_BITS,
         quota: VolumeLimits | None = None,
+        sets_mtime: bool = True,
     ) -> None:
+        self._sets_mtime = sets_mtime
         self.salt = salt
         self.bits = bits
         self.quota = quota or VolumeLimits({})
@@ -466,6 +469,8 @@ class Namespace:
             (items.F_MTIME, fx.LAST, now),
             (items.F_CTIME, fx.LAST, now),
         ]
+        if not self._sets_mtime:
+            del changes[0]
         if entries:
             changes.append((items.F_SIZE, fx.ADD, entries))
         if subdirectories:

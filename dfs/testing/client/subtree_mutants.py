@@ -2,7 +2,7 @@
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 from unittest import mock
@@ -22,6 +22,7 @@ from dfs.metadata.leader.lock_table import LeaderLockTable
 from dfs.metadata.leader.recall import Access, LeaseRecall
 from dfs.metadata.leader.support import ReplicaSupport
 from dfs.metadata.leader.term import LeaderTerm
+from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.coverage import LeaseCoverage
 from dfs.volume.leases import LeaseNeed
@@ -191,15 +192,6 @@ _PATCHES: dict[str, list[_Patch]] = {
 }
 
 
-def _bind(function: Callable[..., Any], real: Any) -> Callable[..., Any]:
-    return lambda *args, **options: function(real, *args, **options)
-
-
-@contextlib.contextmanager
-def broken(mutant: str | None) -> Iterator[None]:
+def broken(mutant: str | None) -> contextlib.AbstractContextManager[None]:
     """Apply the mutant inside the block."""
-    with contextlib.ExitStack() as stack:
-        for owner, name, function in _PATCHES[mutant] if mutant else ():
-            replacement = _bind(function, getattr(owner, name))
-            stack.enter_context(mock.patch.object(owner, name, replacement))
-        yield
+    return wrapped(_PATCHES[mutant] if mutant else ())

@@ -1,0 +1,1 @@
+"""Geo-replication: mirrors and active-active sites. README.md has the design."""

@@ -1,0 +1,269 @@
+"""Brings the volume up to the shared state: orders the updates, and commits them in batches."""
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum, auto
+from functools import partial
+from typing import NamedTuple, Protocol, TypeVar
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.geo.merge import editor
+from dfs.client.geo.merge.bindings import BindingTable, InodeBinding
+from dfs.client.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
+from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
+from dfs.client.geo.merge.records import FAMILY_SIZE, FileId
+from dfs.client.geo.merge.settle import shown_family
+from dfs.client.geo.merge.state import SharedState
+from dfs.client.posix.attributes import get_inode
+from dfs.errors import Busy
+from dfs.volume import items
+from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
+from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+BATCH = 256  # updates in one transaction
+_UNCHANGED = NewContent({}, 0)
+
+
+class Contended(Busy):
+    """A transaction keeps conflicting with those of local programs. It had no effect."""
+
+
+class LiveVolume(Protocol):
+    """The volume that local programs use."""
+
+    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+        """Commit an operation. Raises `Contended`, and the errors of `Session.transact`."""
+        ...
+
+    async def flush_mounts(self) -> None:
+        """Ask the mounts to commit their buffered writes, so that the editor sees them."""
+        ...
+
+    def hold_open(self, ino: int) -> None:
+        """Keep an orphan from being purged until the end of the turn."""
+        ...
+
+
+class _Phase(IntEnum):
+    DIRECTORIES = auto()  # from the top down
+    FILES = auto()
+    DELETED_FILES = auto()
+    DELETED_DIRECTORIES = auto()  # from the bottom up
+    DIRECTORY_TIMES = auto()
+
+
+class _Step(NamedTuple):
+    phase: _Phase
+    depth: int
+    file_id: FileId
+
+
+class ChangeApplier:
+    """One turn of applying the pending families to the volume, whose last capture is `captured`."""
+
+    def __init__(
+        self,
+        state: SharedState,
+        bindings: BindingTable,
+        captured: bytes,
+        volume: LiveVolume,
+        token: bytes,
+    ) -> None:
+        self.problems: list[str] = []
+        self._state = state
+        self._bindings = bindings
+        self._trees = trees = state.tree.reader
+        self._captured = trees.transaction(captured)
+        self._namespace = editor.merge_namespace(trees.salt)
+        self._volume = volume
+        self._token = token
+        self._turn = ApplyTurn()
+        self._receipts: dict[int, bytes] = {}  # of this turn; empty for a removed inode
+        self._new_inos: dict[FileId, int] = {}
+
+    async def run(self) -> None:
+        """Apply what local changes allow, and remove the receipts of the last turn."""
+        self._turn = ApplyTurn.decode(await self._trees.run(lambda: self._captured.get(TURN_KEY)))
+        steps = await self._plan()
+        if not steps:
+            await self._transact(lambda _txn, _ctx: None)
+        for first in range(0, len(steps), BATCH):
+            await self._apply(steps[first : first + BATCH])
+
+    async def _plan(self) -> list[_Step]:
+        steps = []
+        for family_id in sorted(await self._bindings.pending()):
+            family = await shown_family(self._state, family_id)
+            for file_id in (family_id + copy for copy in family.members):
+                if family.kind == DIR:
+                    depth = len(await self._state.path(file_id))
+                    steps.append(_Step(_Phase.DIRECTORIES, depth, file_id))
+                    steps.append(_Step(_Phase.DIRECTORY_TIMES, 0, file_id))
+                else:
+                    steps.append(_Step(_Phase.FILES, 0, file_id))
+            for binding in await self._bindings.of_family(family_id):
+                if binding.file_id[FAMILY_SIZE:] in family.members:
+                    continue
+                if binding.kind == DIR:
+                    depth = await self._trees.run(partial(self._local_depth, binding.ino))
+                    steps.append(_Step(_Phase.DELETED_DIRECTORIES, -depth, binding.file_id))
+                else:
+                    steps.append(_Step(_Phase.DELETED_FILES, 0, binding.file_id))
+        return sorted(steps)
+
+    def _local_depth(self, ino: int) -> int:
+        depth = 0
+        while ino != ROOT_INO:
+            ino, depth = get_inode(self._captured, ino).parent, depth + 1
+        return depth
+
+    async def _apply(self, steps: Sequence[_Step]) -> None:
+        """Commit the steps, in as few transactions as their size and contention allow."""
+        while steps:
+            updates: dict[tuple[FileId, bool], FileUpdate] = {}
+            bindings: dict[FileId, InodeBinding] = {}
+            taken = size = 0
+            while taken < len(steps) and size < editor.MAX_EXTENT_BYTES:
+                size += await self._prepare(steps[taken], updates, bindings)
+                taken += 1
+            batch, steps = steps[:taken], steps[taken:]
+            try:
+                await self._commit([*updates.values()], bindings)
+            except (Contended, TooLarge) as e:
+                if taken > 1:
+                    await self._apply(batch[: taken // 2])
+                    await self._apply(batch[taken // 2 :])
+                elif isinstance(e, TooLarge):
+                    await self._report(batch[0].file_id)
+
+    async def _report(self, file_id: FileId) -> None:
+        file = await self._state.find(file_id)
+        path = (
+            [*await self._state.path(at[0][0]), at[0][1]] if file and (at := file.locations) else []
+        )
+        self.problems.append(
+            f"/{b'/'.join(path).decode(errors='replace')} has more hard links or extended"
+            " attributes than one commit can hold: remove some at the site that made them"
+        )
+
+    async def _prepare(
+        self,
+        step: _Step,
+        updates: dict[tuple[FileId, bool], FileUpdate],
+        bindings: dict[FileId, InodeBinding],
+    ) -> int:
+        """Add a step to a batch, and return the bytes of its extents.
+
+        A file that it displaces joins the batch, so that replacing a file by a rename is atomic.
+        """
+        size, final = 0, step.phase != _Phase.DIRECTORIES
+        todo = [step.file_id]
+        for file_id in todo:
+            key = file_id, final or file_id != step.file_id
+            if key in updates and file_id != step.file_id:
+                continue
+            binding = await self._load(file_id, bindings)
+            update = updates.pop(key, None) or await self._update(binding, *key)
+            updates[key] = update
+            size += sum(map(_weight, update.content.extents.values()))
+            for parent, name in update.file.locations if update.file else ():
+                other = await self._occupant(await self._load(parent, bindings), name)
+                if other is not None and other.file_id != file_id:
+                    bindings[other.file_id] = other
+                    if other.kind != DIR and file_id == step.file_id:
+                        todo.append(other.file_id)
+        return size
+
+    async def _load(
+        self, file_id: FileId, bindings: dict[FileId, InodeBinding]
+    ) -> InodeBinding | None:
+        if file_id not in bindings:
+            ino = self._new_inos.get(file_id) or await self._bindings.ino_of(file_id)
+            if ino and (binding := await self._binding(ino)):
+                bindings[file_id] = binding
+        return bindings.get(file_id)
+
+    async def _binding(self, ino: int) -> InodeBinding | None:
+        if (value := self._receipts.get(ino)) is None:
+            return await self._bindings.of_inode(ino)
+        return InodeBinding.decode(ino, value) if value else None
+
+    async def _occupant(self, parent: InodeBinding | None, name: bytes) -> InodeBinding | None:
+        if parent is None:
+            return None
+        find = partial(self._namespace.find, self._captured, parent.ino, name)
+        entry = await self._trees.run(find)
+        return entry and await self._binding(entry[1])
+
+    async def _update(self, bound: InodeBinding | None, file_id: FileId, final: bool) -> FileUpdate:
+        family = await shown_family(self._state, file_id[:FAMILY_SIZE])
+        file, content = family.members.get(file_id[FAMILY_SIZE:]), _UNCHANGED
+        if (
+            family.kind == REG
+            and file
+            and file.version
+            and file.version != (bound and bound.version)
+        ):
+            content = await self._content(file_id, file.version.size, family.btime)
+        return FileUpdate(file_id, family.kind, family.btime, file, content, final)
+
+    async def _content(self, file_id: FileId, file_size: int, btime: int) -> NewContent:
+        """Read a file's extents. If a transaction cannot hold them, write them to an orphan."""
+        tree, prefix = self._state.content(file_id)
+        extents: dict[bytes, bytes] = {}
+        size = data_bytes = orphan = 0
+
+        def stage(txn: Txn, ctx: EditContext) -> int:
+            if ino := orphan:
+                get_inode(txn, ino)  # It is purged if the session was lost.
+            else:
+                self._volume.hold_open(ino := ctx.new_ino())
+                inode = Inode(
+                    REG, 0, size=file_size, nlink=0, atime=ctx.now, btime=btime, dataver=1
+                )
+                txn.put(items.inode_key(ino), inode.encode())
+                txn.put(items.orphan_key(ino), items.ORPHAN_VALUE)
+                self._namespace.charge(txn, file_size, 1)
+            for offset, value in extents.items():
+                txn.put(items.group(ino, items.EXTENT) + offset, value)
+            return ino
+
+        async for key, value in tree.scan(prefix):
+            if size > editor.MAX_EXTENT_BYTES:
+                orphan, extents, size = await self._transact(stage), {}, 0
+            extents[key[-8:]] = value
+            size += _weight(value)
+            data_bytes += items.decode_extent(value)[0]
+        if orphan:
+            return NewContent({}, data_bytes, await self._transact(stage))
+        return NewContent(extents, data_bytes)
+
+    async def _commit(
+        self, updates: list[FileUpdate], bindings: dict[FileId, InodeBinding]
+    ) -> None:
+        def edit(txn: Txn, ctx: EditContext) -> dict[int, InodeBinding | None]:
+            volume = VolumeEditor(txn, bindings, ctx)
+            for update in updates:
+                volume.apply(update)
+            for ino, binding in volume.receipts.items():
+                write_receipt(txn, ino, binding)
+            return volume.receipts
+
+        bound = ((bindings[u.file_id], u.file) for u in updates if u.file_id in bindings)
+        if any(b.kind == REG and b.version != (file and file.version) for b, file in bound):
+            await self._volume.flush_mounts()
+        for ino, binding in (await self._transact(edit)).items():
+            self._receipts[ino] = binding.encode() if binding else b""
+            if binding is not None:
+                self._new_inos[binding.file_id] = ino
+
+    async def _transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+        self._turn, result = await self._volume.transact(
+            lambda txn, ctx: (self._turn.advance(txn, self._token), op(txn, ctx))
+        )
+        return result
+
+
+def _weight(extent: bytes) -> int:
+    return EFFECT_OVERHEAD + items.GROUP_SIZE + 8 + len(extent)

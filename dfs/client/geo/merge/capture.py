@@ -1,0 +1,244 @@
+"""Finds what local programs have changed in the volume, and adds it to the shared state.
+
+A change replaces exactly the version or facts in the inode's binding. Whatever else the shared
+state holds has not reached the volume yet, so no program has seen it, and it is concurrent.
+"""
+
+from collections import defaultdict
+from functools import partial
+from typing import NamedTuple
+
+from dfs.base.codec import pack
+from dfs.base.ids import ROOT_INO
+from dfs.client.geo.merge.bindings import (
+    BindingTable,
+    InodeBinding,
+    LocalName,
+    fingerprint,
+    linked_inode,
+    local_names,
+    name_aspect,
+    read_attributes,
+)
+from dfs.client.geo.merge.content import StoredContent
+from dfs.client.geo.merge.merger import StateMerger
+from dfs.client.geo.merge.receipts import new_receipts, read_receipt
+from dfs.client.geo.merge.records import (
+    FAMILY_SIZE,
+    MODE,
+    MTIME,
+    NAME,
+    ORIGINAL,
+    OWNER,
+    ROOT_ID,
+    ContentVersion,
+    Dot,
+    Fact,
+    FileFamily,
+    FileId,
+    SharedFile,
+    mtime_field,
+    name_field,
+)
+from dfs.client.geo.merge.rules import JoinedFamily
+from dfs.client.geo.merge.state import SiteActor
+from dfs.client.geo.trees import TreeReader
+from dfs.client.posix.attributes import get_target
+from dfs.client.posix.namespace import Namespace
+from dfs.errors import Corrupt
+from dfs.volume import items
+from dfs.volume.items import DIR, LNK, Inode
+
+MAX_RANK = (1 << 63) - 1  # of an mtime, so that later versions can still rank higher
+
+
+class _Observed(NamedTuple):
+    """An inode in the new state of the volume."""
+
+    inode: Inode
+    values: dict[bytes, bytes]  # by aspect
+    target: bytes
+
+
+class LocalCapture:
+    """Captures the difference between two checkpoints of the volume."""
+
+    def __init__(
+        self, trees: TreeReader, old: bytes, new: bytes, bindings: BindingTable, actor: SiteActor
+    ) -> None:
+        self._trees = trees
+        self._roots = old, new
+        self._volume = trees.open(new)
+        self._txn = trees.transaction(new)
+        self._namespace = Namespace(trees.salt)
+        self._bindings = bindings
+        self._actor = actor
+        # The inodes that may have changed, with names that they may have besides the bound ones.
+        self._suspects: defaultdict[int, list[LocalName]] = defaultdict(list)
+        self._new_extents: set[int] = set()
+        self._directories: dict[int, FileId] = {ROOT_INO: ROOT_ID}
+        self._directory_inos: dict[FileId, int] = {}
+
+    async def run(self, merger: StateMerger) -> None:
+        """Add the changes to `merger`, and update the bindings."""
+        await self._find_suspects()
+        if old := self._roots[0]:  # A clone or backup may begin with another volume's receipts.
+            for ino in await new_receipts(self._trees.open(old), self._volume):
+                await self._accept_receipt(ino, merger)
+        for ino in sorted(self._suspects):
+            await self._capture(ino, merger)
+
+    async def directory(self, file_id: FileId) -> FileFamily:
+        """A directory as the volume has it, for `StateMerger`."""
+        ino = self._directory_inos.get(file_id) or await self._bindings.ino_of(file_id)
+        seen = await self._observe(ino, await self._bindings.of_inode(ino))
+        if seen is None:
+            return FileFamily.decode(None)
+        facts = await self._facts(seen, None, (b"", 0))
+        file = SharedFile(None, frozenset(facts.values()))
+        return FileFamily(DIR, seen.inode.btime, {ORIGINAL: file})
+
+    async def _find_suspects(self) -> None:
+        async for key, old, new in self._trees.differences(*self._roots):
+            ino, kind, _ = items.split_key(key)
+            if ino in (items.ADMIN_INO, items.REGISTRY_INO):
+                continue
+            self._suspects.setdefault(ino, [])
+            if kind == items.EXTENT:
+                self._new_extents.add(ino)
+            elif kind == items.ENTRY:
+                for value in filter(None, (old, new)):
+                    for name, child, _ in items.decode_entries(value):
+                        self._suspects[child].append((ino, name))
+
+    async def _accept_receipt(self, ino: int, merger: StateMerger) -> None:
+        bindings = self._bindings
+        old, new = await bindings.of_inode(ino), await read_receipt(self._volume, ino)
+        if old and new and old.dataver > new.dataver:  # the late commit of a killed worker
+            new = new._replace(dataver=old.dataver, version=old.version)
+        displaced = None
+        if new is not None and (old is None or old.file_id != new.file_id):
+            displaced = await bindings.of_file(new.file_id)
+            await bindings.replace(displaced, None)
+            if new.kind == DIR:  # Its entries may be in the inode that it had before.
+                entries = await merger.state.entries(new.file_id)
+                merger.changed.update(child[:FAMILY_SIZE] for _, child in entries)
+        await bindings.replace(old, new)
+        self._new_extents.discard(ino)
+        for binding in filter(None, (old, new, displaced)):
+            self._suspects[binding.ino] += binding.names
+            merger.changed.add(binding.file_id[:FAMILY_SIZE])
+
+    async def _observe(self, ino: int, binding: InodeBinding | None) -> _Observed | None:
+        names = {*self._suspects.get(ino, ()), *(binding.names if binding else ())}
+        return await self._trees.run(partial(self._read, ino, names))
+
+    def _read(self, ino: int, names: set[LocalName]) -> _Observed | None:
+        txn, values = self._txn, {}
+        if (inode := linked_inode(txn, ino)) is None:
+            return None
+        for name in sorted(names):
+            if (entry := self._namespace.find(txn, *name)) and entry[1] == ino:
+                values[name_aspect(name)] = b""
+        if not values and ino != ROOT_INO:
+            raise Corrupt(f"inode {ino} has no name: repair the volume with `dfs fsck --repair`")
+        target = get_target(txn, ino) if inode.kind == LNK else b""
+        return _Observed(inode, values | read_attributes(txn, ino, inode), target)
+
+    async def _capture(self, ino: int, merger: StateMerger) -> None:
+        stored = await self._bindings.of_inode(ino)
+        if (seen := await self._observe(ino, stored)) is None:
+            if stored is not None:
+                self._actor.new_dot()  # The vector then shows which sites know of the deletion.
+                await self._record(stored, None, {}, merger)
+                await self._bindings.replace(stored, None)
+            return
+        new = old = stored or await self._first_binding(ino, seen.inode)
+        changed = {
+            key for key in (*seen.values, *old.aspects) if old.differs(key, seen.values.get(key))
+        }
+        written = self._was_written(old, seen.inode)
+        if changed or written:
+            dot = self._actor.new_dot()
+            version = _new_version(old, seen, dot) if written else old.version
+            facts = await self._facts(seen, version, dot)
+            aspects = {key: aspect for key, aspect in old.aspects.items() if key not in changed}
+            for key in changed & facts.keys():
+                aspects[key] = fingerprint(facts[key].value), ((facts[key].field, dot),)
+            if written:
+                aspects[MTIME] = facts.pop(MTIME).value, ()
+            new = old._replace(dataver=seen.inode.dataver, version=version, aspects=aspects)
+            await self._record(old, new, facts, merger)
+        await self._bindings.replace(stored, new)
+
+    def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
+        """Compaction keeps `dataver` and the mtime. After a rollback, `dataver` can repeat."""
+        if old.version is None:
+            return inode.kind != DIR
+        rewritten = old.ino in self._new_extents and old.differs(MTIME, pack(inode.mtime))
+        return rewritten or (inode.dataver, inode.size) != (old.dataver, old.version.size)
+
+    async def _record(
+        self,
+        old: InodeBinding,
+        new: InodeBinding | None,
+        facts: dict[bytes, Fact],
+        merger: StateMerger,
+    ) -> None:
+        """Make the change from `old` to `new` in the shared state."""
+        family_id, copy = old.file_id[:FAMILY_SIZE], old.file_id[FAMILY_SIZE:]
+        family = await merger.state.family(family_id)
+        arriving = FileFamily(old.kind, old.btime, {})
+        joined = JoinedFamily.of(family if family.members else arriving)
+        before = {key for _, keys in old.aspects.values() for key in keys}
+        after = {key for _, keys in new.aspects.values() for key in keys} if new else set()
+        replaced = before - after
+        joined.facts[copy] = {f for f in joined.facts[copy] if (f.field, f.dot) not in replaced}
+        joined.facts[copy] |= {f for f in facts.values() if (f.field, f.dot) in after}
+        version = new and new.version
+        if version != old.version:
+            joined.versions = {v: at for v, at in joined.versions.items() if v != old.version}
+            joined.versions |= {version: copy} if version else {}
+        if new is not None:
+            arriving.members[copy] = SharedFile(version, frozenset(facts.values()))
+        content = StoredContent(self._volume, items.group(old.ino, items.EXTENT))
+        await merger.add(family_id, joined, family, arriving, lambda _: content)
+        merger.changed.add(family_id)
+
+    async def _facts(
+        self, seen: _Observed, version: ContentVersion | None, dot: Dot
+    ) -> dict[bytes, Fact]:
+        """A fact for each aspect."""
+        facts = {
+            key: Fact(mtime_field(version) if key == MTIME else key, seen.inode.ctime, value, dot)
+            for key, value in seen.values.items()
+            if key[:1] != NAME
+        }
+        for parent, name in local_names(seen.values):
+            field = name_field((await self._directory_id(parent), name))
+            facts[name_aspect((parent, name))] = Fact(field, 0, b"", dot)
+        return facts
+
+    async def _directory_id(self, ino: int) -> FileId:
+        if ino not in self._directories:
+            binding = await self._bindings.of_inode(ino)
+            file_id = binding.file_id if binding else self._actor.new_file_id()
+            self._directories[ino], self._directory_inos[file_id] = file_id, ino
+        return self._directories[ino]
+
+    async def _first_binding(self, ino: int, inode: Inode) -> InodeBinding:
+        if ino == ROOT_INO:  # A new site's root must not override the attributes at other sites.
+            untouched = {MODE: (0o755, None), OWNER: (0, 0), MTIME: inode.btime}
+            return InodeBinding(
+                ino, ROOT_ID, DIR, 0, 0, None, {k: (pack(v), ()) for k, v in untouched.items()}
+            )
+        file_id = await self._directory_id(ino) if inode.kind == DIR else self._actor.new_file_id()
+        return InodeBinding(ino, file_id, inode.kind, inode.btime, 0, None, {})
+
+
+def _new_version(old: InodeBinding, seen: _Observed, dot: Dot) -> ContentVersion:
+    inode, copy = seen.inode, old.file_id[FAMILY_SIZE:]
+    rank = min(inode.mtime, MAX_RANK)
+    if old.version is not None:
+        rank = max(rank, old.version.rank + 1)
+    return ContentVersion(rank, dot, copy, inode.size, inode.mtime, seen.target, inode.rdev)

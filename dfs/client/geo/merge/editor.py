@@ -1,0 +1,334 @@
+"""Makes inodes show shared files, as a pure function on a transaction of the volume.
+
+The editor never overwrites what differs from an inode's binding. It leaves that part of an update
+undone. The next capture then records the local change, and the merge rules decide.
+"""
+
+import errno
+from collections.abc import Callable, Mapping
+from itertools import count
+from typing import NamedTuple
+
+from dfs.base.codec import pack, unpack
+from dfs.base.ids import ROOT_INO
+from dfs.client.geo.merge.bindings import (
+    Aspect,
+    InodeBinding,
+    LocalName,
+    fingerprint,
+    linked_inode,
+    local_names,
+    name_aspect,
+    read_attributes,
+    wanted_aspects,
+)
+from dfs.client.geo.merge.records import (
+    MODE,
+    MTIME,
+    NAME,
+    OWNER,
+    XATTR,
+    ContentVersion,
+    FileId,
+    SharedFile,
+)
+from dfs.client.geo.naming import conflict_name
+from dfs.client.posix import acl
+from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
+from dfs.client.posix.limits import VolumeLimits
+from dfs.client.posix.namespace import Namespace
+from dfs.errors import FsError
+from dfs.volume import holes, items
+from dfs.volume.commitsize import EFFECT_OVERHEAD
+from dfs.volume.effects import LAST, SET
+from dfs.volume.items import DIR, LNK, REG, Inode
+from dfs.volume.view import Txn
+
+MAX_EXTENT_BYTES = 2 << 20  # of the extent items that one update compares or writes
+MAX_NAMES = 1000  # hard links that one update adds or removes; the next turn continues
+
+
+class NewContent(NamedTuple):
+    """The extents of a version: by their offset as u64, or already written to an orphan."""
+
+    extents: Mapping[bytes, bytes]
+    data_bytes: int
+    orphan: int = 0
+
+
+class FileUpdate(NamedTuple):
+    """The state that one shared file should have in the volume. Without `file`, it is deleted."""
+
+    file_id: FileId
+    kind: int
+    btime: int
+    file: SharedFile | None
+    content: NewContent
+    sets_mtime: bool = True  # A directory gets its mtime after its entries.
+
+
+class EditContext(NamedTuple):
+    """What an editor needs of the worker and its session."""
+
+    site: str
+    now: int
+    new_ino: Callable[[], int]
+    may_be_open: Callable[[Txn], bool]
+
+
+def merge_namespace(salt: bytes) -> Namespace:
+    """The directory operations of a merge, which no quota refuses."""
+    unlimited = VolumeLimits({})
+    unlimited.limited = False
+    return Namespace(salt, quota=unlimited, sets_mtime=False)
+
+
+class VolumeEditor:
+    """Applies updates in one transaction. `receipts` has the bindings that it has changed.
+
+    `bindings` must include those of the updated files, of their directories, and of the inodes
+    that have the names which they need.
+    """
+
+    def __init__(self, txn: Txn, bindings: Mapping[FileId, InodeBinding], ctx: EditContext) -> None:
+        self.receipts: dict[int, InodeBinding | None] = {}
+        self._txn = txn
+        self._ctx = ctx
+        self._namespace = merge_namespace(txn.view.salt)
+        self._inos = {file_id: binding.ino for file_id, binding in bindings.items()}
+        self._bindings = {binding.ino: binding for binding in bindings.values()}
+
+    def apply(self, update: FileUpdate) -> None:
+        """Do as much of an update as local changes allow."""
+        ino, file = self._inos.get(update.file_id, 0), update.file
+        if ino and not self._has_bound_names(ino):
+            return
+        if file is None:
+            if ino and self._is_removable(ino):
+                self._remove(ino)
+            return
+        parents = {parent: self._inos.get(parent, 0) for parent, _ in file.locations}
+        wanted = wanted_aspects(update.kind, file, parents)
+        if ino and update.content.orphan and self._is_removable(ino):
+            self._remove(ino)
+            ino = 0
+        if not (ino := ino or self._create(update, wanted)):
+            return
+        self._update_names(ino, wanted)
+        is_current = self._update_content(ino, file.version, update.content)
+        if not (is_current and update.sets_mtime):
+            wanted.pop(MTIME, None)
+        self._update_attributes(ino, wanted)
+
+    # ------------------------------------------------------------------ local changes
+
+    def _has_bound_names(self, ino: int) -> bool:
+        inode, names = linked_inode(self._txn, ino), self._bindings[ino].names
+        if inode is None or (inode.kind != DIR and inode.nlink != len(names)):
+            return False
+        return all(self._occupant(name) == ino for name in names)
+
+    def _is_unwritten(self, ino: int) -> bool:
+        # An overwrite in place patches the INODE without a conflict, but it does write an extent.
+        self._txn.reads(items.group(ino, items.EXTENT))
+        return get_inode(self._txn, ino).dataver == self._bindings[ino].dataver
+
+    def _is_removable(self, ino: int) -> bool:
+        if self._bindings[ino].kind == DIR:
+            return not self._txn.scan(items.group(ino, items.ENTRY), limit=1)
+        return self._is_unwritten(ino)
+
+    # ------------------------------------------------------------------ inodes
+
+    def _create(self, update: FileUpdate, wanted: Mapping[bytes, Aspect]) -> int:
+        """Create an empty inode under one of its names, or return 0."""
+        if (name := next(filter(self._make_room, local_names(wanted)), None)) is None:
+            return 0
+        txn, now, kind = self._txn, self._ctx.now, update.kind
+        version = update.file and update.file.version
+        if ino := update.content.orphan:
+            self._namespace.link(txn, ino, *name, now, unnamed=True)
+            inode = get_inode(txn, ino)
+        else:
+            ino = self._ctx.new_ino()
+            mode, (uid, gid) = unpack(wanted[MODE][0])[0], unpack(wanted[OWNER][0])
+            inode = Inode(kind, mode, uid, gid, nlink=1 + (kind == DIR), btime=update.btime)
+            inode.atime = inode.mtime = now
+            if version is not None:
+                inode.size, inode.rdev, inode.mtime = version.size, version.rdev, version.mtime
+                if kind == LNK:
+                    txn.put(items.symlink_key(ino), items.encode_symlink(version.target))
+            self._namespace.adopt(txn, *name, ino, inode, now)
+        aspects: dict[bytes, Aspect] = {name_aspect(name): (b"", ())}
+        aspects |= {key: (value, ()) for key, value in read_attributes(txn, ino, inode).items()}
+        shown = None if kind == REG else version
+        self._bind(
+            InodeBinding(ino, update.file_id, kind, update.btime, inode.dataver, shown, aspects)
+        )
+        return ino
+
+    def _remove(self, ino: int) -> None:
+        names = self._bindings[ino].names
+        for name in names[:MAX_NAMES]:
+            self._unlink(ino, name)
+        if len(names) <= MAX_NAMES:
+            del self._inos[self._bindings.pop(ino).file_id]
+            self.receipts[ino] = None
+
+    def _bind(self, binding: InodeBinding) -> None:
+        self._inos[binding.file_id] = binding.ino
+        self._bindings[binding.ino] = self.receipts[binding.ino] = binding
+
+    def _bind_aspect(self, ino: int, key: bytes, aspect: Aspect | None) -> None:
+        binding = self._bindings[ino]
+        bound = aspect and (fingerprint(aspect[0]), aspect[1])
+        if binding.aspects.get(key) == bound:
+            return
+        if ino not in self.receipts:  # The transaction may run again on the original.
+            self._bind(binding := binding._replace(aspects=dict(binding.aspects)))
+        if bound is None:
+            del binding.aspects[key]
+        else:
+            binding.aspects[key] = bound
+
+    # ------------------------------------------------------------------ names
+
+    def _update_names(self, ino: int, wanted: Mapping[bytes, Aspect]) -> None:
+        bound, names = {*self._bindings[ino].names}, local_names(wanted)
+        surplus = sorted(bound.difference(names))
+        for name in [name for name in names if name not in bound][:MAX_NAMES]:
+            if self._would_loop(ino, name[0]) or not self._make_room(name):
+                continue
+            if surplus:
+                self._rename(ino, surplus.pop(), name)
+            elif not self._link(ino, name):
+                break
+            bound.add(name)
+        if shown := bound.intersection(names):
+            for name in shown:
+                self._bind_aspect(ino, name_aspect(name), wanted[name_aspect(name)])
+            for name in surplus[:MAX_NAMES]:
+                self._unlink(ino, name)
+
+    def _would_loop(self, ino: int, parent: int) -> bool:
+        if self._bindings[ino].kind != DIR:
+            return False
+        while parent not in (ino, ROOT_INO) and (inode := linked_inode(self._txn, parent)):
+            parent = inode.parent
+        return parent == ino
+
+    def _occupant(self, name: LocalName) -> int:
+        entry = self._namespace.find(self._txn, *name)
+        return entry[1] if entry else 0
+
+    def _make_room(self, name: LocalName) -> bool:
+        """Whether a name is free, after an inode that is about to move or go has stepped aside."""
+        if linked_inode(self._txn, name[0]) is None:
+            return False
+        if not (ino := self._occupant(name)):
+            return True
+        other = self._bindings.get(ino)
+        if other is None or name_aspect(name) not in other.aspects:
+            return False
+        if not self._has_bound_names(ino):
+            return False
+        # It keeps this name only if a local write saves it from deletion, which is a conflict.
+        site, identity = self._ctx.site, other.file_id
+        spare = ((name[0], conflict_name(name[1], site, identity, n)) for n in count())
+        self._rename(ino, name, next(each for each in spare if not self._occupant(each)))
+        return True
+
+    def _rename(self, ino: int, old: LocalName, new: LocalName) -> None:
+        self._namespace.rename(self._txn, *old, *new, self._ctx.now, self._may_be_open)
+        self._bind_aspect(ino, name_aspect(new), self._bindings[ino].aspects[name_aspect(old)])
+        self._bind_aspect(ino, name_aspect(old), None)
+
+    def _link(self, ino: int, name: LocalName) -> bool:
+        try:
+            self._namespace.link(self._txn, ino, *name, self._ctx.now)
+        except FsError as e:
+            if e.errno != errno.EMLINK:
+                raise
+            return False  # The file stays pending until some of its names are removed.
+        return True
+
+    def _unlink(self, ino: int, name: LocalName) -> None:
+        if self._bindings[ino].kind == DIR:
+            self._namespace.rmdir(self._txn, *name, self._ctx.now)
+        else:
+            self._namespace.unlink(self._txn, *name, self._ctx.now, self._may_be_open)
+        self._bind_aspect(ino, name_aspect(name), None)
+
+    def _may_be_open(self, _ino: int) -> bool:
+        return self._ctx.may_be_open(self._txn)
+
+    # ------------------------------------------------------------------ content and attributes
+
+    def _update_content(self, ino: int, version: ContentVersion | None, new: NewContent) -> bool:
+        """Return whether the inode has this version afterwards."""
+        txn, binding = self._txn, self._bindings[ino]
+        if version is None or version == binding.version:
+            return True
+        if not self._is_unwritten(ino):
+            return False
+        inode = get_inode(txn, ino)
+        if inode.kind == REG:
+            if not new.orphan:
+                self._replace_extents(ino, inode, new.extents)
+            self._namespace.charge(txn, version.size - inode.size, 0)
+            inode.size, inode.dataver = version.size, inode.dataver + 1
+            inode.flags = holes.noted(inode.flags, inode.dataver, version.size - new.data_bytes)
+        inode.mtime, inode.ctime = version.mtime, self._ctx.now
+        txn.put(items.inode_key(ino), inode.encode())
+        aspects = binding.aspects | {MTIME: (pack(inode.mtime), ())}
+        self._bind(binding._replace(dataver=inode.dataver, version=version, aspects=aspects))
+        return True
+
+    def _replace_extents(self, ino: int, inode: Inode, new: Mapping[bytes, bytes]) -> None:
+        txn, group = self._txn, items.group(ino, items.EXTENT)
+        old, size, end = {}, 0, items.group_end(group)
+        for key, value in txn.view.scan(group, end) if inode.dataver else ():
+            size += EFFECT_OVERHEAD + len(key) + len(value)
+            if size > MAX_EXTENT_BYTES:
+                txn.delete_range(key, end)
+                break
+            old[key[-8:]] = value
+        for offset in sorted(old.keys() - new.keys()):
+            txn.delete(group + offset)
+        for offset, value in new.items():
+            if old.get(offset) != value:
+                txn.put(group + offset, value)
+
+    def _update_attributes(self, ino: int, wanted: Mapping[bytes, Aspect]) -> None:
+        actual = read_attributes(self._txn, ino, get_inode(self._txn, ino))
+        xattrs = (key for key in self._bindings[ino].aspects if key[:1] == XATTR)
+        for key in sorted({*wanted, *xattrs}):
+            if key[:1] == NAME or self._bindings[ino].differs(key, actual.get(key)):
+                continue
+            aspect = wanted.get(key)
+            if aspect is None or aspect[0] != actual.get(key):
+                self._set_attribute(ino, key, aspect and aspect[0])
+            self._bind_aspect(ino, key, aspect)
+
+    def _set_attribute(self, ino: int, key: bytes, value: bytes | None) -> None:
+        changes = [(items.F_CTIME, LAST, self._ctx.now)]
+        if value is None or key[:1] == XATTR:
+            self._set_xattr(ino, key[1:], value)
+        elif key == MODE:
+            mode, access_list = unpack(value)
+            changes.append((items.F_MODE, SET, mode))
+            self._set_xattr(ino, acl.ACCESS, access_list)
+        elif key == OWNER:
+            uid, gid = unpack(value)
+            changes += [(items.F_UID, SET, uid), (items.F_GID, SET, gid)]
+        else:
+            changes.append((items.F_MTIME, LAST, unpack(value)))
+        patch_inode(self._txn, ino, *changes)
+
+    def _set_xattr(self, ino: int, name: bytes, value: bytes | None) -> None:
+        txn, key = self._txn, items.xattr_key(ino, name)
+        if value is None:
+            txn.delete(key)
+        else:
+            txn.put(key, items.encode_xattr(value))
+            patch_inode(txn, ino, (items.F_FLAGS, SET, get_inode(txn, ino).flags | FLAG_XATTRS))

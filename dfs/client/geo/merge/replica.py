@@ -1,0 +1,118 @@
+"""One site's replica of a volume, and its three steps: capture, merge and apply."""
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from dfs.client.geo.merge import rules
+from dfs.client.geo.merge.applier import ChangeApplier, LiveVolume
+from dfs.client.geo.merge.bindings import BindingTable
+from dfs.client.geo.merge.capture import LocalCapture
+from dfs.client.geo.merge.content import PlainChunks
+from dfs.client.geo.merge.discarded import DiscardedVersions
+from dfs.client.geo.merge.merger import FindFamily, StateMerger
+from dfs.client.geo.merge.receipts import RECEIPT_KEYS
+from dfs.client.geo.merge.reconcile import Reconciler
+from dfs.client.geo.merge.records import FAMILY_KEYS, FileFamily, VersionVector
+from dfs.client.geo.merge.settle import settle
+from dfs.client.geo.merge.state import SharedState, SiteActor
+from dfs.client.geo.policy import ConflictPolicy
+from dfs.client.geo.trees import TreeStore
+from dfs.volume.tree import EMPTY
+
+# The names of the replica's trees.
+SHARED, BINDINGS, CAPTURED = ".shared", ".bindings", ".captured"
+
+
+class SiteReplica:
+    """The steps run one at a time. `capture` and `merge` are atomic and only read the volume.
+
+    `capture` comes first, and again after each `apply`, whether that succeeded or not.
+    """
+
+    def __init__(
+        self,
+        store: TreeStore,
+        actor: SiteActor,
+        policy: ConflictPolicy,
+        chunks: PlainChunks | None,
+    ) -> None:
+        """`chunks` is None if the volume is encrypted."""
+        self._store = store
+        self._actor = actor
+        self._policy = policy
+        self._chunks = chunks
+
+    @property
+    def state(self) -> SharedState:
+        """The saved shared state."""
+        return SharedState(self._store.open(self._store.root(SHARED)))
+
+    @property
+    def bindings(self) -> BindingTable:
+        """The saved bindings."""
+        return BindingTable(self._store.open(self._store.root(BINDINGS)))
+
+    async def capture(self, checkpoint: bytes, now: int) -> None:
+        """Record the local changes up to a checkpoint of the volume, which must be retained."""
+        store = self._store
+        if checkpoint != (last := store.root(CAPTURED)):
+            bindings = BindingTable(store.edit(BINDINGS))
+            capture = LocalCapture(store, last, checkpoint, bindings, self._actor)
+            await self._change(
+                capture.run, capture.directory, bindings, {CAPTURED: checkpoint}, now
+            )
+
+    async def merge(self, name: str, now: int) -> None:
+        """Merge another site's shared state, which was fetched under this name, and drop it."""
+        store, actor = self._store, self._actor
+        theirs = SharedState(store.open(store.root(name)))
+
+        async def join(merger: StateMerger) -> None:
+            vectors = VersionVector(actor.seen), await theirs.vector()
+            actor.seen.update(
+                {a: max(row, actor.seen.get(a, row)) for a, row in vectors[1].items()}
+            )
+            rows = store.differences(store.root(SHARED), store.root(name), FAMILY_KEYS)
+            async for key, our_value, their_value in rows:
+                if not key.startswith(FAMILY_KEYS):
+                    break
+                old, arriving = FileFamily.decode(our_value), FileFamily.decode(their_value)
+                joined = rules.join(old, arriving, *vectors)
+                await merger.add(key[len(FAMILY_KEYS) :], joined, old, arriving, theirs.content)
+
+        bindings = BindingTable(store.edit(BINDINGS))
+        await self._change(join, theirs.family, bindings, {name: EMPTY}, now)
+
+    async def _change(
+        self,
+        add: Callable[[StateMerger], Awaitable[None]],
+        source: FindFamily,
+        bindings: BindingTable,
+        roots: Mapping[str, bytes],
+        now: int,
+    ) -> None:
+        store, actor = self._store, self._actor
+        state = SharedState(store.edit(SHARED))
+        actor.begin(await state.vector(), now)
+        discarded = DiscardedVersions(
+            store, store.open(roots.get(CAPTURED) or store.root(CAPTURED)), now
+        )
+        reconciler = Reconciler(actor, self._policy, self._chunks, discarded)
+        merger = StateMerger(state, actor, reconciler, (self.state.family, source))
+        await add(merger)
+        await merger.repair()
+        await state.put_vector(actor.seen)
+        await settle(state, bindings, merger.changed)
+        drafts = {SHARED: state.tree, BINDINGS: bindings.tree, discarded.name: discarded.tree}
+        await store.commit(drafts, roots)
+
+    async def has_work(self) -> bool:
+        """Whether `apply` would change the volume."""
+        receipts = self._store.open(self._store.root(CAPTURED)).scan(RECEIPT_KEYS)
+        return bool(await anext(receipts, None) or await self.bindings.pending())
+
+    async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
+        """Update the volume, and describe the files that do not fit. `token` must be unique."""
+        captured = self._store.root(CAPTURED)
+        applier = ChangeApplier(self.state, self.bindings, captured, volume, token)
+        await applier.run()
+        return applier.problems

@@ -1,0 +1,166 @@
+"""The merge rules for one family, as pure functions.
+
+`join` applies the one rule that decides about existence: a version or fact stays if both sides have
+it, or if the other side has not seen it. `resolve` then turns what is left into files again. What
+`resolve` adds gets a new dot, like any local change. It never gives content a new dot, so content
+that its author has replaced disappears everywhere, even as a conflict copy.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from dfs.base.codec import pack
+from dfs.base.hashing import digest
+from dfs.client.geo.merge.records import (
+    MODE,
+    MTIME,
+    NAME,
+    ORIGINAL,
+    OWNER,
+    ROOT_ID,
+    XATTR,
+    ContentVersion,
+    Fact,
+    FileFamily,
+    Location,
+    SharedFile,
+    VersionVector,
+    locations_in,
+    mtime_field,
+    name_field,
+)
+from dfs.client.geo.merge.state import SiteActor
+from dfs.client.geo.naming import conflict_name
+from dfs.volume.items import DIR
+
+Dotted = TypeVar("Dotted", Fact, ContentVersion)
+# The facts of the file that had a version before the merge. None stands for a directory.
+FormerFacts = Mapping[ContentVersion | None, frozenset[Fact]]
+
+
+@dataclass(slots=True)
+class JoinedFamily:
+    """A family whose members may have several versions or none, and may lack names."""
+
+    kind: int
+    btime: int
+    versions: dict[ContentVersion, bytes] = field(default_factory=dict)  # -> copy number
+    facts: defaultdict[bytes, set[Fact]] = field(default_factory=lambda: defaultdict(set))
+
+    @classmethod
+    def of(cls, family: FileFamily) -> "JoinedFamily":
+        """An editable form of a family."""
+        joined = cls(family.kind, family.btime)
+        for copy, file in family.members.items():
+            joined.facts[copy] = set(file.facts)
+            if file.version is not None:
+                joined.versions[file.version] = copy
+        return joined
+
+    def rivals(self) -> list[list[ContentVersion]]:
+        """For each member that has several versions, those versions with the winner first."""
+        found = defaultdict(list)
+        for version in sorted(self.versions, key=self._precedence, reverse=True):
+            found[self.versions[version]].append(version)
+        return [versions for versions in found.values() if len(versions) > 1]
+
+    def _precedence(self, version: ContentVersion) -> tuple[bool, ContentVersion]:
+        return self.versions[version] != version.origin, version  # A version moves only once.
+
+
+def survivors(
+    ours: Collection[Dotted],
+    theirs: Collection[Dotted],
+    our_vector: VersionVector,
+    their_vector: VersionVector,
+) -> set[Dotted]:
+    """What both sides have, and what one side has and the other has not seen."""
+    kept = {each for each in ours if each in theirs or not their_vector.covers(each.dot)}
+    return kept | {each for each in theirs if not our_vector.covers(each.dot)}
+
+
+def join(
+    our_family: FileFamily,
+    their_family: FileFamily,
+    our_vector: VersionVector,
+    their_vector: VersionVector,
+) -> JoinedFamily:
+    """Combine two sites' records of a family. The result does not depend on which is local."""
+    ours, theirs = JoinedFamily.of(our_family), JoinedFamily.of(their_family)
+    joined = JoinedFamily(*max(our_family[:2], their_family[:2]))
+    for version in survivors(ours.versions, theirs.versions, our_vector, their_vector):
+        # A version that has lost a conflict at either site remains a conflict copy.
+        copies = {side.versions.get(version, version.origin) for side in (ours, theirs)}
+        joined.versions[version] = max(copies - {version.origin}, default=version.origin)
+    for copy in ours.facts.keys() | theirs.facts.keys():
+        both = ours.facts[copy], theirs.facts[copy]
+        joined.facts[copy] = survivors(*both, our_vector, their_vector)
+    return joined
+
+
+def resolve(
+    family_id: bytes, joined: JoinedFamily, former: FormerFacts, actor: SiteActor
+) -> FileFamily:
+    """Give each version a file of its own, and each file a name and attributes."""
+    family = FileFamily(joined.kind, joined.btime, {})
+    if joined.kind == DIR:
+        facts = joined.facts[ORIGINAL]
+        if family_id + ORIGINAL != ROOT_ID:
+            facts = _resolve_directory(facts, former[None], actor)
+        if facts:
+            family.members[ORIGINAL] = SharedFile(None, frozenset(facts))
+        return family
+    while rivals := joined.rivals():
+        for loser in rivals[0][1:]:
+            copy = copy_number(loser)
+            parent, name = min(
+                locations_in(joined.facts[loser.origin]) or locations_in(former[loser])
+            )
+            name = conflict_name(name, actor.seen[loser.dot[0]][1], family_id + copy)
+            joined.versions[loser] = copy
+            joined.facts[copy].add(new_name((parent, name), actor))
+    for version, copy in sorted(joined.versions.items()):
+        facts = with_attributes(joined.facts[copy], former[version], actor)
+        if not locations_in(facts):  # It was written here and deleted there, or lost each name.
+            facts.add(new_name(locations_in(former[version])[0], actor))
+        current = mtime_field(version)
+        kept = (fact for fact in facts if fact.field[:1] != MTIME or fact.field == current)
+        family.members[copy] = SharedFile(version, frozenset(kept))
+    return family
+
+
+def _resolve_directory(facts: set[Fact], former: frozenset[Fact], actor: SiteActor) -> set[Fact]:
+    """A directory exists while it has a name. Of several names, the smallest wins."""
+    if not (locations := locations_in(facts)):
+        return set()
+    winner = name_field(locations[0])
+    kept = {fact for fact in facts if fact.field[:1] != NAME or fact.field == winner}
+    return with_attributes(kept, former, actor)
+
+
+def with_attributes(facts: set[Fact], former: Iterable[Fact], actor: SiteActor) -> set[Fact]:
+    """`facts`, and the former attributes if a deletion has removed them."""
+    if {MODE, OWNER} <= {fact.field for fact in facts}:
+        return facts
+    return facts | inherited(facts, former, (MODE, OWNER, MTIME, XATTR), actor)
+
+
+def inherited(
+    facts: Iterable[Fact], other: Iterable[Fact], kinds: Collection[bytes], actor: SiteActor
+) -> set[Fact]:
+    """New facts for the fields of these kinds that only `other` has."""
+    fields = {fact.field for fact in facts}
+    lacking = {f.field: f for f in sorted(other) if f.field[:1] in kinds and f.field not in fields}
+    return {fact._replace(dot=actor.new_dot()) for fact in lacking.values()}
+
+
+def new_name(location: Location, actor: SiteActor) -> Fact:
+    """A new fact that gives a file this name."""
+    return Fact(name_field(location), 0, b"", actor.new_dot())
+
+
+def copy_number(version: ContentVersion) -> bytes:
+    """The member that a losing version becomes, at every site."""
+    return digest(pack(version.dot))[: len(ORIGINAL)]

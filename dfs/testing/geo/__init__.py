@@ -1,0 +1,1 @@
+"""Simulations of mirrors and active-active sites."""

@@ -1,0 +1,285 @@
+"""The real merge of active-active sites against an oracle, with all storage in memory.
+
+Three to five sites run random programs between any two commits of their workers. There are network
+partitions, stale offers, skewed clocks, killed workers whose last commit arrives late, sites that
+are restored from an image, and a site that is away for long or for ever.
+
+    lost write, resurrection   After each capture and merge, the shared state holds exactly the
+                               writes that the site has heard of and no program has replaced. A
+                               write may go only beside an equal one, or into the discarded ones.
+    lost attribute             The root has a value that no program has replaced.
+    unsound tree               `fsck` finds nothing after each transaction.
+    false conflict             A site that was only behind ends with the other site's state.
+    not applied                Without local changes, one turn makes the volume show the state.
+    endless merging            Healing in lockstep, in a mesh or a one-way ring, comes to an end.
+    divergence, leftovers      All volumes are then equal, and deleted files have left no item.
+"""
+
+from collections import Counter
+from collections.abc import Coroutine
+from contextlib import ExitStack, suppress
+from random import Random
+from typing import TYPE_CHECKING, NamedTuple
+from unittest import mock
+
+from dfs.client import states
+from dfs.client.geo import trees
+from dfs.client.geo.merge import applier, editor, merger
+from dfs.client.geo.merge.records import (
+    ENTRY_KEYS,
+    EXTENT_KEYS,
+    FAMILY_KEYS,
+    ROOT_ID,
+    XATTR,
+    FileFamily,
+)
+from dfs.client.geo.merge.replica import SHARED, SiteReplica
+from dfs.client.geo.merge.state import SharedState, SiteActor
+from dfs.client.geo.policy import NEWEST, ConflictPolicy
+from dfs.client.posix.attributes import get_inode
+from dfs.errors import Corrupt, Fenced
+from dfs.testing.geo import merge_mutants
+from dfs.testing.geo.memory_site import (
+    SALT,
+    BrokenPromise,
+    MemoryObjects,
+    MemoryTrees,
+    MemoryVolume,
+    finish,
+    pause,
+    require,
+)
+from dfs.testing.geo.programs import (
+    ALL_OPERATIONS,
+    COMMON,
+    DIRECTORY_OPERATIONS,
+    LABEL,
+    Hearsay,
+    RandomPrograms,
+    Write,
+    write_of,
+)
+from dfs.volume.check import check
+from dfs.volume.items import REG
+
+if TYPE_CHECKING:
+    from dfs.volume.view import Txn
+
+NAME = "merge"
+MUTANTS = merge_mutants.MUTANTS
+STEPS = 300
+ROUNDS = 12  # of healing in a mesh
+INCOMING = ".incoming"
+
+
+class _Offer(NamedTuple):
+    root: bytes
+    heard: Hearsay
+
+
+class _Site:
+    """A site, and what its shared state has heard of."""
+
+    def __init__(
+        self, name: str, objects: MemoryObjects, policy: ConflictPolicy, random: Random
+    ) -> None:
+        self.volume = MemoryVolume(name, objects)
+        self.store = MemoryTrees(objects)
+        self.programs = RandomPrograms(self.volume, objects, random)
+        self.heard = Hearsay()
+        self.fetched: dict[_Site, _Offer] = {}
+        self.skew = random.randrange(1000)
+        self.now = 0
+        self._objects, self._policy, self._random = objects, policy, random
+        self._worker: Coroutine[None, None, None] | None = None
+        self._late: Txn | None = None
+        self.restart()
+        self.take_image()
+
+    @property
+    def offer(self) -> _Offer:
+        return _Offer(self.store.root(SHARED), self.heard)
+
+    def restart(self) -> None:
+        if self._worker is not None:
+            self._worker.close()
+        self._worker, self._late, self.volume.in_flight = None, self.volume.in_flight, None
+        actor = SiteActor(self._random.randbytes(8), self.volume.site)
+        self.replica = SiteReplica(self.store, actor, self._policy, self._objects)
+
+    def take_image(self) -> None:
+        done = self.programs.done | Hearsay()
+        self._image = self.volume.checkpoint(), dict(self.store.roots), self.heard, done
+
+    def restore_image(self) -> None:
+        """What the image had not captured counts as written again, with the same content."""
+        checkpoint, roots, heard, done = self._image
+        if done.made <= heard.made and done.labels <= heard.labels:
+            self.restart()
+            self.volume.restore(checkpoint)
+            self.store.roots, self.heard, self.programs.done = dict(roots), heard, done | Hearsay()
+
+    def step(self, peer: "_Site") -> None:
+        if self._late is not None and self._random.random() < 0.3:
+            self.programs.changes += self.volume.commit(self._late)
+            self._late = None
+        self._worker = self._worker or self.cycle(self.fetched.pop(peer, None))
+        try:
+            self._worker.send(None)
+        except StopIteration:
+            self._worker = None
+
+    async def cycle(self, *offers: _Offer | None) -> None:
+        changes = self.programs.changes
+        await self._capture()
+        for offer in filter(None, offers):
+            await self._merge(offer)
+        if await self.replica.has_work():
+            with suppress(Fenced):  # by the late commit of a killed worker
+                await self.replica.apply(self.volume, self._random.randbytes(8))
+            shared = self.store.root(SHARED)
+            await self._capture()
+            if changes == self.programs.changes:
+                require(shared == self.store.root(SHARED), "false conflict: applying made a change")
+                require(not await self.replica.bindings.pending(), "not applied")
+
+    async def _capture(self) -> None:
+        checkpoint, done = self.volume.checkpoint(), self.programs.done | Hearsay()
+        await pause()
+        await self._judge(self.replica.capture(checkpoint, self.now), done)
+
+    async def _merge(self, offer: _Offer) -> None:
+        ours = await self.replica.state.vector()
+        theirs = await SharedState(self.store.open(offer.root)).vector()
+        if offer.root == self.store.root(SHARED) or (ours != theirs and ours.includes(theirs)):
+            return
+        self.store.roots[INCOMING] = offer.root
+        await self._judge(self.replica.merge(INCOMING, self.now), offer.heard)
+        if theirs.includes(ours) and self.heard.killed == offer.heard.killed:
+            require(
+                await self._entries(self.store.root(SHARED)) <= await self._entries(offer.root),
+                "false conflict",
+            )
+
+    async def _entries(self, root: bytes) -> set[bytes]:
+        return {key async for key, _ in self.store.open(root).scan(ENTRY_KEYS)}
+
+    async def _judge(self, step: Coroutine[None, None, None], news: Hearsay) -> None:
+        before = self.offer
+        await step
+        self.heard = heard = self.heard | news
+        if self.offer == before:
+            return
+        held, alive = await self.writes(), heard.made - heard.killed
+        require(held.keys() <= alive and held.total() == len(held), "resurrection")
+        if gone := alive - held.keys():
+            saved = self._discarded()
+            has_equal = any(content == COMMON for content, _ in (*held, *saved))
+            require(all(w in saved or (w[0] == COMMON and has_equal) for w in gone), "lost write")
+            heard.killed |= gone
+        if heard.labels:
+            label = (await self.replica.state.file(ROOT_ID)).value(XATTR + LABEL)
+            require(label in heard.labels - heard.old_labels, "lost attribute")
+
+    async def writes(self) -> Counter[Write]:
+        """The contents in the shared state."""
+        state, found, files = self.replica.state, Counter[Write](), set()
+        async for key, value in state.tree.scan(FAMILY_KEYS):
+            family = FileFamily.decode(value)
+            for copy, file in family.members.items():
+                files.add(file_id := key[len(FAMILY_KEYS) :] + copy)
+                require(file.locations or file_id == ROOT_ID, "leftovers: a file without a name")
+                if (version := file.version) is not None:
+                    data = version.target
+                    if family.kind == REG:
+                        data = await state.content(file_id).read(version.size, self._objects)
+                    found[write_of(data, version.mtime)] += 1
+        owners = {key[len(EXTENT_KEYS) : -8] async for key, _ in state.tree.scan(EXTENT_KEYS)}
+        require(owners <= files, "leftovers: extents without a file")
+        return found
+
+    def _discarded(self) -> set[Write]:
+        found, snapshot = set(), MemoryVolume("", self._objects)
+        for name in filter(states.is_partial, self.store.roots):
+            snapshot.restore(self.store.root(name))
+            require(not check(snapshot.view.scan(), SALT).problems, "unsound tree: discarded")
+            for _, _, ino, _ in snapshot.entries():
+                mtime = get_inode(snapshot.view.begin(), ino).mtime
+                found.add(write_of(snapshot.read(ino), mtime))
+        return found
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    random, objects = Random(seed), MemoryObjects()
+    policy = ConflictPolicy(1, (("c", NEWEST),) if random.random() < 0.2 else ())
+    small_limits = (
+        (applier, "BATCH", [1, 3, 256]),
+        (editor, "MAX_EXTENT_BYTES", [100, 1 << 20, 1 << 20]),
+        (merger, "MAX_COPIES", [1, 10, 10]),
+        (trees, "PAGE", [8, 256, 256, 256]),
+        (trees, "SPILL_ITEMS", [8, 1000, 1000, 1000]),
+    )
+    with ExitStack() as stack:
+        stack.enter_context(merge_mutants.broken(mutant))
+        for module, name, values in small_limits:
+            stack.enter_context(mock.patch.object(module, name, random.choice(values)))
+        sites = [
+            _Site(f"s{n}", objects, policy, random) for n in range(random.choice([3, 3, 4, 5]))
+        ]
+        for site in sites:
+            stack.callback(site.restart)
+        try:
+            _heal(_diverge(sites, random), random)
+        except BrokenPromise as e:
+            return [str(e)]
+        except Corrupt as e:
+            return [f"unsound tree: {e}"]
+    return []
+
+
+def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
+    """Run programs, workers and faults, and return the sites that take part in the healing."""
+    operations = DIRECTORY_OPERATIONS if random.random() < 0.15 else ALL_OPERATIONS
+    busy, away = random.choice([0.1, 0.25, 0.4]), random.choice([*sites, None])
+    side = dict.fromkeys(sites, 0)
+    for tick in range(1, STEPS):
+        site, peer, x = random.choice(sites), random.choice(sites), random.random()
+        site.now = (tick + site.skew) * 10 + sites.index(site)
+        if away in (site, peer) and tick > STEPS // 2:
+            continue
+        if x < 0.01:
+            side = {each: random.randrange(random.choice([1, 2, 3])) for each in sites}
+        elif x < 0.04:
+            site.restart()
+        elif x < 0.05:
+            site.take_image()
+        elif x < 0.055:
+            site.restore_image()
+        elif x < 0.055 + busy:
+            site.programs.step(random.choice(operations), site.now)
+        else:
+            for _ in range(random.choice([1, 2, 8, 20])):
+                site.step(peer)
+            if side[site] == side[peer]:
+                peer.fetched[site] = site.offer
+    returns = random.random() < 0.5
+    return [site for site in sites if returns or site is not away]
+
+
+def _heal(sites: list[_Site], random: Random) -> None:
+    ring = random.random() < 0.5
+    for site in sites:
+        site.restart()
+        finish(site.cycle())
+    for _ in range(ROUNDS * (len(sites) if ring else 1)):
+        offers = [site.offer for site in sites]
+        if len({offer.root for offer in offers}) == 1:
+            break
+        for n, site in enumerate(sites):  # in lockstep, so that all sites repair the same things
+            finish(site.cycle(*([offers[n - 1]] if ring else offers)))
+    else:
+        raise BrokenPromise("endless merging")
+    first, *others = [site.volume.listing() for site in sites]
+    require(all(listing == first for listing in others), "divergence")
+    shown = {file.content for file in first.values() if file.content}
+    require(shown == {content for content, _ in finish(sites[0].writes())}, "not applied")
