@@ -24,6 +24,7 @@ from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
 from dfs.metadata.collector import Collect, Collector, in_process
+from dfs.metadata.geo_host import GeoHost
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
@@ -83,12 +84,15 @@ class MetadataNode:
         collect: Collect | None = None,
         reserve: int = 0,
         ring: int = RING_SIZE,
+        replicates: bool = False,
     ) -> None:
         """Nothing is opened before `run`.
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
-        bytes set aside for work on a full disk. `ring` is the size of a new intent log.
+        bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
+        that `replicates` starts the process for mirrors and sites; simulations run their own.
         """
+        self._replicates = replicates
         self._ring = ring
         self._reserve = reserve
         self._env = env
@@ -157,6 +161,7 @@ class MetadataNode:
         self.collector = collector = Collector(
             env, homes, self._get_map, collect, holds=journals.forks.descriptions
         )
+        self.geo = GeoHost(env, self._number, homes, self._get_map)
         self.workers = (*loops(env.clock, store, journals, homes), scrub, collector)
         self._watch_health()
         handlers: dict[str, Handler] = {
@@ -173,6 +178,7 @@ class MetadataNode:
             **homes.handlers(),
             **witness.handlers(),
             **collector.handlers(),
+            **self.geo.handlers(),
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
             **sync.handlers(),
@@ -255,6 +261,9 @@ class MetadataNode:
         for worker in (*synchronising, discard, redundancy, self.collector):
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
+        if self._replicates:
+            self.workers += (self.geo,)
+            nursery.start_soon(self.geo.run)
         nursery.start_soon(presence.run)
         serving.update(real)  # the server looks methods up in this very dict
         boot.admitted.set()
@@ -311,6 +320,7 @@ class MetadataNode:
             collector=self.collector.statistics(),
             waits=len(self._redundancy().get("waits", ())),
         )
+        self.geo.measure(page)
         page.workers(self.workers)
         measure_disk_level(page, self._disk_watch.level().label)
 

@@ -51,6 +51,7 @@ _READS = _OPENS | {
     "vol.flushed",
     "vol.lock",
     "vol.granted",
+    "geo.status",
 }
 _CHANGES = frozenset(
     ("vol.commit", "vol.delegate", "vol.return", "vol.lead", "intent.open", "intent.log")

@@ -47,6 +47,11 @@ SECTIONS = {
         "send": ("backup_cmd", "Write a volume as a backup stream."),
         "receive": ("backup_cmd", "Create or update a volume from a backup stream."),
     },
+    "Geo-replication commands": {
+        "mirror": ("mirror_cmd", "Keep a read-only copy of a volume in another cluster."),
+        "site": ("site_cmd", "Let several clusters read and write one volume."),
+        "conflicts": ("conflicts_cmd", "List or resolve the conflicts between sites."),
+    },
     "Key-value commands": {
         "kv": ("kv_cmd", "Read and write the cluster's key-value store."),
     },

@@ -1,36 +1,21 @@
 """`dfs snapshot`, which creates, lists, rolls back to and deletes snapshots."""
 
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from dfs.base.formatting import local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
+from dfs.cli.context import cluster_option, echo_json, json_option, warn
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
+from dfs.cli.registry import with_registry
 from dfs.errors import InUse, NotFound
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
     from dfs.client.registry import Registry
     from dfs.client.states import State
-
-T = TypeVar("T")
-
-
-def _with_registry(
-    cluster_path: str | None, work: "Callable[[Registry], Awaitable[T]]", *, mode: str = "rw"
-) -> T:
-    from dfs.cli.client import connect_registry
-
-    async def run() -> T:
-        async with connect_registry(cluster_file(cluster_path), mode=mode) as volumes:
-            return await work(volumes)
-
-    return run_async(run)
 
 
 @click.group()
@@ -92,7 +77,7 @@ def create(
         by = session_name(volumes.cluster)
         return await create_snapshot(volumes, volume, name, by=by, state=state), unresponsive
 
-    made, unresponsive = _with_registry(cluster_path, work)
+    made, unresponsive = with_registry(cluster_path, work)
     if as_json:
         echo_json({**as_dict(volume, made), **({"not_synced": unresponsive} if sync else {})})
     else:
@@ -115,7 +100,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
     """List the snapshots of VOLUME, oldest first."""
     from dfs.client.snapshots import list_snapshots
 
-    found = _with_registry(cluster_path, lambda v: list_snapshots(v, volume), mode="ro")
+    found = with_registry(cluster_path, lambda v: list_snapshots(v, volume), mode="ro")
     if as_json:
         echo_json([as_dict(volume, state) for state in found])
     elif found:
@@ -172,7 +157,7 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
         warn_of_old_copies(volumes.cluster, volume, then, now)
         return before
 
-    before = _with_registry(cluster_path, work)
+    before = with_registry(cluster_path, work)
     if as_json:
         echo_json({"volume": volume, "name": name, "before": before.name})
     else:
@@ -205,7 +190,7 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
                 click.echo(f"deleted snapshot {name} of volume {volume}")
 
     problems = ErrorReporter()
-    _with_registry(cluster_path, work)
+    with_registry(cluster_path, work)
     problems.finish()
 
 

@@ -16,6 +16,7 @@ from dfs.client.diagnosis import answered, explain_silence, reached, silent_volu
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore_points import When, read_restore_points
 from dfs.client.lifetime import filesystem_of, open_filesystem
+from dfs.client.links import check_mode
 from dfs.client.pins import reading
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, check_name, open_registry
 from dfs.client.session.fixed import FixedSession
@@ -172,6 +173,7 @@ async def open_volume(
             cluster_watch = await stack.enter_async_context(watching(cluster))
             options.setdefault("capacity", cluster_watch.capacity)
         info, state = await find_volume(cluster, volume, at=at, timeout=timeout)
+        check_mode(volume, info.volume_id, info.params, mode)
         clients: list[ChunkClient] = []  # both are created once the session is open
         factors: list[ReplicationFactor] = []
 

@@ -26,6 +26,7 @@ from dfs.base.formatting import count
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.connect import Cluster
+from dfs.client.links import VolumeLinks
 from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.naming import summarize_sessions
 from dfs.client.session.session import DEADLINE, Session, open_session
@@ -228,6 +229,7 @@ class Registry:
                     f"volume {name!r} was deleted, and a different volume now has its name"
                 )
             if not force:
+                _check_unlinked(info)
                 await self._check_past(info)
             await mark_volume_deleted(
                 self.cluster, info.volume_id, by=by, force=force, deadline=self.session.deadline
@@ -294,6 +296,14 @@ class Registry:
                 f"volume {info.name!r}: only {done} of {len(replicas)} replicas created its journal"
                 f" ({reasons}); create the volume again when more nodes are up"
             )
+
+
+def _check_unlinked(info: VolumeInfo) -> None:
+    if (links := VolumeLinks.of(info.volume_id, info.params)) is not None:
+        command = (
+            f"site remove {info.name} {links.site}" if links.group else f"mirror remove {info.name}"
+        )
+        raise InUse(f"volume {info.name} is linked to other clusters: run `dfs {command}` first")
 
 
 def make_root(
@@ -404,6 +414,12 @@ def change_params(
     if (params := change(there.params)) != there.params:
         _put(txn, there._replace(params=params))
     return params
+
+
+def links_in(txn: Txn, info: VolumeInfo) -> VolumeLinks | None:
+    """The current links of a volume; None if it has none, or was deleted or renamed."""
+    there = _get(txn, info.name)
+    return there and VolumeLinks.of(info.volume_id, there.params)
 
 
 def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:

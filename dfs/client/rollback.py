@@ -20,6 +20,7 @@ from typing import Any
 
 from dfs.base.ids import ROOT_INO
 from dfs.client import states
+from dfs.client.links import check_mode
 from dfs.client.registry import PENDING, Registry, VolumeInfo, change_params
 from dfs.client.session.checkpoints import ForcedCheckpoint
 from dfs.client.session.fixed import FixedSession
@@ -51,6 +52,7 @@ async def roll_back(
     the rollback may still happen, and repeating it is safe.
     """
     info, target = await volumes.find(volume), await find_snapshot(volumes, volume, name)
+    check_mode(volume, info.volume_id, info.params, "rwx")
     deadline = volumes.session.deadline
     there = FixedSession(
         volumes.cluster, info.volume_id, info.params, target.root, target.seq, deadline=deadline

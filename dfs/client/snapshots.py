@@ -18,7 +18,7 @@ from functools import partial
 from itertools import chain, count
 from typing import Any, TypeVar
 
-from dfs.client import states
+from dfs.client import links, states
 from dfs.client.registry import PENDING, RECEIVED, ROOT, Registry, VolumeInfo, begin
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.session.fixed import FixedSession
@@ -34,7 +34,20 @@ Tree = TypeVar("Tree")
 MAX_SNAPSHOTS = 10_000  # of a volume
 _OLD = "a metadata daemon runs a version without snapshots: upgrade all metadata daemons"
 # Parameters that describe one volume.  "csi" and "docker" say who created it, and for what.
-_NOT_CLONED = frozenset(("n", "w", "name", "created", RECEIVED, PENDING, "csi", "docker"))
+_NOT_CLONED = frozenset(
+    (
+        "n",
+        "w",
+        "name",
+        "created",
+        RECEIVED,
+        PENDING,
+        "csi",
+        "docker",
+        links.PARAMETER,
+        links.COPY_OF,
+    )
+)
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,126}")
 
 
@@ -232,7 +245,7 @@ def check_there(txn: Txn, info: VolumeInfo) -> None:
 
 def _get(txn: Txn, info: VolumeInfo, name: str) -> State:
     found = states.snapshot(txn, info.volume_id, name)
-    if found is None:
+    if found is None or name.startswith(states.INTERNAL):
         raise NotFound(
             f"volume {info.name} has no snapshot {name!r}; `dfs snapshot list {info.name}` shows"
             " its snapshots"

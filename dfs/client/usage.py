@@ -10,6 +10,7 @@ from dfs.client.connect import Cluster
 from dfs.client.data.quota import read_limits, read_usage, set_limits
 from dfs.client.data.replication import read_copies
 from dfs.client.diagnosis import grouped, ping_all, reason
+from dfs.client.links import check_mode
 from dfs.client.registry import Registry
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA, ClusterMap
@@ -152,6 +153,7 @@ async def change_limits(
     beside an exclusive one. The registry gets a copy for listings. Raises `VolumeNotFound`.
     """
     info = await volumes.find(name)
+    check_mode(name, info.volume_id, info.params, "rw")
 
     async def change(mode: str) -> tuple[int, int]:
         async with open_session(

@@ -48,6 +48,7 @@ SUCCEEDED = -2  # marks a succession, in the position of a MARK's GC cycle
 # Placeholders for a GC cycle in a request: the current cycle, the next cycle, and the current cycle
 # with a new entry in any case.
 SAME, NEXT, BARRIER = 0, -1, -2
+JOURNALED = -3  # like SAME, but without the synced changes that only the intent log has yet
 TIMELINE = "timeline"  # the parameter that names the entry by which a volume was rolled back last
 
 

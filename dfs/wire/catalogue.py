@@ -81,6 +81,7 @@ ROOMS = {
     "Intents": "The members of a volume's journal serve these methods; see [the intent "
     "log](../../metadata/intents/README.md).",
     "Collection": "These methods belong to [garbage collection](../../metadata/gc/README.md).",
+    "Geo-replication": "Metadata nodes serve these methods for [mirrors and sites](../client/geo/README.md).",
     "Synchronisation": "Metadata nodes use these methods for [anti-entropy](../../metadata/sync/README.md). The header carries "
     "the map epoch. For registers, both nodes must be replicas of the partitions in the receiver's map. "
     "Errors: NotHome, StaleEpoch.",
@@ -597,7 +598,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(round, marked, covered, root, stamp, ((name, tells_rounds), ...), owner)",
             "Checkpoints the current state as a tree. A `round` above 0 starts that GC cycle, and later commits are "
             "validated against it. -1 starts the next cycle, 0 starts none, and -2 starts none but always writes an "
-            "entry. Otherwise no entry is written if nothing has changed since the last tree.\n"
+            "entry. Otherwise no entry is written if nothing has changed since the last tree. -3 is like 0, but "
+            "replays no intents first.\n"
             "`covered` is the last entry in the tree `root`. The caller repeats the request until `covered` reaches "
             "`marked`. `stamp` is the time of the newest entry in nanoseconds. The names are those of the sessions "
             "open for writing.",
@@ -716,6 +718,28 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(round, level)",
             "Served by every daemon. It durably records the GC cycle and stamps new data with it. Returns the "
             "previous cycle and the disk's fill level, from 0 (ok) to 3 (full).",
+        ),
+    },
+    "Geo-replication": {
+        "geo.report": RpcMethod(
+            NODE,
+            (("reports", OPTIONS), ("ahead", INT)),
+            "(elapsed_ns,)",
+            "The node's worker process publishes {volume ID: (name, report)}; see `dfs.wire.geo_report`. The "
+            "reply is the node's clock, and `ahead` is by how much the last reply was ahead of the worker's.",
+        ),
+        "geo.status": RpcMethod(
+            PROGRAM,
+            (_VOLUME,),
+            "({name: value}, elapsed_ns)",
+            "Returns a volume's report, and the current reading of the clock that its times refer to. Errors: "
+            "NotFound (this node does not replicate the volume).",
+        ),
+        "geo.wake": RpcMethod(
+            OPERATOR,
+            (),
+            "()",
+            "Makes the node check now whether it must start the worker process.",
         ),
     },
     "Synchronisation": {

@@ -16,6 +16,7 @@ from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client import states
 from dfs.client.connect import Cluster
+from dfs.client.links import is_mirror
 from dfs.client.pins import expired
 from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint, recent_writers
@@ -251,6 +252,8 @@ class GcCycle:
             found = marks.get(info.volume_id)
             if found is None or found.writers or info.state != CREATED:
                 continue  # what arrives in a volume that is received must stay as it was sent
+            if is_mirror(info.volume_id, info.params):
+                continue
             note = f"{table.NO_ORPHANS}{info.volume_id.hex()}"
             tree = int.from_bytes(found.root[:7])
             if self._counts.note(note) == tree:
@@ -341,7 +344,7 @@ class GcCycle:
         found: dict[bytes, bytes] = {}
         for info in volumes:
             family = info.params.get("salt", b"")
-            kept = await session.read(partial(states.snapshots, volume_id=info.volume_id))
+            kept = await session.read(partial(states.named_trees, volume_id=info.volume_id))
             roots = (info.params.get(ROOT, b""), *(state.root for state in kept))
             found.update((root, family) for root in roots if root)
         return found
@@ -376,7 +379,7 @@ class GcCycle:
                 roots.update((r, family) for r in (last, older) if r)
             elif base := info.params.get("root", b""):  # a clone that has only begun
                 roots[base] = family
-            for listed in (states.history, states.snapshots):
+            for listed in (states.history, states.named_trees):
                 kept = await session.read(partial(listed, volume_id=info.volume_id))
                 roots.update((state.root, family) for state in kept if state.root)
         return GcRoots(roots, heads)

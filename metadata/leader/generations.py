@@ -57,7 +57,9 @@ class IntentGenerations:
             return any(sid in request.sids for sid in holders)
         if isinstance(request, Succeed):
             return core.nonces.get(request.nonce) in holders
-        return isinstance(request, RevokeLease | Configure | Mark | Replay)
+        if isinstance(request, Mark):
+            return request.with_intents
+        return isinstance(request, RevokeLease | Configure | Replay)
 
     def seal(self, core: CoreView) -> int:
         """Begin a replay, and return the generation up to which witnesses must be sealed."""

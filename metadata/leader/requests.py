@@ -185,6 +185,7 @@ class Mark(Request):
     """Marks a state that gets a tree of its own, and may begin a GC cycle: `vol.mark`."""
 
     round: int
+    with_intents: bool = True  # The replay costs each lease holder a slower `fsync`.
 
 
 def check_commit(args: tuple[Any, ...]) -> int:

@@ -44,6 +44,7 @@ from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
 from dfs.metadata.leader.waiter import AnswerCallback
 from dfs.metadata.leader.watch_service import MAX_WATCH, WatchService
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
+from dfs.volume.entries import JOURNALED, SAME
 from dfs.volume.validation import validate
 
 log = logging.getLogger(__name__)
@@ -339,7 +340,8 @@ class VolumeService:
         """Serve `vol.mark`: get a tree of the current state, and possibly begin a GC cycle."""
         term = self.replica.current_term()
         core, until = term.core, self._clock.monotonic() + MAX_WATCH
-        number = await term.execute(Mark(number))
+        request = Mark(SAME, with_intents=False) if number == JOURNALED else Mark(number)
+        number = await term.execute(request)
         marked = core.marked
         self._checkpoints.tick(self._clock.monotonic())
         while core.covered < marked and (left := until - self._clock.monotonic()) > 0:

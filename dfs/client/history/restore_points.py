@@ -36,7 +36,8 @@ class RestorePoints(NamedTuple):
 
     def by_time(self) -> list[State]:
         """Return all restore points, oldest first. A snapshot precedes equal history."""
-        return sorted((*self.snapshots, *self.history), key=lambda state: (state.seq, state.time))
+        whole = (state for state in self.snapshots if not states.is_partial(state.name))
+        return sorted((*whole, *self.history), key=lambda state: (state.seq, state.time))
 
     def find(self, when: When, now: int, zone: tzinfo | None = None) -> State:
         """Return the snapshot with this name, or the newest restore point at or before this time.

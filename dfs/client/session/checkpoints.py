@@ -10,7 +10,7 @@ from dfs.client.connect import Cluster
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
-from dfs.volume.entries import SAME
+from dfs.volume.entries import BARRIER, NEXT, SAME
 
 LEADER_WAIT = 0.5  # seconds that the leader waits for the checkpoint before it replies
 
@@ -59,7 +59,7 @@ async def force_checkpoint(
             wanted = marked if wanted < 0 else wanted
             if covered >= wanted:
                 return ForcedCheckpoint(gc_cycle, covered, root, time_ns, writers)
-            if number < 0:
+            if number in (NEXT, BARRIER):
                 number = gc_cycle  # The cycle has begun; further requests only wait for the tree.
         now = clock.monotonic()
         for limit, since in ((deadline, began), (patience, heard)):

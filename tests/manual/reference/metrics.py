@@ -12,6 +12,7 @@ from manual.reference.markdown import table
 SOURCES = {
     "dfs/daemon/metrics.py": "Both daemons",
     "metadata/metrics.py": "Metadata nodes",
+    "metadata/geo_host.py": "The metadata node that replicates to mirrors and sites",
     "chunkserver/metrics.py": "Chunkservers",
     "fuse/metrics.py": "Mounts",
 }

@@ -1,0 +1,71 @@
+"""Links volumes of two clusters, together with the users through which they read each other."""
+
+from dfs.admin.users import UserAdmin, request_credential
+from dfs.client.connect import Cluster
+from dfs.client.geo import linking
+from dfs.client.geo.control import require_site
+from dfs.client.geo.linking import LinkEnd, choose_peer
+from dfs.client.geo.settings import require_links
+from dfs.client.links import VolumeLinks
+from dfs.client.opening import TIMEOUT
+from dfs.client.registry import Registry, VolumeInfo
+from dfs.errors import AlreadyExists, ConfigError
+from dfs.wire.geo_report import MIRROR, SITE, SOURCE
+
+
+def peer_user(info: VolumeInfo, peer: str) -> str:
+    """The name of the read-only user that a peer has in this cluster."""
+    return f"geo-{peer}-{info.volume_id.hex()[:12]}"
+
+
+async def _issue(cluster: Cluster, info: VolumeInfo, peer: str) -> bytes:
+    users, name, grant = UserAdmin(cluster, TIMEOUT), peer_user(info, peer), {info.name: False}
+    try:
+        return await users.add(name, grant, keys=(), admin=False, until=0)
+    except AlreadyExists:
+        await users.grant(name, grant, (), until=0)
+        return await users.rotate(name)
+
+
+async def add_peer(
+    here: LinkEnd, there: LinkEnd, role: str, *, overwrite: bool = False
+) -> VolumeLinks:
+    """Create a site or mirror; see `dfs.client.geo.linking.add_peer`."""
+    for which, end in (("this cluster", here), ("the other cluster", there)):
+        try:  # before anything is created
+            await request_credential(end.volumes.cluster, "auth.certify", "geo/00", TIMEOUT)
+        except ConfigError as e:
+            raise ConfigError(f"{which} cannot be linked: {e}") from e
+    return await linking.add_peer(here, there, role, _issue, overwrite=overwrite)
+
+
+async def link_sites(here: LinkEnd, there: LinkEnd) -> str:
+    """Link two sites, or give them new credentials. Returns the other site's name."""
+    return await linking.link_sites(here, there, _issue)
+
+
+async def remove_site(volumes: Registry, volume: str, name: str) -> VolumeLinks:
+    """End the link to a site. With this site's own name, end all and stop being a site."""
+    info = await volumes.find(volume)
+    links = require_site(info)
+    leave = choose_peer(volume, name, [*links.named(SITE), links.site], SITE) == links.site
+    return await remove_peers(volumes, info, links.named(SITE) if leave else [name], leave=leave)
+
+
+async def remove_mirror(volumes: Registry, volume: str, name: str = "") -> str:
+    """End the link to a mirror, or a mirror's link to its source. Returns the peer's name."""
+    info = await volumes.find(volume)
+    links = require_links(info)
+    name = choose_peer(volume, name, links.named(SOURCE) + links.named(MIRROR), MIRROR)
+    await remove_peers(volumes, info, [name], leave=False)
+    return name
+
+
+async def remove_peers(
+    volumes: Registry, info: VolumeInfo, names: list[str], *, leave: bool
+) -> VolumeLinks:
+    """Revoke the peers' access and end the links to them, without contacting them."""
+    users = UserAdmin(volumes.cluster, TIMEOUT)
+    for user in sorted({peer_user(info, name) for name in names} & (await users.list()).keys()):
+        await users.revoke(user, (), ())
+    return await linking.unlink(volumes, info, names, leave=leave)

@@ -1,0 +1,135 @@
+"""Copies a tree and its chunks from another cluster, by Merkle difference.
+
+The copy is a named tree that starts as one which this cluster has, and moves towards the peer's in
+batches. After an interruption it continues towards the peer's newest tree. The peer therefore
+retains nothing for its readers.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.backup.sending import chunk_of
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.chunks.store import PreparedChunk
+from dfs.client.geo.storage import INCOMING, ClusterTrees, FreshChunks
+from dfs.client.geo.trees import TreeDraft, TreeReader
+from dfs.errors import DfsError, DiskFull, NotFound
+from dfs.volume import items
+
+BATCH_ITEMS, BATCH_ITEM_BYTES, BATCH_CHUNKS, BATCH_CHUNK_BYTES = 8192, 8 << 20, 1000, 128 << 20
+MAX_WINDOW = 32 << 20  # bytes of chunks in flight; halved after a failure, for slow lines
+MIN_CHUNK = 256 << 10  # bytes of the window that even a small chunk takes
+
+# Whether to copy an item. It may read the items with smaller keys from the copy.
+ItemFilter = Callable[[TreeDraft, bytes], Awaitable[bool]]
+
+
+class PeerStorage(NamedTuple):
+    """Read access to another cluster."""
+
+    trees: TreeReader
+    chunks: ChunkClient
+
+
+class TreeFetcher:
+    """Fetches the trees of one peer into the tree with the name `name`.
+
+    `why_full` says why the metadata nodes have no room, or "". `count` gets the bytes received.
+    """
+
+    def __init__(
+        self,
+        store: ClusterTrees,
+        peer: str,
+        why_full: Callable[[], str],
+        count: Callable[[int], None],
+    ) -> None:
+        self.name = INCOMING + peer
+        self._store = store
+        self._why_full = why_full
+        self._count = count
+        self._window = MAX_WINDOW
+        self._reached = b""  # the last key of an interrupted pass
+
+    async def fetch(
+        self, peer: PeerStorage, root: bytes, base: str, wanted: ItemFilter | None = None
+    ) -> None:
+        """Make the copy equal to `root`. A new copy starts from the tree with the name `base`."""
+        store = self._store
+        if self.name not in store.roots:
+            await store.save_rows(lambda: [store.row(self.name, store.root(base))])
+        try:
+            if self._reached:  # Otherwise, files that keep changing could starve the later ones.
+                await self._pass(peer, root, wanted)
+            await self._pass(peer, root, wanted)
+        except NotFound as e:
+            raise NotFound(
+                f"data is missing ({e}). That is normal when the other side has deleted it during"
+                " a long transfer; if this error stays, run `dfs fsck --lost` on both sides"
+            ) from e
+
+    async def _pass(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> None:
+        while last := await self._batch(peer, root, wanted):
+            self._reached = last
+        self._reached = b""
+
+    async def _batch(self, peer: PeerStorage, root: bytes, wanted: ItemFilter | None) -> bytes:
+        """Copy the next differences. Returns the last key, or b"" at the end of the tree."""
+        store, have = self._store, self._store.root(self.name)
+        copy, last = store.open(have), b""
+        needed: dict[bytes, int] = {}  # chunk ID -> length
+        count = size = chunk_bytes = 0
+        async for key, _, value in store.differences(have, root, self._reached, peer.trees):
+            if value is not None and wanted is not None and not await wanted(copy, key):
+                continue
+            await copy.put(key, value)
+            count, size = count + 1, size + len(key) + len(value or b"")
+            if value is not None and key[8] == items.EXTENT:
+                if chunk := chunk_of(value):
+                    chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
+                    needed[chunk[0]] = chunk[1]
+                elif why := self._why_full():  # Tree nodes are accepted even by full disks.
+                    raise DiskFull(why)
+            many_items = count >= BATCH_ITEMS or size >= BATCH_ITEM_BYTES
+            if many_items or len(needed) >= BATCH_CHUNKS or chunk_bytes >= BATCH_CHUNK_BYTES:
+                last = key
+                break
+        if count:
+            fresh = FreshChunks(store.volumes, store.chunks)
+            await self._copy(peer, {c: needed[c] for c in await fresh.lacking([*needed])}, fresh)
+            new_root, nodes = await copy.build()
+            await store.save({self.name: new_root}, nodes, fresh)
+            self._count(size)
+        return last
+
+    async def _copy(self, peer: PeerStorage, chunks: dict[bytes, int], fresh: FreshChunks) -> None:
+        in_flight, freed = 0, trio.lowlevel.ParkingLot()
+        errors: list[DfsError] = []
+
+        async def copy_one(chunk_id: bytes, share: int) -> None:
+            nonlocal in_flight
+            try:
+                encoded = await peer.chunks.read_encoded(chunk_id)
+                await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
+            except DfsError as e:
+                errors.append(e)
+            else:
+                self._count(len(encoded))
+                self._window = min(self._window + share // 8, MAX_WINDOW)
+            in_flight -= share
+            freed.unpark_all()
+
+        async with trio.open_nursery() as nursery:
+            for chunk_id, length in chunks.items():
+                share = max(length, MIN_CHUNK)
+                while in_flight and in_flight + share > self._window:
+                    await freed.park()
+                if errors:
+                    break
+                in_flight += share
+                nursery.start_soon(copy_one, chunk_id, share)
+        if errors:
+            self._window //= 2
+            raise errors[0]

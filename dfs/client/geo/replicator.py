@@ -1,0 +1,228 @@
+"""Replicates one volume: a task for each link polls and fetches, and one task runs the cycles.
+
+A failure of a link affects only that link. Any other failure ends all tasks, and the worker starts
+them again from what is stored.
+"""
+
+import logging
+from collections.abc import Callable, Mapping
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.client.capacity import ClusterWatch
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.connect import Cluster
+from dfs.client.geo.fetch import PeerStorage, TreeFetcher
+from dfs.client.geo.merge.state import SiteActor
+from dfs.client.geo.mirror import MirrorRole
+from dfs.client.geo.reports import ReportReader
+from dfs.client.geo.roles import FetchedOffer, VolumeRole
+from dfs.client.geo.settings import change_links, load_credential
+from dfs.client.geo.site import SiteRole
+from dfs.client.geo.storage import ClusterTrees, reader_of
+from dfs.client.links import VolumeLinks
+from dfs.errors import DfsError, Fenced, Forbidden, InvalidArgument, WrongCluster
+from dfs.volume.tree import EMPTY
+from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
+
+log = logging.getLogger(__name__)
+
+CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
+POLL = 0.5  # seconds between requests for a peer's offer
+RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
+ABANDON = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
+
+
+class ClusterAccess(NamedTuple):
+    """How the worker reaches clusters, which the simulator replaces."""
+
+    connect: Callable[[bytes], AbstractAsyncContextManager[Cluster]]  # by a credential file
+    chunks: Callable[[Cluster, Mapping[str, Any]], ChunkClient]  # by the volume's parameters
+
+
+class VolumeReplicator:
+    """Runs with one revision of a volume's links, and keeps `report` up to date."""
+
+    def __init__(
+        self,
+        store: ClusterTrees,
+        links: VolumeLinks,
+        report: GeoReport,
+        actor: SiteActor,
+        access: ClusterAccess,
+    ) -> None:
+        self._store = store
+        self._links = links
+        self._report = report
+        self._actor = actor
+        self._access = access
+        self._cluster = store.volumes.cluster
+        self._offers: list[FetchedOffer] = []
+        self._included: dict[str, GeoReport] = {}  # offers that count when the cycle has ended
+        self._in_cycle = False
+        self._wake = trio.Event()
+        self._why_full = ""
+
+    async def run(self) -> None:
+        """Replicate until cancelled, or until a failure, which may be in an exception group."""
+        await self._store.claim(self._links.revision)
+        async with trio.open_nursery() as nursery:
+            role = self._role(nursery)
+            await role.start()
+            if self._links.paused:
+                self._report.errors.clear()
+                await trio.sleep_forever()
+            watch = ClusterWatch(self._cluster)
+            watch.tell(self._store.info.volume_id, self._note_space)
+            nursery.start_soon(watch.run)
+            await self._cycle(role)
+            for name in self._links.peers:
+                nursery.start_soon(self._follow, role, name)
+            while True:
+                with trio.move_on_after(CYCLE):
+                    await self._wake.wait()
+                await self._cycle(role)
+
+    def _role(self, nursery: trio.Nursery) -> VolumeRole:
+        store, report, actor = self._store, self._report, self._actor
+        if source := self._links.source:
+            return MirrorRole(store, report, actor.id, source, nursery)
+        if self._links.group:
+            return SiteRole(store, report, actor, nursery)
+        return VolumeRole(store, report, actor.id)
+
+    def _note_space(self, full: str, _full_of_data: str, /, *, coming: bool) -> None:
+        self._why_full = full
+
+    async def _cycle(self, role: VolumeRole) -> None:
+        offers, self._offers, self._wake = self._offers, [], trio.Event()
+        began, self._in_cycle = self._cluster.clock.elapsed_ns(), True
+        await role.cycle(offers)
+        self._in_cycle = False
+        self._report.own.has[self._report.site] = began
+        while self._included:
+            self._include(self._included.popitem()[1])
+        for offer in offers:
+            self._include(offer.report)
+            offer.done.set()
+        note_error(self._report, self._store.info.name, self._report.site, *role.problems[:1])
+
+    def _include(self, offer: GeoReport) -> None:
+        """Record that the volume has all that a peer had, once a running cycle has ended."""
+        if self._in_cycle:
+            self._included[offer.site] = offer
+            return
+        has = self._report.own.has
+        for name, at in offer.own.has.items():
+            if name != self._report.site:
+                has[name] = max(at, has.get(name, at))
+
+    # ------------------------------------------------------------------ links
+
+    async def _follow(self, role: VolumeRole, name: str) -> None:
+        store, fetched = self._store, self._report.fetched_bytes
+
+        def count(size: int) -> None:
+            fetched[name] = fetched.get(name, 0) + size
+
+        fetcher = TreeFetcher(store, name, lambda: self._why_full, count)
+        while True:
+            try:
+                file = await load_credential(self._cluster, store.info.volume_id, name)
+                async with self._access.connect(file) as peer:
+                    await self._poll(role, name, peer, fetcher)
+            except Fenced:
+                raise
+            except DfsError as e:
+                refused = isinstance(e, Forbidden | WrongCluster)
+                text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
+                note_error(self._report, store.info.name, name, text)
+                await trio.sleep(RETRY_REFUSED if refused else RETRY)
+            partial = store.rows.get(fetcher.name)
+            if partial and self._cluster.clock.time_ns() > partial.time + ABANDON:
+                await store.commit({}, {fetcher.name: EMPTY})
+
+    def _how_to_renew(self, name: str) -> str:
+        if self._links.peers[name][0] == SITE:
+            return "renew the link with `dfs site link`, or end it with `dfs site remove`"
+        return (
+            "renew the link with `dfs mirror add` at the source, or end it with `dfs mirror remove`"
+        )
+
+    async def _poll(self, role: VolumeRole, name: str, peer: Cluster, fetcher: TreeFetcher) -> None:
+        store, (its_role, volume) = self._store, self._links.peers[name]
+        reports = ReportReader(peer, bytes.fromhex(volume))
+        chunks = self._access.chunks(peer, store.info.params)
+        storage = PeerStorage(reader_of(peer, store.nodes), chunks)
+        while True:
+            offer = await reports.read()
+            self._check(name, offer)
+            self._learn_progress(offer)
+            if its_role == SITE and offer.policy > self._links.policy:
+                await self._adopt_policy(offer)
+            note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
+            if its_role != MIRROR and await role.fetch(offer, storage, fetcher):
+                self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
+                self._wake.set()
+                await fetched.done.wait()
+            elif its_role != MIRROR:
+                self._include(offer)
+                await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
+            await trio.sleep(POLL)
+
+    def _check(self, name: str, offer: GeoReport) -> None:
+        """Raise an error unless both ends agree about the link."""
+        links, volume = self._links, self._store.info.name
+        its_role, our_role = links.peers[name][0], offer.own.links.get(links.site)
+        if its_role == our_role == MIRROR:
+            raise InvalidArgument(
+                "both sides are writable since a failover, so nothing is copied: run `dfs mirror"
+                f" demote {volume}` on the side that is to follow the other"
+            )
+        if its_role == our_role == SOURCE:
+            raise InvalidArgument(
+                f"both sides are mirrors: run `dfs mirror promote {volume}` on one"
+            )
+        other_group = its_role == SITE and offer.group != links.group
+        if our_role != OPPOSITE[its_role] or offer.site != name or other_group:
+            raise InvalidArgument(f"it has no link to {links.site}; {self._how_to_renew(name)}")
+
+    def _learn_progress(self, offer: GeoReport) -> None:
+        report = self._report
+        for name, row in offer.progress.items():
+            known = report.progress.get(name)
+            if name != report.site and (known is None or name == offer.site or row.at > known.at):
+                report.progress[name] = row
+        for name in report.progress.keys() - {report.site, *report.roles()}:
+            del report.progress[name]
+
+    async def _adopt_policy(self, offer: GeoReport) -> None:
+        store = self._store
+        await change_links(
+            store.volumes,
+            store.info,
+            lambda old: replace(old, policy=max(old.policy, offer.policy)),
+        )
+        raise Fenced("the conflict policy has changed")
+
+
+_THERE = "it reports: "
+
+
+def _troubles(offer: GeoReport, own_name: str) -> list[str]:
+    """What keeps a reachable peer from replicating, as at most one message."""
+    found = ["replication is paused"] if offer.paused else []
+    found += [offer.errors[name] for name in (offer.site, own_name) if name in offer.errors]
+    return [_THERE + text for text in found if not text.startswith(_THERE)][:1]
+
+
+def note_error(report: GeoReport, volume: str, name: str, text: str = "") -> None:
+    """Set or clear the error of a link or of this site, and log when it changes."""
+    if text and text != report.errors.get(name):
+        log.warning("volume %s, %s: %s", volume, name, text)
+        report.errors[name] = text
+    elif not text and report.errors.pop(name, ""):
+        log.info("volume %s, %s: replication works again", volume, name)

@@ -1,0 +1,157 @@
+"""The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
+
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import TypeVar
+
+import trio
+
+from dfs.client.data.file_table import FileTable
+from dfs.client.data.orphans import OrphanPurger
+from dfs.client.geo.fetch import PeerStorage, TreeFetcher
+from dfs.client.geo.merge.applier import Contended
+from dfs.client.geo.merge.editor import EditContext, merge_namespace
+from dfs.client.geo.merge.records import ENTRY_KEYS, EXTENT_KEYS, VersionVector
+from dfs.client.geo.merge.replica import SHARED, SiteReplica
+from dfs.client.geo.merge.state import SharedState, SiteActor
+from dfs.client.geo.policy import ConflictPolicy
+from dfs.client.geo.roles import FetchedOffer, VolumeRole
+from dfs.client.geo.storage import ClusterTrees
+from dfs.client.geo.trees import TreeDraft
+from dfs.client.geo.worker_session import WorkerSession
+from dfs.client.registry import SEALED_KEY
+from dfs.client.session.flushing import flush_sessions
+from dfs.client.session.session import Session
+from dfs.volume import items
+from dfs.volume.tree import EMPTY
+from dfs.volume.view import Txn
+from dfs.wire.geo_report import GeoReport
+
+T = TypeVar("T")
+LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
+FLUSH_PATIENCE = 1.0  # seconds that mounts have to commit; also how long a flush counts
+
+
+class SiteRole(VolumeRole):
+    """Captures local changes, and merges and applies those of other sites."""
+
+    def __init__(
+        self, store: ClusterTrees, report: GeoReport, actor: SiteActor, nursery: trio.Nursery
+    ) -> None:
+        super().__init__(store, report, actor.id)
+        chunks = None if SEALED_KEY in store.info.params else store.written
+        self._replica = SiteReplica(store, actor, ConflictPolicy(*report.policy), chunks)
+        self._volume = _SessionVolume(WorkerSession(store, "rw", nursery), report.site)
+        self._vector = VersionVector()
+        self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
+
+    async def start(self) -> None:
+        """See `VolumeRole.start`."""
+        await super().start()
+        await self._report_state()
+
+    async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
+        """See `VolumeRole.fetch`."""
+        if offer.shared in (EMPTY, self._store.root(SHARED), self._merged.get(offer.site)):
+            return False
+        ours, theirs = self._vector, await SharedState(peer.trees.open(offer.shared)).vector()
+        # Equal vectors do not prove equal states, because a merge drops things without a new dot.
+        if ours != theirs and ours.includes(theirs):
+            return False
+
+        async def wanted(copy: TreeDraft, key: bytes) -> bool:
+            """The indexes are derived, and a version that was seen is here or is obsolete."""
+            if not key.startswith(EXTENT_KEYS):
+                return key < ENTRY_KEYS
+            file = await SharedState(copy).find(key[len(EXTENT_KEYS) : -8])
+            return bool(file and file.version and not ours.covers(file.version.dot))
+
+        await fetcher.fetch(peer, offer.shared, SHARED, wanted)
+        return True
+
+    async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
+        """See `VolumeRole.cycle`."""
+        replica, report = self._replica, self._report
+        await self._capture()
+        for offer in offers:
+            await replica.merge(offer.tree, self._clock.time_ns())
+            self._merged[offer.report.site] = offer.report.shared
+            await self._report_state()
+        self.problems = []
+        if await replica.has_work():
+            report.pending = len(await replica.bindings.pending())
+            token = self._store.volumes.cluster.random.randbytes(8)
+            self.problems = await replica.apply(self._volume, token)
+            await self._capture()
+        report.pending = len(await replica.bindings.pending())
+        await self._volume.rest()
+
+    async def _capture(self) -> None:
+        await self._replica.capture(await self._mark(), self._clock.time_ns())
+        self._store.written.clear()
+        if self._report.shared != self._store.root(SHARED):
+            await self._report_state()
+
+    async def _report_state(self) -> None:
+        report, state = self._report, self._replica.state
+        self._vector, report.conflicts = await state.vector(), len(await state.conflicts())
+        report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
+
+
+class _SessionVolume:
+    """The `LiveVolume` of a cluster. To its mounts, the worker is one more client."""
+
+    def __init__(self, session: WorkerSession, site: str) -> None:
+        self._session = session
+        self._site = site
+        self._held: list[int] = []
+        self._orphans: OrphanPurger | None = None
+        self._used_at = self._flushed_at = -inf
+
+    async def _open(self) -> Session:
+        session = await self._session.open()
+        if self._orphans is None:
+            session.set_open_orphans_source(lambda: tuple(self._held))
+            namespace = merge_namespace(session.params["salt"])
+            self._orphans = OrphanPurger(session, namespace, FileTable(session))
+        self._used_at = trio.current_time()
+        return session
+
+    async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
+        session = await self._open()
+
+        def may_be_open(txn: Txn) -> bool:
+            if not session.has_peers:
+                txn.reads(items.COMPANY_KEY)
+            return session.has_peers
+
+        async def give_up() -> None:
+            raise Contended("local programs keep changing these files")
+
+        ctx = EditContext(
+            self._site, session.cluster.clock.time_ns(), session.mint_ino, may_be_open
+        )
+        return await self._session.transact(lambda txn: op(txn, ctx), give_up)
+
+    async def flush_mounts(self) -> None:
+        session = await self._open()
+        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_PATIENCE:
+            await flush_sessions(
+                session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_PATIENCE
+            )
+            self._flushed_at = trio.current_time()
+
+    def hold_open(self, ino: int) -> None:
+        self._held.append(ino)
+
+    async def rest(self) -> None:
+        """After a turn, purge orphans like any other writer, or close the idle session."""
+        self._held.clear()
+        session, orphans = self._session.current, self._orphans
+        if session is None or orphans is None:
+            return
+        if trio.current_time() > self._used_at + LINGER:
+            self._orphans = None
+            await self._session.close()
+        elif not session.leased_elsewhere and await orphans.scan():
+            await orphans.purge()

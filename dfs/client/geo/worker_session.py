@@ -1,0 +1,59 @@
+"""The worker's session on a volume, which is open only while the worker needs it."""
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import trio
+
+from dfs.client.geo.storage import BY, ClusterTrees
+from dfs.client.session.session import Session, open_session
+from dfs.errors import Outdated
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+
+
+class WorkerSession:
+    """Opens a session of this mode on demand, in a task of `nursery`."""
+
+    def __init__(self, store: ClusterTrees, mode: str, nursery: trio.Nursery) -> None:
+        self.current: Session | None = None
+        self._store = store
+        self._mode = mode
+        self._nursery = nursery
+        self._closing = self._closed = trio.Event()
+
+    async def open(self) -> Session:
+        """The session, which is opened if necessary. Raises the errors of `Session.run`."""
+        session: Session = self.current or await self._nursery.start(self._run)
+        self.current = session
+        return session
+
+    async def _run(self, task_status: trio.TaskStatus[Session]) -> None:
+        self._closing, self._closed = trio.Event(), trio.Event()
+        cluster, volume = self._store.volumes.cluster, self._store.info.volume_id
+        async with open_session(cluster, volume, mode=self._mode, name=BY) as session:
+            task_status.started(session)
+            await self._closing.wait()
+        self._closed.set()
+
+    async def close(self) -> None:
+        """End the session, if there is one."""
+        if self.current is not None:
+            self.current = None
+            self._closing.set()
+            await self._closed.wait()
+
+    async def transact(
+        self, op: Callable[[Txn], T], turn: Callable[[], Awaitable[None]] | None = None
+    ) -> T:
+        """Commit changes that reference chunks of the named trees; see `Session.transact`.
+
+        The leader refuses the commit once GC could have deleted those chunks under a fenced worker.
+        """
+        session = await self.open()
+        while True:
+            try:
+                return await session.transact(op, oldest=await self._store.confirm(), turn=turn)
+            except Outdated:
+                await trio.sleep(0.1)

@@ -1,0 +1,141 @@
+"""The `geo` worker, which hosts the geo-replication process and serves its reports.
+
+The process (`geo_job.py`) runs on the leader of the system volume, and only while a volume has
+mirrors or sites. `dfs/client/geo/README.md` has the design.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+import trio
+
+from dfs.base.formatting import count
+from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.metrics import MetricsPage
+from dfs.daemon.workers import PAUSED, Worker
+from dfs.env import Env, Handler, Reply, RequestContext
+from dfs.errors import DfsError, NotFound
+from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.wire.geo_report import IN_USE_KEY, MIRROR, SOURCE, GeoReport
+
+JOB = "dfs.metadata.geo_job:replicate"
+CHECK, CHECK_UNUSED = 2.0, 60.0  # seconds between checks whether this node must run the process
+DOUBTS = 3  # failed checks in a row after which it ends the process
+REPORT_LIFETIME = 60.0  # seconds; also the run time after which a crash is not a repeated one
+
+
+class GeoHost(Worker):
+    """One round lasts as long as the process runs."""
+
+    name = "geo"
+
+    def __init__(
+        self, env: Env, number: int, volumes: VolumeDispatcher, get_map: Callable[[], ClusterMap]
+    ) -> None:
+        super().__init__(env, CHECK)
+        self._number = number
+        self._volumes = volumes
+        self._get_map = get_map
+        self._reports: dict[bytes, tuple[str, dict[str, Any]]] = {}  # with the volume's name
+        self._reported_at = -inf
+        self._ahead = 0  # ns by which this process's clock is at least ahead of the worker's
+
+    async def run_once(self) -> int:
+        """Run the process if this node is responsible, until that changes."""
+        if not await self._is_responsible():
+            return 0
+        began, failure = self._env.clock.monotonic(), None
+        # The pool is its own, because checkpoints need all slots of the shared one.
+        async with WorkerProcesses(1) as processes, trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_when_relieved, nursery.cancel_scope)
+            try:
+                await processes.run(JOB, self._get_map().encode(), self._number)
+            except DfsError as e:
+                failure = e
+            nursery.cancel_scope.cancel()
+        self._reports = {}
+        if self._env.clock.monotonic() > began + REPORT_LIFETIME:
+            self.failures = 0
+        if failure is not None:
+            raise failure
+        return 0
+
+    async def _is_responsible(self) -> bool:
+        request: tuple[Any, ...] = CLUSTER_SPACE, IN_USE_KEY, {}
+        self._interval = CHECK
+        try:
+            address = self._get_map().address(METADATA, self._number)
+            (in_use, *_), _ = await self._env.rpc.call(address, "kv.get", request, timeout=10)
+            if in_use:  # On an idle cluster, nothing else would notice a dead leader.
+                await self._volumes.ensure_leader(SYSTEM_VOLUME)
+        except DfsError as e:
+            self.progress = f"waiting for a quorum: {e}"
+            return False
+        if not in_use:
+            self.progress, self._interval = "no volume has mirrors or sites", CHECK_UNUSED
+            return False
+        if not self._volumes.leads(SYSTEM_VOLUME):
+            self.progress = "geo-replication runs on the leader of the system volume"
+            return False
+        self.progress = f"replicating {count(len(self._reports), 'volume')}"
+        return True
+
+    async def _cancel_when_relieved(self, scope: trio.CancelScope) -> None:
+        doubts = 0
+        while doubts < DOUBTS and self.state != PAUSED:
+            await trio.sleep(CHECK)
+            doubts = 0 if await self._is_responsible() else doubts + 1
+        scope.cancel()
+
+    def handlers(self) -> dict[str, Handler]:
+        """`geo.report`, `geo.status` and `geo.wake`."""
+        clock = self._env.clock
+
+        def report(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+            self._reports, self._ahead = args
+            self._reported_at = clock.monotonic()
+            return (clock.elapsed_ns(),), b""
+
+        def status(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+            found = self._reports.get(args[0])
+            if found is None or clock.monotonic() > self._reported_at + REPORT_LIFETIME:
+                raise NotFound("this node does not replicate the volume")
+            return (found[1], clock.elapsed_ns() - self._ahead), b""
+
+        def wake(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+            self.wake()
+            return (), b""
+
+        return {"geo.report": report, "geo.status": status, "geo.wake": wake}
+
+    def measure(self, page: MetricsPage) -> None:
+        """Add the metrics of the volumes that this node replicates."""
+        now = self._env.clock.elapsed_ns() - self._ahead
+        for volume, value in self._reports.values():
+            _measure(page, volume, GeoReport.decode(value), now)
+
+
+def _measure(page: MetricsPage, volume: str, report: GeoReport, now: int) -> None:
+    def lag(origin: str, target: str) -> float:
+        seconds = report.lag(origin, target, now)
+        return inf if seconds is None else seconds
+
+    page.gauge("geo_paused", "1 while replication is paused", report.paused, volume=volume)
+    page.gauge("geo_conflicts", "Conflict copies in the volume", report.conflicts, volume=volume)
+    text = "Files whose changes from other sites are not applied yet"
+    page.gauge("geo_pending_files", text, report.pending, volume=volume)
+    for peer, role in report.own.links.items():
+        link = {"volume": volume, "peer": peer}
+        works = report.errors.keys().isdisjoint((peer, report.site))
+        page.gauge("geo_link_up", "1 if replication with the peer has no error", works, **link)
+        fetched = report.fetched_bytes.get(peer, 0)
+        page.counter("geo_fetched_bytes", "Bytes copied from the peer", fetched, **link)
+        if role != MIRROR:
+            text = "Age of the peer's oldest change that may be missing here; +Inf if unknown"
+            page.gauge("geo_receive_lag_seconds", text, lag(peer, report.site), **link)
+        if role != SOURCE:
+            text = "Age of the oldest local change that the peer may lack; +Inf if unknown"
+            page.gauge("geo_send_lag_seconds", text, lag(report.site, peer), **link)
