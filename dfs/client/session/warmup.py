@@ -4,6 +4,9 @@ A new view has an empty cache, so its tree is fetched from the root down, newest
 A checkpoint moves items from the view's memory into a new tree. The view keeps its old tree until
 the volume is briefly idle and those items' nodes are cached, or until a timeout. Only speed
 depends on either.
+
+A volume with mirrors or sites has a checkpoint every few seconds. A busy client would never find a
+pause between them, so it fetches the few new nodes of such checkpoints at once.
 """
 
 import logging
@@ -23,6 +26,7 @@ BATCH = 64  # nodes per fetch: about 0.5 MiB, which blocks the event loop for 2 
 CACHE_DIVISOR = 2  # one warm-up may fill at most half of the cache
 SLICE = 1000  # keys looked up between yields to other tasks
 IDLE_SECONDS = 0.5  # without a new entry, after which the volume counts as idle
+FREQUENT, FEW_ITEMS = 3.0, 2000  # seconds between such checkpoints, and items that they change
 DROP_UNUSED_AFTER = 300.0  # seconds after which unused prefetched nodes are dropped
 WARMUP_TIMEOUT = 10.0  # seconds that a prefetch may take, or delay a switch of trees
 
@@ -37,6 +41,8 @@ class Warmup:
         self._view: View | None = None
         self._cold = False
         self._next: tuple[bytes, int] | None = None  # the root and `seq` of the tree to switch to
+        self._moved_at = -math.inf
+        self._frequent = False
         self._running = False
         self._nursery: trio.Nursery | None = None
         self._budget = 0  # bytes that may still be fetched
@@ -53,7 +59,8 @@ class Warmup:
         if self._running:
             if self._next is not None:  # The view may lag by at most one checkpoint.
                 view.rebase(*self._next)
-            self._next = (root, seq)
+            self._next, now = (root, seq), trio.current_time()
+            self._frequent, self._moved_at = now < self._moved_at + FREQUENT, now
             self._wakeup.unpark_all()
         else:
             view.rebase(root, seq)
@@ -105,11 +112,14 @@ class Warmup:
 
     async def _switch_tree(self, view: View, target: tuple[bytes, int]) -> None:
         with trio.move_on_after(WARMUP_TIMEOUT):
-            seq = -1
-            while seq != view.seq and self._next is target:
-                seq = view.seq
-                await trio.sleep(IDLE_SECONDS)
-            await self._ignoring_errors(self._fetch_changed(view, target))
+            if self._frequent and view.statistics()["overlay"] <= FEW_ITEMS:
+                await self._ignoring_errors(self._fetch_new_nodes(view, target[0]))
+            else:
+                seq = -1
+                while seq != view.seq and self._next is target:
+                    seq = view.seq
+                    await trio.sleep(IDLE_SECONDS)
+                await self._ignoring_errors(self._fetch_changed(view, target))
         if self._next is target:  # No later checkpoint or new session has replaced it.
             self._next = None
             view.rebase(*target)
@@ -157,6 +167,18 @@ class Warmup:
                     ):
                         return
             await trio.lowlevel.checkpoint()
+
+    async def _fetch_new_nodes(self, view: View, root: bytes) -> None:
+        """Fetch the nodes that the tree `root` does not share with the view's tree."""
+        self._budget = view.nodes.budget // CACHE_DIVISOR
+        while True:
+            try:  # Each pass finds one more level.
+                names: Sequence[bytes] = tree.left_behind(view.nodes.get, root, view.root)
+            except Missing as e:
+                names = e.hashes
+            absent = [name for name in names if name not in view.nodes]
+            if not absent or not await self._fetch_absent(view, absent[:BATCH]):
+                return
 
     async def _evict_old_trees(self, view: View) -> None:
         """Evict the nodes that only older trees use, which requires this tree's inner nodes."""
