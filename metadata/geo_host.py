@@ -39,7 +39,7 @@ class GeoHost(Worker):
         self._number = number
         self._volumes = volumes
         self._get_map = get_map
-        self._reports: dict[bytes, tuple[str, dict[str, Any]]] = {}  # with the volume's name
+        self._reports: dict[bytes, dict[str, Any]] = {}
         self._reported_at = -inf
         self._ahead = 0  # ns by which this process's clock is at least ahead of the worker's
 
@@ -103,7 +103,7 @@ class GeoHost(Worker):
             found = self._reports.get(args[0])
             if found is None or clock.monotonic() > self._reported_at + REPORT_LIFETIME:
                 raise NotFound("this node does not replicate the volume")
-            return (found[1], clock.elapsed_ns() - self._ahead), b""
+            return (found, clock.elapsed_ns() - self._ahead), b""
 
         def wake(_ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
             self.wake()
@@ -112,10 +112,10 @@ class GeoHost(Worker):
         return {"geo.report": report, "geo.status": status, "geo.wake": wake}
 
     def measure(self, page: MetricsPage) -> None:
-        """Add the metrics of the volumes that this node replicates."""
+        """Add the metrics of the replicated volumes. Metrics are public, so they name no volume."""
         now = self._env.clock.elapsed_ns() - self._ahead
-        for volume, value in self._reports.values():
-            _measure(page, volume, GeoReport.decode(value), now)
+        for volume, value in self._reports.items():
+            _measure(page, volume.hex(), GeoReport.decode(value), now)
 
 
 def _measure(page: MetricsPage, volume: str, report: GeoReport, now: int) -> None:
@@ -123,12 +123,12 @@ def _measure(page: MetricsPage, volume: str, report: GeoReport, now: int) -> Non
         seconds = report.lag(origin, target, now)
         return inf if seconds is None else seconds
 
-    page.gauge("geo_paused", "1 while replication is paused", report.paused, volume=volume)
-    page.gauge("geo_conflicts", "Conflict copies in the volume", report.conflicts, volume=volume)
+    page.gauge("geo_paused", "1 while replication is paused", report.paused, volume_id=volume)
+    page.gauge("geo_conflicts", "Conflict copies in the volume", report.conflicts, volume_id=volume)
     text = "Files whose changes from other sites are not applied yet"
-    page.gauge("geo_pending_files", text, report.pending, volume=volume)
+    page.gauge("geo_pending_files", text, report.pending, volume_id=volume)
     for peer, role in report.own.links.items():
-        link = {"volume": volume, "peer": peer}
+        link = {"volume_id": volume, "peer": peer}
         works = report.errors.keys().isdisjoint((peer, report.site))
         page.gauge("geo_link_up", "1 if replication with the peer has no error", works, **link)
         fetched = report.fetched_bytes.get(peer, 0)

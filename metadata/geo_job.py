@@ -11,8 +11,7 @@ import trio
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.geo.replicator import ClusterAccess
-from dfs.client.geo.worker import GeoWorker
-from dfs.client.registry import open_registry
+from dfs.client.geo.worker import run_worker
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Unreachable
 from dfs.system import linux
@@ -55,8 +54,5 @@ async def replicate(map_bytes: bytes, number: int) -> None:
     logging.getLogger("dfs.client.geo").setLevel(logging.INFO)
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
-    async with (
-        connect(ClusterRef((address,), known.cluster_id), name="geo-replication") as cluster,
-        open_registry(cluster) as volumes,
-    ):
-        await GeoWorker(volumes, address, ClusterAccess(_connect_to_peer, _chunks)).run()
+    async with connect(ClusterRef((address,), known.cluster_id), name="geo-replication") as cluster:
+        await run_worker(cluster, address, ClusterAccess(_connect_to_peer, _chunks))

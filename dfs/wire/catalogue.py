@@ -725,7 +725,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             NODE,
             (("reports", OPTIONS), ("ahead", INT)),
             "(elapsed_ns,)",
-            "The node's worker process publishes {volume ID: (name, report)}; see `dfs.wire.geo_report`. The "
+            "The node's worker process publishes {volume ID: report}; see `dfs.wire.geo_report`. The "
             "reply is the node's clock, and `ahead` is by how much the last reply was ahead of the worker's.",
         ),
         "geo.status": RpcMethod(

@@ -58,9 +58,12 @@ async def list_conflicts(cluster: Cluster, volume_id: bytes, timeout: float) -> 
     since = cluster.clock.elapsed_ns() + WRITE_BACK
 
     def is_current(report: GeoReport) -> bool:
-        return report.paused or (report.reached(report.site, report.site) or 0) >= since
+        return (report.reached(report.site, report.site) or 0) >= since
 
     report = await ReportReader(cluster, volume_id).wait_for(is_current, timeout)
+    if not is_current(report):
+        why = report.errors.get(report.site, "it is busy with a large change")
+        raise Busy(f"the geo-replication worker has not seen the latest changes ({why}): try again")
     state = SharedState(reader_of(cluster, NodeCache()).open(report.shared))
     seen = await state.vector()
     copies: defaultdict[Location, list[NamedFile]] = defaultdict(list)

@@ -10,7 +10,7 @@ from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.settings import change_links, require_links
 from dfs.client.links import VolumeLinks
 from dfs.client.registry import SEALED_KEY, Registry, VolumeInfo
-from dfs.client.snapshots import flush_volume
+from dfs.client.snapshots import flush_volume, mark_now
 from dfs.errors import DeadlineExceeded, InvalidArgument, NotFound
 from dfs.wire.geo_report import MIRROR, SITE, GeoReport
 
@@ -109,6 +109,7 @@ async def _wait(
     links = require_links(info)
     if not links.source:
         await flush_volume(volumes, info.name)
+        await mark_now(volumes, info)  # It recovers what an unresponsive mount has synced.
     since = volumes.cluster.clock.elapsed_ns()
 
     def arrived(report: GeoReport) -> list[tuple[str, str]]:

@@ -23,6 +23,7 @@ from dfs.client.geo.roles import FetchedOffer, VolumeRole
 from dfs.client.geo.settings import change_links, load_credential
 from dfs.client.geo.site import SiteRole
 from dfs.client.geo.storage import ClusterTrees, reader_of
+from dfs.client.geo.worker_session import close_dead_sessions
 from dfs.client.links import VolumeLinks
 from dfs.errors import DfsError, Fenced, Forbidden, InvalidArgument, WrongCluster
 from dfs.volume.tree import EMPTY
@@ -69,17 +70,15 @@ class VolumeReplicator:
     async def run(self) -> None:
         """Replicate until cancelled, or until a failure, which may be in an exception group."""
         await self._store.claim(self._links.revision)
+        await close_dead_sessions(self._cluster, self._store.info.volume_id)
         async with trio.open_nursery() as nursery:
             role = self._role(nursery)
             await role.start()
-            if self._links.paused:
-                self._report.errors.clear()
-                await trio.sleep_forever()
             watch = ClusterWatch(self._cluster)
             watch.tell(self._store.info.volume_id, self._note_space)
             nursery.start_soon(watch.run)
             await self._cycle(role)
-            for name in self._links.peers:
+            for name in () if self._links.paused else self._links.peers:
                 nursery.start_soon(self._follow, role, name)
             while True:
                 with trio.move_on_after(CYCLE):
@@ -164,11 +163,12 @@ class VolumeReplicator:
             if its_role == SITE and offer.policy > self._links.policy:
                 await self._adopt_policy(offer)
             note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
-            if its_role != MIRROR and await role.fetch(offer, storage, fetcher):
+            offers = its_role != MIRROR and not offer.paused
+            if offers and await role.fetch(offer, storage, fetcher):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
                 self._wake.set()
                 await fetched.done.wait()
-            elif its_role != MIRROR:
+            elif offers:
                 self._include(offer)
                 await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
             await trio.sleep(POLL)

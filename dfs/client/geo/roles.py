@@ -1,6 +1,7 @@
 """`VolumeRole`: what the worker does for a volume, beginning with what it does for all."""
 
 import json
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -10,8 +11,12 @@ from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.storage import MARKED, ClusterTrees
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.states import State
+from dfs.cluster.eras import era_of
 from dfs.volume.entries import JOURNALED
+from dfs.volume.tree import EMPTY
 from dfs.wire.geo_report import GeoReport
+
+log = logging.getLogger(__name__)
 
 CHECKPOINT_TIMEOUT, PATIENCE = 600.0, 20.0  # seconds for a checkpoint, and for any reply
 MAX_LINEAGE = 200  # workers whose checkpoints a mirror can continue from
@@ -29,6 +34,8 @@ class FetchedOffer:
 class VolumeRole:
     """The role of a source: it offers the volume's newest checkpoint, and fetches nothing."""
 
+    DERIVED: tuple[str, ...] = ()  # the named trees that are void if the volume has lost commits
+
     def __init__(self, store: ClusterTrees, report: GeoReport, worker_id: bytes) -> None:
         self.problems: list[str] = []  # of single files, in the last cycle
         self._store = store
@@ -37,7 +44,7 @@ class VolumeRole:
         self._clock = store.volumes.cluster.clock
 
     async def start(self) -> None:
-        """Report what is stored. This runs even while replication is paused."""
+        """Report what is stored, before the first cycle."""
         self._report_checkpoint()
 
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
@@ -59,12 +66,23 @@ class VolumeRole:
         store = self._store
 
         async def find() -> list[State]:
-            found, lineage = await self._checkpoint(), dict(self._report.lineage)
+            found, old = await self._checkpoint(), store.rows.get(MARKED)
+            era, rows = era_of(store.volumes.cluster.get_map().epoch), []
+            old_era, history = json.loads(old.made_by[0]) if old else (era, [])
+            lineage = dict(history)
             if found.root == store.root(MARKED):
-                return []
-            lineage[self._worker] = lineage.pop(self._worker, 0) + 1
-            note = json.dumps([*lineage.items()][-MAX_LINEAGE:])
-            return [store.row(MARKED, found.root, note)._replace(seq=found.seq, time=found.time_ns)]
+                if era == old_era:
+                    return []
+            elif old and (era != old_era or found.seq < old.seq):
+                # The volume may have lost commits, which peers must not take for deletions.
+                log.warning("volume %s went through a forced recovery", store.info.name)
+                lineage, rows = {}, [store.row(name, EMPTY) for name in self.DERIVED]
+            worker = f"{self._worker}-{era}"
+            lineage[worker] = lineage.pop(worker, 0) + 1
+            new = store.row(
+                MARKED, found.root, json.dumps((era, [*lineage.items()][-MAX_LINEAGE:]))
+            )
+            return [*rows, new._replace(seq=found.seq, time=found.time_ns)]
 
         await store.save_found(find)
         self._report_checkpoint()
@@ -74,4 +92,4 @@ class VolumeRole:
         if (row := self._store.rows.get(MARKED)) is not None:
             report = self._report
             report.checkpoint, report.checkpoint_time = row.root, row.time
-            report.lineage = tuple(map(tuple, json.loads(row.made_by[0])))
+            report.lineage = tuple(map(tuple, json.loads(row.made_by[0])[1]))

@@ -12,7 +12,7 @@ from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.merge.applier import Contended
 from dfs.client.geo.merge.editor import EditContext, merge_namespace
 from dfs.client.geo.merge.records import ENTRY_KEYS, EXTENT_KEYS, VersionVector
-from dfs.client.geo.merge.replica import SHARED, SiteReplica
+from dfs.client.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import ConflictPolicy
 from dfs.client.geo.roles import FetchedOffer, VolumeRole
@@ -34,6 +34,8 @@ FLUSH_PATIENCE = 1.0  # seconds that mounts have to commit; also how long a flus
 
 class SiteRole(VolumeRole):
     """Captures local changes, and merges and applies those of other sites."""
+
+    DERIVED: tuple[str, ...] = BINDINGS, CAPTURED
 
     def __init__(
         self, store: ClusterTrees, report: GeoReport, actor: SiteActor, nursery: trio.Nursery

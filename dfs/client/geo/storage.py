@@ -7,6 +7,8 @@ row and a change of the settings removes it, which fences the previous worker.
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import count
+from typing import TypeVar
 
 import trio
 
@@ -25,12 +27,13 @@ from dfs.volume.tree import EMPTY
 from dfs.volume.treeedit import Nodes
 from dfs.volume.view import Txn
 
+T = TypeVar("T")
 WORKER = ".worker"
 MARKED = ".marked"  # the volume's newest checkpoint
 INCOMING = ".from-"  # followed by the name of a peer
 BY = "geo-replication"  # the name of the worker's sessions
 TIMEOUT = 30.0  # seconds for reading or storing tree nodes
-NODES_AT_ONCE = 128
+NODES_AT_ONCE = READS_PER_YIELD = 128
 
 
 def reader_of(cluster: Cluster, nodes: NodeCache, salt: bytes = b"") -> TreeReader:
@@ -94,8 +97,15 @@ class ClusterTrees(TreeStore):
         self.chunks = chunks
         self.written = FreshChunks(volumes, chunks)  # by the merge
         self._token = volumes.cluster.random.randbytes(8).hex()
+        self._reads = count()
         self._saving = trio.Lock()
         self._certain = True  # whether `rows` equals what is stored
+
+    async def run(self, read: Callable[[], T], unsaved: Nodes | None = None) -> T:
+        """See `TreeReader.run`. A long merge of cached nodes must let other tasks run."""
+        if next(self._reads) % READS_PER_YIELD == 0:
+            await trio.lowlevel.checkpoint()
+        return await super().run(read, unsaved)
 
     async def claim(self, revision: int) -> None:
         """Become the volume's worker, if its settings still have this revision."""

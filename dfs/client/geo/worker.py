@@ -5,14 +5,17 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from dfs.base.ids import CLUSTER_SPACE
+from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
+from dfs.client.connect import Cluster
 from dfs.client.geo.merge.records import ACTOR_SIZE
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.replicator import ClusterAccess, VolumeReplicator, note_error
-from dfs.client.geo.storage import ClusterTrees
+from dfs.client.geo.storage import BY, ClusterTrees
+from dfs.client.geo.worker_session import close_dead_sessions
 from dfs.client.kv import KV
 from dfs.client.links import VolumeLinks
 from dfs.client.registry import CREATED, Registry, VolumeInfo
+from dfs.client.session.session import open_session
 from dfs.errors import DfsError, Fenced, leaves
 from dfs.volume import items
 from dfs.volume.nodecache import NodeCache
@@ -36,6 +39,13 @@ class _Served:
     actor: SiteActor
     removed: bool = False
     attempt: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+async def run_worker(cluster: Cluster, address: str, access: ClusterAccess) -> None:
+    """Run a `GeoWorker` in place of any earlier one."""
+    await close_dead_sessions(cluster, SYSTEM_VOLUME)
+    async with open_session(cluster, SYSTEM_VOLUME, name=BY) as session:
+        await GeoWorker(Registry(cluster, session), address, access).run()
 
 
 class GeoWorker:
@@ -122,7 +132,7 @@ class GeoWorker:
                 if (report := served.report).progress and ahead is not None:
                     now = cluster.clock.elapsed_ns()
                     report.progress[report.site] = report.own._replace(at=now)
-                    reports[volume_id] = served.info.name, report.encode()
+                    reports[volume_id] = report.encode()
             try:
                 request = reports, ahead or 0
                 (now,), _ = await cluster.rpc.call(self._address, "geo.report", request, timeout=10)

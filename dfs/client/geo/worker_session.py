@@ -5,12 +5,33 @@ from typing import TypeVar
 
 import trio
 
+from dfs.client.connect import Cluster
 from dfs.client.geo.storage import BY, ClusterTrees
-from dfs.client.session.session import Session, open_session
+from dfs.client.session import closing
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.flushing import LEADER_WAIT
+from dfs.client.session.router import VolumeRouter
+from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.errors import Outdated
+from dfs.volume.entries import JOURNALED
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
+
+
+async def close_dead_sessions(cluster: Cluster, volume: bytes) -> None:
+    """End the sessions of killed workers, for which each flush would otherwise wait for a day.
+
+    A worker has no lease, lock or buffered write, so a live one would lose nothing.
+    """
+    writers = (await force_checkpoint(cluster, volume, JOURNALED)).writers
+    if any(name == BY for name, _ in writers):
+        router = VolumeRouter(cluster, volume)
+        _, silent, _ = await router.ask_any(
+            "vol.flush", (volume, 0), timeout=DEADLINE, waits=LEADER_WAIT
+        )
+        for sid in [sid for sid, name in silent if name == BY]:
+            await closing.close(router, volume, sid)
 
 
 class WorkerSession:

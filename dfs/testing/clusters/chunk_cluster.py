@@ -41,7 +41,9 @@ async def inline(fn: Callable[..., Any], *args: Any) -> Any:
     return fn(*args)
 
 
-def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> ClusterMap:
+def cluster_map(
+    count: int, *, n: int = 3, w: int = 2, per_host: int = 1, cluster_id: bytes = b"c" * 16
+) -> ClusterMap:
     """A map of `count` nodes, `per_host` of them on each host, each host in a zone of its own."""
     nodes = tuple(
         ClusterNode(
@@ -59,7 +61,7 @@ def cluster_map(count: int, *, n: int = 3, w: int = 2, per_host: int = 1) -> Clu
         for i in range(1, count + 1)
     )
     return ClusterMap.create(
-        b"c" * 16, nodes, params=ReplicationParams(n=n, w=w, r=n + 1 - w, pw=w)
+        cluster_id, nodes, params=ReplicationParams(n=n, w=w, r=n + 1 - w, pw=w)
     )
 
 

@@ -112,13 +112,18 @@ class WholeCluster:
     """The machines, the clients and the network.  `make_whole_cluster` creates it."""
 
     def __init__(
-        self, random: Random, network: SimNetwork, nursery: trio.Nursery, machines: int = 3
+        self,
+        random: Random,
+        network: SimNetwork,
+        nursery: trio.Nursery,
+        machines: int = 3,
+        own_map: ClusterMap | None = None,
     ) -> None:
         self.random = random
         self.network = network
         self.nursery = nursery
         self.clock = SimClock()
-        self.map = whole_map(machines)
+        self.map = own_map or whole_map(machines)
         self.chunk_node: type[ChunkNode] = ChunkNode
         self.chunk_client: type[ChunkClient] = ChunkClient
         self.wrap_folder: Callable[[TreeBuilder], TreeBuilder] = lambda folder: folder

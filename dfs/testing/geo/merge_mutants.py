@@ -13,7 +13,7 @@ from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn
 from dfs.client.geo.merge.reconcile import Reconciler
 from dfs.client.geo.merge.records import XATTR, locations_in
-from dfs.client.geo.merge.state import SharedState, SiteActor
+from dfs.client.geo.merge.state import SiteActor
 from dfs.client.posix.attributes import get_inode
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
 
@@ -80,15 +80,6 @@ def _unfenced(real: Real, self: Any, txn: Any, token: bytes) -> Any:
     return turn
 
 
-async def _bounded_path(_real: Real, self: Any, directory: bytes) -> list[bytes]:
-    """`SharedState.path`, except that it ends in a cycle."""
-    names: dict[bytes, bytes] = {}
-    while any(directory) and directory not in names:
-        parent, names[directory] = (await self.file(directory)).locations[0]
-        directory = parent
-    return [*names.values()]
-
-
 _TABLE: dict[str, tuple[str, list[Wrapper]]] = {
     "last_writer_wins": (
         "the loser of a conflict is dropped",
@@ -139,7 +130,7 @@ _TABLE: dict[str, tuple[str, list[Wrapper]]] = {
     ),
     "no_cycle_check": (
         "directories may form a cycle",
-        [(StateMerger, "_break_cycle", _nothing), (SharedState, "path", _bounded_path)],
+        [(StateMerger, "_break_cycle", _nothing)],
     ),
     "no_revival": (
         "a deleted directory with new entries stays away",

@@ -11,6 +11,7 @@ from dfs.client.posix.namespace import Caller, Namespace
 from dfs.errors import FsError
 from dfs.testing.geo.memory_site import SALT, MemoryObjects, MemoryVolume, finish
 from dfs.volume import extents
+from dfs.volume.coverage import inodes_in
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.view import Txn
 
@@ -76,7 +77,10 @@ class RandomPrograms:
         pick, names, now, volume = self._random.choice, self._names, self._now, self._volume
         entries, unique = volume.entries(), b"%07d\n" % now
         to = pick([ROOT_INO, *(e[2] for e in entries if e[3] == DIR)]), pick([b"a", b"b", b"c"])
-        parent, name, ino, kind = pick(entries or [(0, b"none", 0, 0)])
+        # Prefer the files that the worker is changing, so that races with it are common.
+        racing = inodes_in(e[1] for e in volume.in_flight.effects) if volume.in_flight else set()
+        targets = [e for e in entries if e[2] in racing and (e[3] == REG or operation != "write")]
+        parent, name, ino, kind = pick(targets or entries or [(0, b"none", 0, 0)])
         content = pick([unique, unique, unique, COMMON])
         match operation:
             case "save":

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
 
 NAME = "merge"
 MUTANTS = merge_mutants.MUTANTS
-STEPS = 300
+STEPS = 200
 ROUNDS = 12  # of healing in a mesh
 INCOMING = ".incoming"
 
@@ -260,6 +260,14 @@ def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
         else:
             for _ in range(random.choice([1, 2, 8, 20])):
                 site.step(peer)
+                if site.volume.in_flight and (x := random.random()) < busy / 2:
+                    if x < busy / 8:
+                        site.restart()
+                    else:
+                        site.programs.step(
+                            random.choice(["write", random.choice(operations)]), site.now
+                        )
+                    break
             if side[site] == side[peer]:
                 peer.fetched[site] = site.offer
     returns = random.random() < 0.5

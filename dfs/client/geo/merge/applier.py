@@ -1,6 +1,6 @@
 """Brings the volume up to the shared state: orders the updates, and commits them in batches."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from enum import IntEnum, auto
 from functools import partial
 from typing import NamedTuple, Protocol, TypeVar
@@ -10,11 +10,11 @@ from dfs.client.geo.merge import editor
 from dfs.client.geo.merge.bindings import BindingTable, InodeBinding
 from dfs.client.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
-from dfs.client.geo.merge.records import FAMILY_SIZE, FileId
+from dfs.client.geo.merge.records import FAMILY_SIZE, ROOT_ID, FileId
 from dfs.client.geo.merge.settle import shown_family
 from dfs.client.geo.merge.state import SharedState
 from dfs.client.posix.attributes import get_inode
-from dfs.errors import Busy
+from dfs.errors import Busy, Corrupt
 from dfs.volume import items
 from dfs.volume.commitsize import EFFECT_OVERHEAD, TooLarge
 from dfs.volume.items import DIR, REG, Inode
@@ -92,12 +92,18 @@ class ChangeApplier:
             await self._apply(steps[first : first + BATCH])
 
     async def _plan(self) -> list[_Step]:
-        steps = []
+        async def shared_parent(directory: FileId) -> FileId:
+            return (await self._state.file(directory)).locations[0][0]
+
+        async def local_parent(ino: int) -> int:
+            return (await self._trees.run(partial(get_inode, self._captured, ino))).parent
+
+        steps, shared_depths, local_depths = [], {ROOT_ID: 0}, {ROOT_INO: 0}
         for family_id in sorted(await self._bindings.pending()):
             family = await shown_family(self._state, family_id)
             for file_id in (family_id + copy for copy in family.members):
                 if family.kind == DIR:
-                    depth = len(await self._state.path(file_id))
+                    depth = await _depth(file_id, shared_parent, shared_depths)
                     steps.append(_Step(_Phase.DIRECTORIES, depth, file_id))
                     steps.append(_Step(_Phase.DIRECTORY_TIMES, 0, file_id))
                 else:
@@ -106,17 +112,11 @@ class ChangeApplier:
                 if binding.file_id[FAMILY_SIZE:] in family.members:
                     continue
                 if binding.kind == DIR:
-                    depth = await self._trees.run(partial(self._local_depth, binding.ino))
+                    depth = await _depth(binding.ino, local_parent, local_depths)
                     steps.append(_Step(_Phase.DELETED_DIRECTORIES, -depth, binding.file_id))
                 else:
                     steps.append(_Step(_Phase.DELETED_FILES, 0, binding.file_id))
         return sorted(steps)
-
-    def _local_depth(self, ino: int) -> int:
-        depth = 0
-        while ino != ROOT_INO:
-            ino, depth = get_inode(self._captured, ino).parent, depth + 1
-        return depth
 
     async def _apply(self, steps: Sequence[_Step]) -> None:
         """Commit the steps, in as few transactions as their size and contention allow."""
@@ -263,6 +263,17 @@ class ChangeApplier:
             lambda txn, ctx: (self._turn.advance(txn, self._token), op(txn, ctx))
         )
         return result
+
+
+async def _depth(directory: T, parent_of: Callable[[T], Awaitable[T]], known: dict[T, int]) -> int:
+    below: dict[T, None] = {}
+    while directory not in known:
+        if directory in below:
+            raise Corrupt(f"directory {directory!r} is its own ancestor: run `dfs fsck`")
+        below[directory] = None
+        directory = await parent_of(directory)
+    known.update((each, known[directory] + n) for n, each in enumerate(reversed(below), 1))
+    return known[directory] + len(below)
 
 
 def _weight(extent: bytes) -> int:

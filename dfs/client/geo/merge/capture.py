@@ -24,6 +24,7 @@ from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import new_receipts, read_receipt
 from dfs.client.geo.merge.records import (
+    FAMILY_KEYS,
     FAMILY_SIZE,
     MODE,
     MTIME,
@@ -85,6 +86,9 @@ class LocalCapture:
         if old := self._roots[0]:  # A clone or backup may begin with another volume's receipts.
             for ino in await new_receipts(self._trees.open(old), self._volume):
                 await self._accept_receipt(ino, merger)
+        else:  # Without bindings, the volume shows nothing of what the shared state may have.
+            families = merger.state.tree.scan(FAMILY_KEYS)
+            merger.changed.update([key[len(FAMILY_KEYS) :] async for key, _ in families])
         for ino in sorted(self._suspects):
             await self._capture(ino, merger)
 

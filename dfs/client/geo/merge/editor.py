@@ -111,7 +111,8 @@ class VolumeEditor:
         wanted = wanted_aspects(update.kind, file, parents)
         if ino and update.content.orphan and self._is_removable(ino):
             self._remove(ino)
-            ino = 0
+            if ino := self._inos.get(update.file_id, 0):
+                return  # The next turn removes its remaining names.
         if not (ino := ino or self._create(update, wanted)):
             return
         self._update_names(ino, wanted)

@@ -62,6 +62,7 @@ class StateMerger:
         self._parents: dict[FileId, None] = {}
         self._moved: dict[FileId, None] = {}
         self._names: dict[Location, None] = {}
+        self._rooted = {ROOT_ID}  # directories that reach the root, which no repair changes
 
     async def add(
         self,
@@ -137,12 +138,14 @@ class StateMerger:
     async def _break_cycle(self, directory: FileId) -> None:
         """Move one directory of a cycle to the root, the only place that cannot form another."""
         above: dict[FileId, Location] = {}
-        while directory != ROOT_ID and directory not in above:
+        while directory not in self._rooted and directory not in above:
             if (file := await self.state.find(directory)) is None:
                 return
             above[directory] = file.locations[0]
             directory = above[directory][0]
-        if directory != ROOT_ID:
+        if directory in self._rooted:
+            self._rooted.update(above)
+        else:
             chain = [*above]
             chosen = max(chain[chain.index(directory) :])
             await self._move_aside(chosen, above[chosen], ROOT_ID)
@@ -151,8 +154,11 @@ class StateMerger:
         """Leave a name to one file: a directory if there is one, and else the youngest."""
         while len(rivals := await self.state.files_at(at)) > 1:
             families = {rival: await self.state.family(rival) for rival in rivals}
-            ranked = sorted((f.kind == DIR, f.btime, rival) for rival, f in families.items())
-            loser, winner = ranked[-2][2], ranked[-1][2]
+            ranked = sorted(
+                (f.kind == DIR, f.btime, f.members[rival[FAMILY_SIZE:]].version or (), rival)
+                for rival, f in families.items()
+            )
+            loser, winner = ranked[-2][-1], ranked[-1][-1]
             kind = families[loser].kind
             if kind != families[winner].kind or not await self._unite(kind, at, winner, loser):
                 await self._move_aside(loser, at, at[0])

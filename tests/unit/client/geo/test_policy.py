@@ -1,0 +1,115 @@
+"""Conflict policies, and the limit on conflict copies."""
+
+from random import Random
+
+import pytest
+
+from dfs.client.geo.merge import reconcile
+from dfs.client.geo.merge.merger import MAX_COPIES
+from dfs.client.geo.naming import check_site_name, conflict_name, parse_conflict
+from dfs.client.geo.policy import ConflictPolicy, parse_rules, unite_lines
+from dfs.errors import InvalidArgument
+from tests.unit.client.geo.support import converge, described, make_sites
+
+
+@pytest.mark.parametrize(
+    ("path", "action"),
+    [
+        (b"/a/b.log", "union"),
+        (b"/\xff.log", "union"),
+        (b"/a.log/b", "both"),
+        (b"/cache/a/b", "newest"),
+        (b"/cache/b.log", "union"),
+        (b"/a/cache/b", "both"),
+        (b"/tmp/a", "newest"),
+        (b"/a=b", "newest"),
+    ],
+)
+def test_the_first_matching_rule_applies(path, action):
+    rules = parse_rules(["*.log=union", "/cache/*=newest", "tmp/=newest", "a=b=newest"])
+    assert ConflictPolicy(1, rules).action_for(path) == action
+
+
+@pytest.mark.parametrize(
+    "texts", [["union"], ["*=mine"], ["\udcff=both"], ["*=both"] * 33, ["x" * 3000 + "=both"]]
+)
+def test_bad_rules_are_refused(texts):
+    with pytest.raises(InvalidArgument, match="conflict"):
+        parse_rules(texts)
+
+
+@pytest.mark.parametrize("name", ["", "Busan", "a/b", "a.b", "-a", "x" * 25, "both", "a\n"])
+def test_bad_site_names_are_refused(name):
+    with pytest.raises(InvalidArgument, match="not a valid site name"):
+        check_site_name(name)
+
+
+def test_conflict_names_neither_nest_nor_outgrow_a_file_name():
+    assert parse_conflict(conflict_name(conflict_name(b"f", "a", b"1"), "b-2", b"2")) == (
+        b"f",
+        "b-2",
+    )
+    names = [
+        conflict_name(b"x" * (size - 1) + end, "s" * 24, b"")
+        for size in (214, 255)
+        for end in (b"1", b"2")
+    ]
+    assert len({*names}) == 4
+    assert max(map(len, names)) == 255
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "united"),
+    [
+        (b"0\n1\n", b"0\n2\n", b"0\n1\n2\n"),
+        (b"0\n1\n", b"0\n0\n2\n", b"0\n1\n0\n2\n"),
+        (b"1\n2\n", b"2\n1\n", b"2\n1\n"),
+        (b"1\n2\n", b"1\n", b"1\n2\n"),
+        (b"0\nha", b"0\nhalf\n", b"0\nhalf\n"),
+        (b"0\r\n1", b"0\r\n2", b"0\r\n1\n2\n"),
+    ],
+)
+def test_uniting_lines(older, newer, united):
+    assert unite_lines(older, newer) == united
+
+
+@pytest.mark.parametrize("start", ["mkdir d", "mkdir d; write d/f 0"])
+def test_the_newest_wins_and_the_loser_is_saved(start):
+    a, b = make_sites(start, "/d/*=newest")
+    a.do("write d/f 1; write g 1")
+    b.do("write d/f 2; write g 2")
+    assert converge(a, b) == "d/ d/f=2 g=2 g~a=1"
+    assert described(a.discarded()) == "d/ d/f~a=1"
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_log_gets_each_line_once_in_any_order_of_merges(seed):
+    random, sites = Random(seed), make_sites("", "*.log=union", names="abc")
+    lines = [f"{n:0300}\n" for n in range(25)]
+    for line in lines:
+        random.choice(sites).append("x.log", line)
+        random.choice(sites).cycle(random.choice(sites).root)
+    converge(*sites)
+    (text,) = sites[0].files().values()
+    assert sorted(text.splitlines(keepends=True)) == lines
+
+
+@pytest.mark.parametrize("text", ["a\0\n", "a long line\n"])
+def test_binary_and_large_files_are_not_united(text, monkeypatch):
+    monkeypatch.setattr(reconcile, "MAX_UNION", 5)
+    a, b = make_sites("", "*=union")
+    a.write("f", text)
+    b.write("f", "b\n")
+    assert converge(a, b) == f"f=b\n f~a={text}"
+
+
+@pytest.mark.parametrize("command", ["write f {}", "write t {}; mv t f"])
+def test_only_the_last_conflict_copies_stay_and_the_others_are_saved(command):
+    a, b = make_sites("write f 0")
+    for n in range(MAX_COPIES + 3):
+        a.do(command.format(n))
+        b.do(command.format(f"b{n}"))
+        converge(a, b)
+    copies = [int(text) for path, text in a.files().items() if path != "f"]
+    assert sorted(copies) == [*range(3, MAX_COPIES + 3)]
+    assert sorted(a.discarded().values()) == ["0", "1", "2"]
