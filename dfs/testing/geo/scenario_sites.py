@@ -25,12 +25,10 @@ from dfs.client import states
 from dfs.client.fsck import fsck
 from dfs.client.geo import control, fetch, mirror, worker
 from dfs.client.geo.fetch import TreeFetcher
-from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.mirror import MirrorRole
 from dfs.client.volume import Volume
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
-from dfs.metadata.gc.cycle import GcCycle
 from dfs.testing.geo.site_cluster import VOLUME, SimulatedSite, make_sites
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
@@ -42,8 +40,8 @@ HEALING = 120.0
 LOG = "shared.log"
 
 
-async def _nothing(*_: Any) -> None:
-    """Skip a step."""
+async def _no_chunks(*args: Any) -> None:
+    args[-1].clear()
 
 
 async def _half_of(real: Any, *args: Any) -> Any:
@@ -51,26 +49,19 @@ async def _half_of(real: Any, *args: Any) -> Any:
     return effects[: len(effects) // 2 + 1]
 
 
-async def _without_named_trees(real: Any, *args: Any) -> Any:
-    def visible(real_trees: Any, txn: Any, volume_id: bytes) -> Any:
-        return [row for row in real_trees(txn, volume_id) if row.name[0] != states.INTERNAL]
-
-    with wrapped([(states, "named_trees", visible)]):
-        return await real(*args)
+def _hidden_from_collector(real: Any, txn: Any, volume_id: bytes) -> Any:
+    hides = trio.lowlevel.current_task().name.endswith("_collector")
+    return [row for row in real(txn, volume_id) if not (hides and row.name[0] == states.INTERNAL)]
 
 
 MUTANTS = {
     "trees_collected": "the collector does not retain the worker's trees",
     "no_chunks": "a fetch copies no chunks",
-    "no_receipts": "applied changes count as local ones",
     "mirror_in_parts": "a mirror commits a difference in several transactions",
 }
 _WRAPPERS: dict[str, list[Wrapper]] = {
-    "trees_collected": [(GcCycle, name, _without_named_trees) for name in ("_listed", "_roots")],
-    "no_chunks": [
-        (TreeFetcher, "_copy", lambda _real, _self, _peer, _ids, fresh: _nothing(fresh.clear()))
-    ],
-    "no_receipts": [(LocalCapture, "_accept_receipt", _nothing)],
+    "trees_collected": [(states, "named_trees", _hidden_from_collector)],
+    "no_chunks": [(TreeFetcher, "_copy", _no_chunks)],
     "mirror_in_parts": [(MirrorRole, "_effects", _half_of)],
 }
 
@@ -120,6 +111,8 @@ async def _main(random: Random, found: SitesTrace) -> None:
             for site in clusters:
                 for task in (_check_mirror if site is copy else _client, _faults, _collector):
                     nursery.start_soon(task, site, Random(random.random()), end, found)
+        if found.violations:
+            return
         try:
             await _judge(clusters, found)
         except DfsError as e:

@@ -185,19 +185,31 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
         roots = []
         for n in range(round(WARMUP_TIMEOUT / 0.2) + 5):
             await session.transact(fill(1000 + n, count=1, size=4))
-            if n in (0, 10):
+            if n in (0, 20):
                 home.checkpoint(VOLUME)
                 roots.append(home.volumes[VOLUME].root)
             await trio.sleep(0.2)
             assert session.statistics()["warmed"] == session.statistics()["fetched"]
-            if n == 9:
+            if n == 19:
                 assert session.view.root not in roots
-            if n == 12:
+            if n == 22:
                 assert session.view.root == roots[0]  # what came next found it waiting
                 before = session.statistics()["warmed"]
         assert session.statistics()["warmed"] == before
         await trio.sleep(5)
         assert session.view.root == roots[1]
+
+
+async def test_a_busy_client_follows_frequent_checkpoints_with_a_warm_cache():
+    home = await filled()
+    async with opened(home) as session:
+        for n in range(30):
+            await session.transact(fill(1000 + n, count=1, size=4))
+            if n % 5 == 0:
+                home.checkpoint(VOLUME)
+            await trio.sleep(0.2)
+        assert session.view.root == home.volumes[VOLUME].root
+        assert len([*session.view.scan()]) > COUNT  # It would raise `Missing`.
 
 
 @pytest.mark.full
