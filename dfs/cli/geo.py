@@ -1,7 +1,9 @@
 """What `dfs site` and `dfs mirror` share: options, connections and the status table."""
 
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack
 from math import inf
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
@@ -12,7 +14,7 @@ from dfs.cli.context import cluster_file, echo_json, run_async
 from dfs.cli.registry import with_registry
 from dfs.cli.suggestions import files
 from dfs.cli.units import duration
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, Forbidden
 
 if TYPE_CHECKING:
     from dfs.client.registry import Registry
@@ -64,23 +66,21 @@ def with_both(
     cluster_path: str | None, other_path: str, work: "Callable[[Registry, Registry], Awaitable[T]]"
 ) -> T:
     """Run `work` with the registries of this cluster and of the other one."""
-    from pathlib import Path
-
     from dfs.cli.client import connect_registry
 
     other = Path(other_path)
     other = other / "cluster.json" if other.is_dir() else other
+    advice = "create a file on the other cluster with `dfs user add --admin`, and copy it here"
     if not other.exists():
-        raise ConfigError(
-            f"there is no cluster file {other}: create one on the other cluster with `dfs user add"
-            " --admin`, and copy it here"
-        )
+        raise ConfigError(f"there is no cluster file {other}: {advice}")
 
     async def run() -> T:
-        async with (
-            connect_registry(cluster_file(cluster_path)) as here,
-            connect_registry(other) as there,
-        ):
+        async with AsyncExitStack() as stack:
+            here = await stack.enter_async_context(connect_registry(cluster_file(cluster_path)))
+            try:
+                there = await stack.enter_async_context(connect_registry(other))
+            except Forbidden as e:
+                raise Forbidden(f"{other}: {e}; {advice}") from e
             return await work(here, there)
 
     return run_async(run)

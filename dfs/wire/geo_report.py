@@ -12,6 +12,7 @@ from dfs.errors import WrongVersion
 
 FORMAT = 1
 IN_USE_KEY = b"geo"  # a key in the cluster's KV namespace, present while any volume has links
+SESSION_NAME = "geo-replication"  # of the worker's sessions
 # What the other end of a link is.
 SITE, MIRROR, SOURCE = "site", "mirror", "source"
 OPPOSITE = {SITE: SITE, MIRROR: SOURCE, SOURCE: MIRROR}

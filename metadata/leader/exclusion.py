@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from dfs.errors import DfsError, InUse
 from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, SessionRecord
+from dfs.wire.geo_report import SESSION_NAME
 
 
 class Excluded(DfsError):
@@ -36,7 +37,14 @@ def in_use(volume: str, mode: str, rival: SessionRecord, idle: float | None) -> 
     """The error for a blocked open; `idle` is the rival's idle time in seconds, if known."""
     who = f"session {rival.sid} ({rival.name or 'without a name'})"
     heard = "" if idle is None else f", last seen {idle:.1f} s ago"
-    if rival.mode == EXCLUSIVE:
+    if rival.name == SESSION_NAME:
+        text = f"volume {volume} receives changes from other sites: run `dfs site pause` and wait"
+        if rival.mode == EXCLUSIVE:
+            text = (
+                f"volume {volume} is a read-only mirror: open it read-only, or make the change at"
+                " its source"
+            )
+    elif rival.mode == EXCLUSIVE:
         text = (
             f"volume {volume} is in use exclusively by {who}{heard}:"
             " unmount it there first, or open the volume read-only"

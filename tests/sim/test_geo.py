@@ -232,7 +232,7 @@ async def test_failover_and_failback_lose_nothing_and_reuse_no_inode():
             async with open_volume(b.connect(), VOLUME):
                 pass
         assert refused.value.errno == errno.EROFS
-        with pytest.raises(InUse, match="geo-replication"):  # as for an older client
+        with pytest.raises(InUse, match="read-only mirror"):  # as for an older client
             await write(b, stray=b"")
         await b.operate(linking.promote)
         await write(a, late=b"2")

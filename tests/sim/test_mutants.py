@@ -171,6 +171,26 @@ PINS = {
         "climbing": (1, "serves on a copy of its directory"),
         "fork_accepted": (3, "took a map that contradicts its own"),
     },
+    "merge": {
+        "last_writer_wins": (2, "lost write"),
+        "delete_wins": (2, "lost write"),
+        "absent_is_new": (0, "false conflict"),
+        "absent_is_deleted": (0, "divergence"),
+        "old_attribute_stays": (1, "lost attribute"),
+        "replaces_unseen": (2, "lost write"),
+        "ignores_local_write": (3, "lost write"),
+        "overwrite_unnoticed": (166, "lost write"),
+        "no_receipts": (0, "applying made a change"),
+        "unfenced": (19, "resurrection"),
+        "same_actor": (1, "resurrection"),
+        "no_cycle_check": (4, "its own ancestor"),
+        "no_revival": (1, "not applied"),
+        "any_order": (0, "not applied"),
+        "own_name_wins": (0, "endless merging"),
+        "size_is_content": (1, "lost write"),
+        "nothing_saved": (2, "lost write"),
+        "extents_stay": (1, "leftovers"),
+    },
     "orphans": {
         "deaf": (3, "O1:"),
         "trusting": (0, "O1:"),
@@ -193,6 +213,11 @@ PINS = {
     "rounds": {
         "unread": (0, "not serializable: other effects"),
         "taken_over": (25, "not serializable: other effects"),
+    },
+    "sites": {
+        "trees_collected": (2, "liveness: volume v is not in sync"),
+        "no_chunks": (1, "G4:"),
+        "mirror_in_parts": (1, "G4: the mirror"),
     },
     "succession": {
         "past_holders": (5, "an entry of another session under a delegation"),

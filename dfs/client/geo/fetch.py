@@ -36,7 +36,8 @@ class PeerStorage(NamedTuple):
 class TreeFetcher:
     """Fetches the trees of one peer into the tree with the name `name`.
 
-    `why_full` says why the metadata nodes have no room, or "". `count` gets the bytes received.
+    `why_full` says why the metadata nodes have no room, or "". `count` gets the size of each chunk,
+    and `progressed` is called after each batch.
     """
 
     def __init__(
@@ -45,9 +46,12 @@ class TreeFetcher:
         peer: str,
         why_full: Callable[[], str],
         count: Callable[[int], None],
+        progressed: Callable[[], None],
     ) -> None:
         self.name = INCOMING + peer
+        self.failing = False  # whether a fetch has failed since the last batch
         self._store = store
+        self._progressed = progressed
         self._why_full = why_full
         self._count = count
         self._window = MAX_WINDOW
@@ -64,7 +68,12 @@ class TreeFetcher:
             if self._reached:  # Otherwise, files that keep changing could starve the later ones.
                 await self._pass(peer, root, wanted)
             await self._pass(peer, root, wanted)
-        except NotFound as e:
+        except DfsError as e:
+            self.failing = True
+            if isinstance(e, DiskFull):
+                raise DiskFull(f"the receiving cluster has no space: {e}") from e
+            if not isinstance(e, NotFound):
+                raise
             raise NotFound(
                 f"data is missing ({e}). That is normal when the other side has deleted it during"
                 " a long transfer; if this error stays, run `dfs fsck --lost` on both sides"
@@ -101,7 +110,8 @@ class TreeFetcher:
             await self._copy(peer, {c: needed[c] for c in await fresh.lacking([*needed])}, fresh)
             new_root, nodes = await copy.build()
             await store.save({self.name: new_root}, nodes, fresh)
-            self._count(size)
+            self.failing = False
+            self._progressed()
         return last
 
     async def _copy(self, peer: PeerStorage, chunks: dict[bytes, int], fresh: FreshChunks) -> None:

@@ -10,7 +10,7 @@ import trio
 from dfs.client.backup.format import effect
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.roles import FetchedOffer, VolumeRole
-from dfs.client.geo.storage import BY, MARKED, ClusterTrees
+from dfs.client.geo.storage import MARKED, ClusterTrees
 from dfs.client.geo.trees import TreeDraft
 from dfs.client.geo.worker_session import WorkerSession
 from dfs.client.session.tree_replacement import replace_tree
@@ -21,7 +21,7 @@ from dfs.volume.effects import Effect
 from dfs.volume.entries import FOREIGN, TIMELINE
 from dfs.volume.tree import EMPTY
 from dfs.volume.validation import MAX_EFFECTS
-from dfs.wire.geo_report import GeoReport
+from dfs.wire.geo_report import SESSION_NAME, GeoReport
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +120,9 @@ class MirrorRole(VolumeRole):
     async def _save_local_state(self) -> None:
         store, now = self._store, self._clock.time_ns()
         find_name = partial(free_name, volume_id=store.info.volume_id, now=now, prefix=SAVED)
-        saved = store.rows[MARKED]._replace(name=await store.volumes.read(find_name), made_by=(BY,))
+        saved = store.rows[MARKED]._replace(
+            name=await store.volumes.read(find_name), made_by=(SESSION_NAME,)
+        )
         await store.save_rows(lambda: [saved, store.row(REPLACED, saved.root)])
         log.warning("volume %s: saved its own contents as snapshot %s", store.info.name, saved.name)
 

@@ -5,9 +5,10 @@ them again from what is stored.
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import trio
@@ -22,17 +23,18 @@ from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.roles import FetchedOffer, VolumeRole
 from dfs.client.geo.settings import change_links, load_credential
 from dfs.client.geo.site import SiteRole
-from dfs.client.geo.storage import ClusterTrees, reader_of
+from dfs.client.geo.storage import TIMEOUT, ClusterTrees
+from dfs.client.geo.trees import TreeReader
 from dfs.client.geo.worker_session import close_dead_sessions
 from dfs.client.links import VolumeLinks
-from dfs.errors import DfsError, Fenced, Forbidden, InvalidArgument, WrongCluster
+from dfs.errors import DfsError, DiskFull, Fenced, Forbidden, InvalidArgument, WrongCluster
 from dfs.volume.tree import EMPTY
 from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
 
 log = logging.getLogger(__name__)
 
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
-POLL = 0.5  # seconds between requests for a peer's offer
+POLL, POLL_PAUSED = 0.5, 3.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
 ABANDON = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
 
@@ -122,12 +124,9 @@ class VolumeReplicator:
     # ------------------------------------------------------------------ links
 
     async def _follow(self, role: VolumeRole, name: str) -> None:
-        store, fetched = self._store, self._report.fetched_bytes
-
-        def count(size: int) -> None:
-            fetched[name] = fetched.get(name, 0) + size
-
-        fetcher = TreeFetcher(store, name, lambda: self._why_full, count)
+        store, count = self._store, partial(self._count, name)
+        clear_error = partial(note_error, self._report, store.info.name, name)
+        fetcher = TreeFetcher(store, name, lambda: self._why_full, count, clear_error)
         while True:
             try:
                 file = await load_credential(self._cluster, store.info.volume_id, name)
@@ -139,10 +138,14 @@ class VolumeReplicator:
                 refused = isinstance(e, Forbidden | WrongCluster)
                 text = f"{e}; {self._how_to_renew(name)}" if refused else str(e)
                 note_error(self._report, store.info.name, name, text)
-                await trio.sleep(RETRY_REFUSED if refused else RETRY)
-            partial = store.rows.get(fetcher.name)
-            if partial and self._cluster.clock.time_ns() > partial.time + ABANDON:
+                await trio.sleep(RETRY_REFUSED if refused or isinstance(e, DiskFull) else RETRY)
+            begun = store.rows.get(fetcher.name)
+            if begun and self._cluster.clock.time_ns() > begun.time + ABANDON:
                 await store.commit({}, {fetcher.name: EMPTY})
+
+    def _count(self, name: str, size: int) -> None:
+        fetched = self._report.fetched_bytes
+        fetched[name] = fetched.get(name, 0) + size
 
     def _how_to_renew(self, name: str) -> str:
         if self._links.peers[name][0] == SITE:
@@ -155,14 +158,21 @@ class VolumeReplicator:
         store, (its_role, volume) = self._store, self._links.peers[name]
         reports = ReportReader(peer, bytes.fromhex(volume))
         chunks = self._access.chunks(peer, store.info.params)
-        storage = PeerStorage(reader_of(peer, store.nodes), chunks)
+
+        async def load(hashes: Sequence[bytes]) -> Mapping[bytes, bytes]:
+            nodes = await peer.blobs.get_many(hashes, timeout=TIMEOUT)
+            self._count(name, sum(map(len, nodes.values())))
+            return nodes
+
+        storage = PeerStorage(TreeReader(load, store.nodes, store.salt), chunks)
         while True:
             offer = await reports.read()
             self._check(name, offer)
             self._learn_progress(offer)
             if its_role == SITE and offer.policy > self._links.policy:
                 await self._adopt_policy(offer)
-            note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
+            if not fetcher.failing:
+                note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
             offers = its_role != MIRROR and not offer.paused
             if offers and await role.fetch(offer, storage, fetcher):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
@@ -171,7 +181,8 @@ class VolumeReplicator:
             elif offers:
                 self._include(offer)
                 await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
-            await trio.sleep(POLL)
+            fetcher.failing = False
+            await trio.sleep(POLL_PAUSED if offer.paused else POLL)
 
     def _check(self, name: str, offer: GeoReport) -> None:
         """Raise an error unless both ends agree about the link."""

@@ -26,12 +26,12 @@ from dfs.volume.nodecache import NodeCache
 from dfs.volume.tree import EMPTY
 from dfs.volume.treeedit import Nodes
 from dfs.volume.view import Txn
+from dfs.wire.geo_report import SESSION_NAME
 
 T = TypeVar("T")
 WORKER = ".worker"
 MARKED = ".marked"  # the volume's newest checkpoint
 INCOMING = ".from-"  # followed by the name of a peer
-BY = "geo-replication"  # the name of the worker's sessions
 TIMEOUT = 30.0  # seconds for reading or storing tree nodes
 NODES_AT_ONCE = READS_PER_YIELD = 128
 
@@ -129,7 +129,7 @@ class ClusterTrees(TreeStore):
         if row is None or row.made_by != (self._token,) or not self._certain:
             raise Fenced(f"the worker of volume {self.info.name} is being restarted")
 
-    def row(self, name: str, root: bytes, note: str = BY) -> State:
+    def row(self, name: str, root: bytes, note: str = SESSION_NAME) -> State:
         """A row with the current time. With the empty root, it removes the name."""
         return State(0, self.volumes.cluster.clock.time_ns(), root, name, (note,))
 

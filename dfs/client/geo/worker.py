@@ -10,7 +10,7 @@ from dfs.client.connect import Cluster
 from dfs.client.geo.merge.records import ACTOR_SIZE
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.replicator import ClusterAccess, VolumeReplicator, note_error
-from dfs.client.geo.storage import BY, ClusterTrees
+from dfs.client.geo.storage import ClusterTrees
 from dfs.client.geo.worker_session import close_dead_sessions
 from dfs.client.kv import KV
 from dfs.client.links import VolumeLinks
@@ -19,7 +19,7 @@ from dfs.client.session.session import open_session
 from dfs.errors import DfsError, Fenced, leaves
 from dfs.volume import items
 from dfs.volume.nodecache import NodeCache
-from dfs.wire.geo_report import IN_USE_KEY, GeoReport, SiteProgress
+from dfs.wire.geo_report import IN_USE_KEY, SESSION_NAME, GeoReport, SiteProgress
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class _Served:
 async def run_worker(cluster: Cluster, address: str, access: ClusterAccess) -> None:
     """Run a `GeoWorker` in place of any earlier one."""
     await close_dead_sessions(cluster, SYSTEM_VOLUME)
-    async with open_session(cluster, SYSTEM_VOLUME, name=BY) as session:
+    async with open_session(cluster, SYSTEM_VOLUME, name=SESSION_NAME) as session:
         await GeoWorker(Registry(cluster, session), address, access).run()
 
 

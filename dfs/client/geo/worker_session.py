@@ -6,7 +6,7 @@ from typing import TypeVar
 import trio
 
 from dfs.client.connect import Cluster
-from dfs.client.geo.storage import BY, ClusterTrees
+from dfs.client.geo.storage import ClusterTrees
 from dfs.client.session import closing
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.flushing import LEADER_WAIT
@@ -15,6 +15,7 @@ from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.errors import Outdated
 from dfs.volume.entries import JOURNALED
 from dfs.volume.view import Txn
+from dfs.wire.geo_report import SESSION_NAME
 
 T = TypeVar("T")
 
@@ -25,12 +26,12 @@ async def close_dead_sessions(cluster: Cluster, volume: bytes) -> None:
     A worker has no lease, lock or buffered write, so a live one would lose nothing.
     """
     writers = (await force_checkpoint(cluster, volume, JOURNALED)).writers
-    if any(name == BY for name, _ in writers):
+    if any(name == SESSION_NAME for name, _ in writers):
         router = VolumeRouter(cluster, volume)
         _, silent, _ = await router.ask_any(
             "vol.flush", (volume, 0), timeout=DEADLINE, waits=LEADER_WAIT
         )
-        for sid in [sid for sid, name in silent if name == BY]:
+        for sid in [sid for sid, name in silent if name == SESSION_NAME]:
             await closing.close(router, volume, sid)
 
 
@@ -53,7 +54,7 @@ class WorkerSession:
     async def _run(self, task_status: trio.TaskStatus[Session]) -> None:
         self._closing, self._closed = trio.Event(), trio.Event()
         cluster, volume = self._store.volumes.cluster, self._store.info.volume_id
-        async with open_session(cluster, volume, mode=self._mode, name=BY) as session:
+        async with open_session(cluster, volume, mode=self._mode, name=SESSION_NAME) as session:
             task_status.started(session)
             await self._closing.wait()
         self._closed.set()
