@@ -5,6 +5,8 @@ import functools
 import pytest
 
 from dfs.testing.client import scenario_locks
+from dfs.testing.simulator.seeded import run_seeded
+from tests.sim.test_lease_hazards import lease, two_directories
 from tests.tiers import tiered
 
 KINDS = len(scenario_locks.LIVES)
@@ -21,6 +23,21 @@ def test_no_owner_meets_another(seed):
 def test_seeds_reach_what_they_are_for():
     for what in ("exclusive", "shared", "refused", "local", "lost", "interrupted"):
         assert sum(traced(seed).counts[what] for seed in range(KINDS)), what
+
+
+def test_the_writes_of_a_holder_may_be_lost_before_it_learns_of_the_revocation():
+    async def story():
+        async with two_directories() as (world, a, _b, holder, other):
+            await lease(holder, a)
+            before = {(holder, holder.session.generation): {b"old"}}
+            record = scenario_locks.LockedRecord({b"new"}, before=before)
+            world.network.isolate("client0")
+            assert record.possible(other, set()) == {b"new"}
+            await other.mknod(a, b"waits for the revocation", 0o644)
+            assert not holder.session.over
+            assert record.possible(other, set()) == {b"old", b"new"}
+
+    run_seeded(story, seed=1)
 
 
 @pytest.mark.slow

@@ -49,6 +49,10 @@ class OpenSessions:
         if nonce.startswith(entries.REPORTS_ORPHANS):
             self._reporters.add(sid)
 
+    def lacks_writer(self, sid: SessionId) -> bool:
+        """Whether `sid` is known not to be open for writing."""
+        return self._known and sid not in self._writers
+
     def is_only_writer(self, sid: SessionId) -> bool:
         """Whether `sid` is known to be the only session open for writing."""
         return self._known and self._writers == {sid}

@@ -63,11 +63,18 @@ class LockedRecord:
     before: dict[tuple[FileSystem, int], set[bytes]] = field(default_factory=dict)
 
     def possible(self, fs: FileSystem, dead: set[FileSystem]) -> set[bytes]:
-        """Return the values that `fs` may read; a lost session loses its last writes."""
+        """Return the values that `fs` may read; a lost session loses its last writes.
+
+        A partitioned holder learns of the loss late, so the journal that `fs` has seen counts too.
+        """
+        closed = fs.session._state.open_sessions.lacks_writer
         lost = [
             values
             for (holder, generation), values in self.before.items()
-            if holder in dead or holder.session.generation != generation or holder.session.over
+            if holder in dead
+            or holder.session.generation != generation
+            or holder.session.over
+            or closed(holder.session.sid)
         ]
         return self.values.union(*lost)
 
