@@ -2,8 +2,8 @@
 
 It keeps /dev/fuse and the handoff log open, starts the mount process, and calls a spare
 (`dfs.fuse.survive.spares`) when that process is killed.  After an orderly exit of the mount
-process, it exits with the same status.  If no process serves for `RESTART_TIMEOUT`, it ends the
-mount: other clients may have the volume by then, and programs must not hang forever.
+process, it exits with the same status.  Programs must not hang forever, so it ends the mount if
+processes keep failing for `RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.
 
 SIGTERM and SIGINT are forwarded to the mount process.  If that has been killed, its successor first
 commits the inherited changes, even if the mount is already gone.  SIGUSR1 starts a process of the
@@ -27,7 +27,10 @@ from pathlib import Path
 
 from dfs.system import linux
 
-RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which the mount ends
+RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no further one is started
+# The same, after which a process that is still starting is killed.  It may have to wait for a
+# failover, and then for 15 to 30 s until the leader revokes the lease of an unresponsive client.
+START_TIMEOUT = 60.0
 POLL_INTERVAL = 1.0  # seconds; no signal reports a dead main thread while other threads hang
 RESTART_PAUSE = 0.3  # seconds before a process that never served is replaced
 STABLE = 1.0  # seconds; a process that served for less may have died of a request
@@ -134,7 +137,7 @@ class MountSupervisor:
         """Supervise until the mount ends; returns the exit status."""
         while True:
             status = self._run_child()
-            if self._given_up or self._timed_out() or self._device < 0:
+            if self._given_up or self._timed_out(RESTART_TIMEOUT) or self._device < 0:
                 break
             if status >= 0 and self._uptime() >= 0:  # an orderly exit
                 break
@@ -150,15 +153,15 @@ class MountSupervisor:
             status = 0 if self._stop_requested and self._device < 0 else 1
         if still_mounted and not self._stop_requested:
             cause = "no mount process started in time"
-            if self._short_runs >= CRASH_LOOP and self._timed_out():
+            if self._short_runs >= CRASH_LOOP and self._timed_out(RESTART_TIMEOUT):
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
             _report(f"error: {cause}, so the mount has ended")
         return status
 
-    def _timed_out(self) -> bool:
-        """Whether no process has served for `RESTART_TIMEOUT`."""
+    def _timed_out(self, limit: float) -> bool:
+        """Whether no process has served for `limit` seconds."""
         since = self._down_since
-        return since is not None and time.monotonic() > since + RESTART_TIMEOUT
+        return since is not None and time.monotonic() > since + limit
 
     # ------------------------------------------------------------------ processes
 
@@ -177,7 +180,7 @@ class MountSupervisor:
                 self._signal(signal.SIGTERM)
             if self._uptime() >= 0:
                 self._maintain_spare()
-            elif self._timed_out():
+            elif self._timed_out(START_TIMEOUT):
                 self._signal(signal.SIGKILL)
                 self._given_up = True
         self._receive()

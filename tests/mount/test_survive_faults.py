@@ -171,3 +171,31 @@ def test_an_append_that_was_not_answered_is_there_once(sides, tmp_path, monkeypa
             assert (tmp_path / when).exists()
             log.write(b">")
     assert (mount.where / "log").read_text() == "<read><before><after><done>"
+
+
+def test_a_successor_outwaits_the_lease_of_a_stopped_mount(sides, tmp_path):
+    mount = Mount(sides, "outwaits")
+    other = Mount.at(sides, "outwaits", tmp_path)
+    server, holder = mount.server(), other.server()
+    try:
+        (other.where / "busy").mkdir()
+        os.kill(server, signal.SIGSTOP)
+        for i in range(50):  # enough work for a lease
+            (other.where / "busy" / str(i)).mkdir()
+            time.sleep(0.05)
+        # The holder stops after the kill, so its lease lasts for more than `RESTART_TIMEOUT`.
+        spares = set(children(mount.supervisor)) | set(children(server))
+        for pid in spares:
+            os.kill(pid, signal.SIGSTOP)
+        os.kill(server, signal.SIGKILL)
+        time.sleep(3)
+        os.kill(holder, signal.SIGSTOP)
+        began = time.monotonic()
+        for pid in spares:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGCONT)
+        (mount.where / "after").mkdir()
+        assert time.monotonic() - began > 12, "the successor did not have to wait"
+    finally:
+        os.kill(holder, signal.SIGCONT)
+        sides.cluster.dfs("umount", other.where, check=False)

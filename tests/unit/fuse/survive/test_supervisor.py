@@ -39,3 +39,25 @@ def test_the_last_message_names_the_cause(serves, cause, tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 1
     assert done.stderr.endswith(f"{cause}, so the mount has ended\n")
+
+
+SLOW_SUCCESSOR = """
+import os, socket, sys, time
+_, control, device, *_ = sys.argv[-2].removeprefix("--held=").split(":")
+control = socket.socket(fileno=int(control))
+if device == "-1":
+    socket.send_fds(control, [b"m0:0"], [os.pipe()[0]])
+    control.send(b"s")
+    os.kill(os.getpid(), 9)
+time.sleep(float(sys.argv[1]))
+control.send(b"s")
+"""
+
+
+@pytest.mark.parametrize(("limit", "wait", "status"), [(60, 0.8, 0), (0.5, 30, 1)])
+def test_a_successor_that_waits_has_a_longer_limit(limit, wait, status, tmp_path):
+    limits = f"supervisor.RESTART_TIMEOUT, supervisor.START_TIMEOUT = 0.4, {limit}"
+    script = SUPERVISOR.replace("sys.exit", f"{limits}; supervisor.POLL_INTERVAL = 0.05; sys.exit")
+    command = [sys.executable, "-c", script, SLOW_SUCCESSOR, str(wait), tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == status, done.stderr
