@@ -26,7 +26,7 @@ class LoggedSessions(SessionRecovery):
         nonces = dict.fromkeys((*own, *other_mounts.predecessors))
         self.predecessors = tuple(nonces)[:MAX_PREDECESSORS]
         self._nonce = b""
-        self.recovered = not self._owner
+        self.redone = self.recovered = not self._owner
         self.last_commit: LastCommit = ()  # of the session that made the changes in the log
 
     def before_open(self, nonce: bytes) -> None:
@@ -46,7 +46,12 @@ class LoggedSessions(SessionRecovery):
             self.take_ownership()
 
     def take_ownership(self) -> None:
-        """Record that the commit numbers in the log belong to the session that is open."""
+        """Record that the commit numbers in the log belong to the session that is open.
+
+        The log has no operation left to redo, so the session now answers flushes and recalls. The
+        rest of the recovery may wait for the lease of another successor, which waits for this one.
+        """
+        self.redone = True
         self._handoff.put(RecordKind.OWNING_SESSION, 0, self._nonce)
 
     def finish_recovery(self) -> None:

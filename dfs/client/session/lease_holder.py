@@ -79,7 +79,7 @@ class LeaseHolder:
         if wanted and not ours:
             for report_locks in state.hooks.lock_report_wanted:
                 report_locks()
-        wanted = wanted and state.recovery.recovered  # A successor first redoes its changes.
+        wanted = wanted and state.recovery.redone  # A successor first redoes its changes.
         if not lease.held:
             if ours and wanted and not self.unclaimed_epoch:
                 self.unclaimed_epoch = epoch

@@ -16,6 +16,7 @@ class SessionRecovery:
 
     predecessors: tuple[bytes, ...] = ()  # nonces of the sessions that the next open ends
     last_commits: Sequence[LastCommit] = ()  # of those sessions, known after the open
+    redone = True  # False until the operations under inherited leases are in the journal, or lost
     recovered = True  # False until this client knows its predecessors' open files and locks
 
     def before_open(self, nonce: bytes) -> None:

@@ -122,7 +122,7 @@ class SubtreeLeases:
         ticket, needs = notice
         if all(need != LeaseNeed.RECALL for _, _, need in needs):
             self.renew(asked_at)
-        if not state.recovery.recovered:
+        if not state.recovery.redone:
             return  # The predecessor's acknowledged changes are not in the view yet.
         if ticket and self.echo[:1] != (ticket,):
             self.echo = ticket, state.lease.hurry()

@@ -228,7 +228,7 @@ class Watcher:
         idle = not (state.lease.epoch or self._subtrees.own) and state.view.seq >= reply.seq
         if idle and latency > (SLOW if reply.received else VERY_SLOW):
             await self._yield_to_others()
-        elif not state.recovery.recovered and state.leases.writers:
+        elif not state.recovery.redone and state.leases.writers:
             await trio.sleep(QUIET)  # The leader repeats its notices until they are answered.
         elif reply.received and not (reply.passive and state.leases.writers):  # or the leader paces
             # Let entries accumulate, for longer if commit replies had already brought them all.
