@@ -72,6 +72,7 @@ class Operations(binding.Operations):
         Without `locks`, the kernel manages the locks of this mount. Without `atimes`, reads do not
         change access times. `on_target` is called, before anything changes, with the inode of which
         a request removes a name or changes an extended attribute; `--survive` logs that inode.
+        It is 0 if this process has not looked the name up.
         """
         super().__init__()
         self._fs = fs
@@ -94,6 +95,11 @@ class Operations(binding.Operations):
             fs, cache.invalidator, self._capable, self._groups_of, xattrs=self.xattrs
         )
         self._time_ns = fs.session.cluster.clock.time_ns
+
+    @property
+    def reports_targets(self) -> bool:
+        """Whether every request that removes a name first calls `on_target`."""
+        return self._on_target is not None
 
     @property
     def idmappable(self) -> bool:
@@ -283,7 +289,7 @@ class Operations(binding.Operations):
     def _note_target(self, parent: int, name: bytes) -> int:
         """Report the inode whose name is about to be removed, and return it; 0 if unknown."""
         ino = self.cache.inodes.find(items.entry_key(parent, self._fs.namespace.cookie(name)), name)
-        if ino and self._on_target:
+        if self._on_target:
             self._on_target(ino)
         return ino
 
@@ -316,8 +322,7 @@ class Operations(binding.Operations):
         old_key = items.entry_key(parent, cookie(name))
         new_key = items.entry_key(new_parent, cookie(new_name))
         moved, other = inodes.find(old_key, name), inodes.find(new_key, new_name)
-        # An exchange can be replayed only if it is logged.
-        if self._on_target and (moved or flags & RENAME_EXCHANGE):
+        if self._on_target:
             self._on_target(moved)
         replaced = None
         if other and not flags:

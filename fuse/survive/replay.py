@@ -31,7 +31,7 @@ _CREATES = {  # requests that create a name, with the offset of that name in the
 }
 _EXISTS = (errno.EEXIST, errno.ESTALE)  # how handlers report an existing name
 _GONE = (errno.ENOENT, errno.ESTALE)
-_REMOVES = {  # the same for requests that remove a name
+REMOVES = {  # the same for requests that remove a name
     Opcode.UNLINK: 0,
     Opcode.RMDIR: 0,
     Opcode.RENAME: wire.RENAME_IN.size,
@@ -60,21 +60,21 @@ async def replay_request(
     """Answer an inherited request; `ino` is the inode that it had recorded, or 0."""
     opcode = head[1]
     if outcome is RequestOutcome.DONE:
-        if opcode in _REMOVES or opcode in _XATTRS:
+        if opcode in REMOVES or opcode in _XATTRS:
             return b""
         if opcode in _CREATES:
             return await _answer_created(operations, head, body, ino)
         if opcode == Opcode.WRITE:
             return wire.WRITE_OUT.pack(len(body) - wire.WRITE_IN.size)
-    if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in _REMOVES):
+    if outcome is RequestOutcome.NOT_DONE and (opcode == Opcode.WRITE or opcode in REMOVES):
         return await handler(head, body)  # if the name is gone, another client has removed it
     if opcode == Opcode.RENAME2 and wire.RENAME2_IN.unpack_from(body)[1] & _EXCHANGE:
         raise _failure(head, "the names may have been exchanged already")
     if opcode == Opcode.WRITE and wire.WRITE_IN.unpack_from(body)[5] & os.O_APPEND:
         raise _failure(head, "the data may have been appended already")
     try:
-        if ino and opcode in _REMOVES:
-            name = bytes(body[_REMOVES[Opcode(opcode)] :]).split(b"\0")[0]
+        if ino and opcode in REMOVES:
+            name = bytes(body[REMOVES[Opcode(opcode)] :]).split(b"\0")[0]
             if (await operations.lookup(head[3], name, _caller(head))).st_ino != ino:
                 return b""
         return await handler(head, body)

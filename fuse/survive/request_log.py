@@ -28,7 +28,7 @@ from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handle_log import LoggedHandles, request_tag
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind
-from dfs.fuse.survive.replay import RequestOutcome, replay_request
+from dfs.fuse.survive.replay import REMOVES, RequestOutcome, replay_request
 
 log = logging.getLogger(__name__)
 
@@ -216,7 +216,8 @@ class LoggedRequestBuffer(RequestBuffer):
         leaked = self._opened.pop(request_tag(unique), 0)  # the kernel will never release it
         # Appends and traced changes record their progress before they can be committed.
         traced = opcode == Opcode.WRITE or unique in self._inodes
-        default = RequestOutcome.NOT_DONE if traced else RequestOutcome.UNKNOWN
+        not_begun = opcode in REMOVES and operations.reports_targets  # unless it is traced
+        default = RequestOutcome.NOT_DONE if traced or not_begun else RequestOutcome.UNKNOWN
         try:
             outcome = self._outcomes.get(unique, default)
             return await replay_request(operations, handler, head, body, ino, outcome)

@@ -252,6 +252,31 @@ async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
             assert e.value.errno == errno.ENOENT
 
 
+@pytest.mark.parametrize("opcode", REMOVALS)
+@pytest.mark.parametrize("handled", [True, False])
+async def test_a_removal_without_a_known_inode_succeeds_only_if_it_was_first(file, handled, opcode):
+    """The process dies before it calls the handler, or has never looked the name up."""
+    home = new_home()
+    body, remove = REMOVALS[opcode]
+    async with process(home, file, 1) as (requests, operations):
+        await operations._fs.mkdir(1, b"a", 0o755)
+        arrive(requests, 4, opcode)
+        if handled:
+            await remove(operations)
+    async with process(home, file, 2) as (requests, operations):
+        head = wire.RequestHeader(0, opcode, 4, 1, 0, 0, 7, 0)
+        work = requests.replay(lambda *_: remove(operations), head, memoryview(body))
+        if handled:
+            await operations._fs.mkdir(1, b"a", 0o755)  # as another client would
+            assert await work == b""
+            assert await operations._fs.find(1, b"a")
+        else:
+            await operations._fs.rename(1, b"a", 1, b"b")
+            with pytest.raises(FUSEError) as e:
+                await work
+            assert e.value.errno == errno.ENOENT
+
+
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("ours", [True, False])
 async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(file, ours, delegate):
