@@ -569,3 +569,18 @@ def test_the_mutant_is_found(mutant):
     story, violation = STORIES[mutant]
     with broken(mutant), violates(violation):
         run_seeded(story, seed=1)
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_an_idle_session_returns_the_lease_that_blocks_a_larger_one(whole):
+    async def story():
+        async with two_directories() as (_, a, _b, holder, _other):
+            inner = await mkdir(holder, b"inner", a)
+            await lease(holder, inner)
+            subtrees(holder)._ask = holder.session._holder._delegate = True
+            subtrees(holder).wish = Wish(ROOT_INO if whole else a, True)
+            subtrees(holder)._wake()
+            await trio.sleep(0.2)
+            assert inner not in subtrees(holder).own
+
+    run_seeded(story, seed=1)

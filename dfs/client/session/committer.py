@@ -285,7 +285,7 @@ class Committer:
                 await self._after_batches(self._send_transactions)
             elif holder.should_request():
                 await holder.request()
-            else:
+            elif not subtrees.due_returns():  # The checks above may have stopped a lease.
                 await self._wakeup.park()
 
     async def _after_batches(self, step: Callable[[], Awaitable[None]]) -> None:
