@@ -6,7 +6,7 @@ import pytest
 
 from dfs.testing.client import scenario_locks
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.test_lease_hazards import lease, two_directories
+from tests.sim.test_lease_hazards import lease, try_lock, two_directories
 from tests.tiers import tiered
 
 KINDS = len(scenario_locks.LIVES)
@@ -36,6 +36,21 @@ def test_the_writes_of_a_holder_may_be_lost_before_it_learns_of_the_revocation()
             await other.mknod(a, b"waits for the revocation", 0o644)
             assert not holder.session.over
             assert record.possible(other, set()) == {b"old", b"new"}
+
+    run_seeded(story, seed=1)
+
+
+def test_a_lost_lock_has_no_owner_in_the_next_session():
+    async def story():
+        async with two_directories() as (_, a, _b, fs, _other):
+            _, handle = await fs.create(a, b"file", 0o644)
+            assert await try_lock(fs, handle)
+            record = scenario_locks.LockedRecord(owners=[("", fs, fs.handles.file(handle), False)])
+            assert record.is_owned(shared=True)
+            fs.session.lose("the leader has closed it")
+            await fs.session.refresh()
+            assert fs.session.fresh
+            assert not record.is_owned(shared=True)
 
     run_seeded(story, seed=1)
 

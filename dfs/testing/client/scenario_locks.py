@@ -23,6 +23,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import FileLocks, LockClaim
+from dfs.client.data.handles import FileHandle
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.lock_client import LockClient
@@ -58,9 +59,19 @@ class LockedRecord:
     """The values that a record may contain, and the programs that believe they own it."""
 
     values: set[bytes] = field(default_factory=lambda: {b"0" * SIZE})
-    owners: list[tuple[str, FileSystem, bool]] = field(default_factory=list)
+    owners: list[tuple[str, FileSystem, FileHandle, bool]] = field(default_factory=list)
     # The values from before a lease holder's writes, by client and session generation.
     before: dict[tuple[FileSystem, int], set[bytes]] = field(default_factory=dict)
+
+    def is_owned(self, *, shared: bool) -> bool:
+        """Whether a program can still use a lock that conflicts with one of this kind.
+
+        A client that has replaced its lost session is fresh again, but the handle fails with EIO.
+        """
+        return any(
+            fs.session.fresh and not handle.locks_lost and not (shared and theirs)
+            for _, fs, handle, theirs in self.owners
+        )
 
     def possible(self, fs: FileSystem, dead: set[FileSystem]) -> set[bytes]:
         """Return the values that `fs` may read; a lost session loses its last writes.
@@ -149,10 +160,9 @@ class LockingProgram:
     ) -> None:
         """Check a locked record, change it if the lock is exclusive, and unlock it."""
         fs, random, history = self.fs, self.random, self.history
-        for _, other, theirs in record.owners:
-            if other.session.fresh and fs.session.fresh and not (shared and theirs):
-                history.violations.append(f"{self.name} got a lock that somebody else has")
-        mine = (self.name, fs, shared)
+        if fs.session.fresh and record.is_owned(shared=shared):
+            history.violations.append(f"{self.name} got a lock that somebody else has")
+        mine = (self.name, fs, fs.handles.file(handle), shared)
         record.owners.append(mine)
         try:
             await trio.sleep(random.choice((0, 0, 0.02, 0.5, 3)) * random.random())
@@ -219,7 +229,7 @@ async def _weather(world: WholeCluster, history: LockTrace, seed: int) -> None:
     while True:
         await trio.sleep(random.uniform(0.5, 20 if kind == 2 else 4))
         fault = random.random()
-        owners = [name for record in history.records.values() for name, _, _ in record.owners]
+        owners = [name for record in history.records.values() for name, *_ in record.owners]
         if kind == 0 and owners and fault < 0.8:
             network.isolate(random.choice(owners).split(".")[0])
             await trio.sleep(random.choice((1, 17, 19)))
