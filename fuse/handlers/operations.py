@@ -264,11 +264,15 @@ class Operations(binding.Operations):
         return entry
 
     @fuse_handler
-    async def readlink(self, ino: int, _ctx: Any) -> bytes:
+    async def readlink(self, ino: int, ctx: Any) -> bytes:
         """READLINK."""
-        if self._atimes is not None:
-            self._atimes.record_access(await self._fs.getattr(ino))
-        return await self._fs.readlink(ino)
+        try:
+            if self._atimes is not None:
+                self._atimes.record_access(await self._fs.getattr(ino))
+            return await self._fs.readlink(ino)
+        except FsError as e:
+            self._note_estale(e, ctx)
+            raise
 
     @fuse_handler
     async def unlink(self, parent: int, name: bytes, _ctx: Any) -> None:
@@ -432,11 +436,15 @@ class Operations(binding.Operations):
         return True
 
     @fuse_handler
-    async def getxattr(self, ino: int, name: bytes, _ctx: Any) -> bytes:
-        """GETXATTR."""
+    async def getxattr(self, ino: int, name: bytes, ctx: Any) -> bytes:
+        """GETXATTR, with which an open also reads the ACLs on its path."""
         if not self.xattrs:
             raise _ENOSYS
-        return await self._fs.getxattr(ino, name)
+        try:
+            return await self._fs.getxattr(ino, name)
+        except FsError as e:
+            self._note_estale(e, ctx)
+            raise
 
     @fuse_handler
     async def listxattr(self, ino: int, _ctx: Any) -> Sequence[bytes]:
@@ -687,11 +695,12 @@ class Operations(binding.Operations):
     # ------------------------------------------------------------------ directories
 
     @fuse_handler
-    async def opendir(self, ino: int, _ctx: Any) -> int:
+    async def opendir(self, ino: int, ctx: Any) -> int:
         """OPENDIR."""
         try:
             handle = await self._inside(self._fs.opendir(ino), ino)
         except FsError as e:
+            self._note_estale(e, ctx)
             if e.errno != errno.ENOENT or ino not in self.cache.removed:
                 raise
             return REMOVED  # such as a working directory; the kernel lists it as empty

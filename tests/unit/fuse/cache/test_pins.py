@@ -202,6 +202,28 @@ async def test_who_is_sent_back_for_a_new_size_opens_what_he_finds_though_that_i
         await ops.release(handle)
 
 
+@pytest.mark.parametrize(
+    ("step", "args"),
+    [("opendir", ()), ("readlink", ()), ("getxattr", (b"system.posix_acl_access",))],
+)
+async def test_no_step_of_an_open_leads_to_a_second_estale(step, args):
+    home = new_home()
+    async with mount(home) as ops, mount(home, seed=1) as other:
+        ops.xattrs = True
+        old = (await ops.mkdir(1, b"f", 0o755, Root)).st_ino
+        await other.rmdir(1, b"f", Root)
+        await make(other, b"f", b"first")
+        await ops._fs.session.refresh()
+        with pytest.raises(pyfuse3.FUSEError) as first:
+            await getattr(ops, step)(old, *args, Root)
+        assert first.value.errno == errno.ESTALE
+        new = await look_up(ops, b"f")
+        await other._fs.setattr(new, size=3)
+        handle = await opened(ops, new)
+        assert handle != "ESTALE"
+        await ops.release(handle)
+
+
 class Alice(Root):
     uid = gid = 4001
     pid = 8
