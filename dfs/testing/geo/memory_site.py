@@ -99,7 +99,7 @@ class MemoryVolume:
         self.view = View(NodeCache(), tree.EMPTY, 0, SALT)
         self.new_ino = count(1 << 24).__next__  # All sites use the same numbers.
         self.in_flight: Txn | None = None
-        self.transactions = 0
+        self._checkpoint = 0, tree.EMPTY
         self._objects = objects
         self.run(lambda txn: make_root(txn, 0))
 
@@ -115,7 +115,6 @@ class MemoryVolume:
             return False
         validate(tuple(txn.effects))
         self.view.apply_effects(self.view.seq + 1, txn.effects)
-        self.transactions += 1
         problems = check(self.view.scan(), SALT).problems
         require(not problems, f"unsound tree: {problems}")
         return True
@@ -140,9 +139,11 @@ class MemoryVolume:
         """Nothing purges orphans."""
 
     def checkpoint(self) -> bytes:
-        root, nodes = tree.build(self.view.scan(), SALT)
-        self._objects.update(nodes)
-        return root
+        if self._checkpoint[0] != self.view.seq:
+            root, nodes = tree.build(self.view.scan(), SALT)
+            self._objects.update(nodes)
+            self._checkpoint = self.view.seq, root
+        return self._checkpoint[1]
 
     def restore(self, root: bytes) -> None:
         """Go back to a checkpoint."""

@@ -20,7 +20,7 @@ from dfs.client.geo.merge.bindings import (
     name_aspect,
     read_attributes,
 )
-from dfs.client.geo.merge.content import StoredContent
+from dfs.client.geo.merge.content import PlainChunks, StoredContent
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import new_receipts, read_receipt
 from dfs.client.geo.merge.records import (
@@ -65,7 +65,13 @@ class LocalCapture:
     """Captures the difference between two checkpoints of the volume."""
 
     def __init__(
-        self, trees: TreeReader, old: bytes, new: bytes, bindings: BindingTable, actor: SiteActor
+        self,
+        trees: TreeReader,
+        old: bytes,
+        new: bytes,
+        bindings: BindingTable,
+        actor: SiteActor,
+        chunks: PlainChunks | None,
     ) -> None:
         self._trees = trees
         self._roots = old, new
@@ -74,6 +80,7 @@ class LocalCapture:
         self._namespace = Namespace(trees.salt)
         self._bindings = bindings
         self._actor = actor
+        self._chunks = chunks
         # The inodes that may have changed, with names that they may have besides the bound ones.
         self._suspects: defaultdict[int, list[LocalName]] = defaultdict(list)
         self._new_extents: set[int] = set()
@@ -161,7 +168,7 @@ class LocalCapture:
         changed = {
             key for key in (*seen.values, *old.aspects) if old.differs(key, seen.values.get(key))
         }
-        written = self._was_written(old, seen.inode)
+        written = await self._was_written(old, seen.inode)
         if changed or written:
             dot = self._actor.new_dot()
             version = _new_version(old, seen, dot) if written else old.version
@@ -175,12 +182,17 @@ class LocalCapture:
             await self._record(old, new, facts, merger)
         await self._bindings.replace(stored, new)
 
-    def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
-        """Compaction keeps `dataver` and the mtime. After a rollback, `dataver` can repeat."""
+    async def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
         if old.version is None:
             return inode.kind != DIR
-        rewritten = old.ino in self._new_extents and old.differs(MTIME, pack(inode.mtime))
-        return rewritten or (inode.dataver, inode.size) != (old.dataver, old.version.size)
+        if (inode.dataver, inode.size) != (old.dataver, old.version.size):
+            return True
+        if old.ino not in self._new_extents or not old.differs(MTIME, pack(inode.mtime)):
+            return False
+        # The file was compacted and touched, or else its `dataver` repeats after a rollback.
+        group = items.group(old.ino, items.EXTENT)
+        before, now = (StoredContent(self._trees.open(root), group) for root in self._roots)
+        return not await before.equals(now, inode.size, self._chunks)
 
     async def _record(
         self,

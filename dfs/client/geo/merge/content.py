@@ -1,11 +1,15 @@
 """Copying, comparing and reading the content of files, wherever its extents are stored."""
 
+import logging
 from typing import NamedTuple, Protocol
 
 from dfs.base.codec import Buffer
 from dfs.client.geo.trees import TreeDraft, TreeReader
+from dfs.errors import NotFound
 from dfs.volume import extents, items, tree
 from dfs.volume.extents import Extent
+
+log = logging.getLogger(__name__)
 
 WINDOW = items.MAX_EXTENT
 INLINE = 4 << 10  # bytes of new content that need no chunk
@@ -75,8 +79,12 @@ class StoredContent(NamedTuple):
             if ours != theirs:
                 if chunks is None:
                     return False
-                one = await _assemble(ours, at, size, chunks)
-                if one != await _assemble(theirs, at, size, chunks):
+                try:
+                    one = await _assemble(ours, at, size, chunks)
+                    if one != await _assemble(theirs, at, size, chunks):
+                        return False
+                except NotFound as e:
+                    log.warning("two versions count as different, because one is unreadable: %s", e)
                     return False
             at = min(our_next, their_next)
         return True

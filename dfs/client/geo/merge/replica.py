@@ -56,7 +56,7 @@ class SiteReplica:
         store = self._store
         if checkpoint != (last := store.root(CAPTURED)):
             bindings = BindingTable(store.edit(BINDINGS))
-            capture = LocalCapture(store, last, checkpoint, bindings, self._actor)
+            capture = LocalCapture(store, last, checkpoint, bindings, self._actor, self._chunks)
             await self._change(
                 capture.run, capture.directory, bindings, {CAPTURED: checkpoint}, now
             )

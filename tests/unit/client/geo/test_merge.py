@@ -198,6 +198,10 @@ def test_a_rollback_by_an_older_client_is_a_local_change():
     converge(a, b)
     b.volume.restore(old)
     assert converge(a, b) == "f=0"
+    for text in "12":  # Both writes lead to the same `dataver`.
+        b.volume.restore(old)
+        b.write("f", text)
+        assert converge(a, b) == f"f={text}"
 
 
 def test_a_cycle_reads_as_much_for_one_change_in_a_large_volume_as_in_a_small_one():
