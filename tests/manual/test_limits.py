@@ -29,6 +29,7 @@ CONSTANTS = {
     ("Sites and mirrors", "Conflict copies of one name from one site"): "dfs.client.geo.merge.merger:MAX_COPIES",
     ("Sites and mirrors", "Rules of a conflict policy"): "dfs.client.geo.policy:MAX_RULES",
     ("Sites and mirrors", "File size for the policy `union`"): "dfs.client.geo.policy:MAX_UNION",
+    ("Sites and mirrors", "Names and extended attributes of one file"): "dfs.client.geo.merge.capture:MAX_FACTS",
     ("Commands", "Wait for a quorum"): "dfs.cli.context:DEFAULT_TIMEOUT",
     ("Key-value store", "Key"): "dfs.client.kv:MAX_KEY",
     ("Key-value store", "Value"): "dfs.metadata.kv.versions:MAX_VALUE",

@@ -267,13 +267,30 @@ async def test_no_flush_waits_for_a_killed_worker(role):
 
 @full
 async def test_a_mirror_without_a_copy_is_not_promoted():
-    async with make_sites(Random(1), {"a": 1, "b": 1}) as (a, b):
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
         await write(a, f=b"1")
-        b.cut_off()
+        a.cut_off()
         await a.add(b, MIRROR)
-        with pytest.raises(Busy, match="no complete copy"):
-            await b.operate(linking.promote)
-        b.cut_off(cut=False)
+        await b.add(c, MIRROR)
+        await trio.sleep(5)
+        for mirror in (b, c):
+            with pytest.raises(Busy, match="no complete copy"):
+                await mirror.operate(linking.promote)
+        a.cut_off(cut=False)
+        await sent(a, MIRROR)
+        assert await c.files() == {"f": b"1"}
+
+
+async def unlink(volumes, name, peer):
+    await linking.unlink(volumes, await volumes.find(name), [peer], leave=True)
+
+
+@full
+async def test_a_mirror_that_was_removed_at_its_source_can_be_added_again():
+    async with linked(MIRROR) as (a, b):
+        await a.operate(unlink, "b")
+        await write(a, f=b"1")
+        await a.add(b, MIRROR)
         await sent(a, MIRROR)
         assert await b.files() == {"f": b"1"}
 
@@ -351,11 +368,7 @@ async def test_a_site_hides_its_trees_refuses_a_rollback_and_leaves_nothing_behi
             await b.operate(Registry.delete)
         assert "geo" not in (await b.operate(clone_volume, "clone")).params
         assert (await fsck(b.connect(), "clone", repair=True)).repaired == []
-
-        async def leave(volumes, name):
-            await linking.unlink(volumes, await volumes.find(name), ["a"], leave=True)
-
-        await b.operate(leave)
+        await b.operate(unlink, "a")
         await trio.sleep(2)
         assert await b.operate(named_trees) == ["s"]
         await b.operate(roll_back, "s")

@@ -169,7 +169,9 @@ async def _connect(
         await store_credential(end.volumes.cluster, info.volume_id, peer.site, file)
     for end, info, peer, peer_info, peer_role in ends:
         add = partial(_with_peer, peer.site, (peer_role, peer_info.volume_id.hex()), group)
-        links = await change_links(end.volumes, info, add, first_name=end.site)
+        # A source that had no links has forgotten which of its checkpoints it has offered.
+        anew = peer_role == SOURCE and not VolumeLinks.of(peer_info.volume_id, peer_info.params)
+        links = await change_links(end.volumes, info, add, first_name=end.site, resync=anew)
         await _start_worker(end)
     return links
 

@@ -62,13 +62,19 @@ class MirrorRole(VolumeRole):
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
         """See `VolumeRole.fetch`."""
         store = self._store
-        if offer.checkpoint in (EMPTY, store.root(MIRRORED)):
+        if offer.checkpoint == store.root(MIRRORED):
             return False
         self._check_lineage(offer)
         await fetcher.fetch(peer, offer.checkpoint, MARKED)
         if store.root(fetcher.name) != offer.checkpoint:
             raise Corrupt("the copied tree differs from the source's: run `dfs fsck` on the source")
         return True
+
+    def _report_checkpoint(self) -> None:
+        """Offer further mirrors only what came from the source."""
+        super()._report_checkpoint()
+        if self._report.checkpoint != self._store.root(MIRRORED):
+            self._report.checkpoint = EMPTY
 
     def _check_lineage(self, offer: GeoReport) -> None:
         if (row := self._store.rows.get(MIRRORED)) is not None:

@@ -64,8 +64,8 @@ class VolumeReplicator:
         self._access = access
         self._cluster = store.volumes.cluster
         self._offers: list[FetchedOffer] = []
-        self._included: dict[str, GeoReport] = {}  # offers that count when the cycle has ended
-        self._in_cycle = False
+        self._included: dict[str, GeoReport] = {}  # offers that count once they are applied
+        self._applying = False
         self._wake = trio.Event()
         self._why_full = ""
 
@@ -100,11 +100,11 @@ class VolumeReplicator:
 
     async def _cycle(self, role: VolumeRole) -> None:
         offers, self._offers, self._wake = self._offers, [], trio.Event()
-        began, self._in_cycle = self._cluster.clock.elapsed_ns(), True
+        began, self._applying = self._cluster.clock.elapsed_ns(), True
         await role.cycle(offers)
-        self._in_cycle = False
+        self._applying = bool(role.problems)
         self._report.own.has[self._report.site] = began
-        while self._included:
+        while self._included and not self._applying:
             self._include(self._included.popitem()[1])
         for offer in offers:
             self._include(offer.report)
@@ -112,8 +112,8 @@ class VolumeReplicator:
         note_error(self._report, self._store.info.name, self._report.site, *role.problems[:1])
 
     def _include(self, offer: GeoReport) -> None:
-        """Record that the volume has all that a peer had, once a running cycle has ended."""
-        if self._in_cycle:
+        """Record that the volume has all that a peer had, once it has been applied."""
+        if self._applying:
             self._included[offer.site] = offer
             return
         has = self._report.own.has
@@ -173,7 +173,7 @@ class VolumeReplicator:
                 await self._adopt_policy(offer)
             if not fetcher.failing:
                 note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
-            offers = its_role != MIRROR and not offer.paused
+            offers = its_role != MIRROR and offer.checkpoint and not offer.paused
             if offers and await role.fetch(offer, storage, fetcher):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
                 self._wake.set()

@@ -112,7 +112,7 @@ class RandomPrograms:
                     else:
                         names.unlink(txn, *entry[:2], now, _closed)
             case "chmod":
-                attributes.set_attr(txn, ino, now, mode=pick([0o755, 0o700]), uid=pick([None, 5]))
+                attributes.set_attr(txn, ino, now, mode=pick([0o755, 0o4700]), uid=pick([None, 5]))
             case "xattr" if content == COMMON:
                 attributes.remove_xattr(txn, ino, LABEL, now)
             case "xattr":

@@ -8,6 +8,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from dfs.base.ids import ROOT_INO
 from dfs.client.geo.merge import editor
 from dfs.client.geo.merge.bindings import BindingTable, InodeBinding
+from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
 from dfs.client.geo.merge.records import FAMILY_SIZE, ROOT_ID, FileId
@@ -166,7 +167,8 @@ class ChangeApplier:
             binding = await self._load(file_id, bindings)
             update = updates.pop(key, None) or await self._update(binding, *key)
             updates[key] = update
-            size += sum(map(_weight, update.content.extents.values()))
+            for extents in (update.content.extents, update.content.replaced or {}):
+                size += sum(map(_weight, extents.values()))
             for parent, name in update.file.locations if update.file else ():
                 other = await self._occupant(await self._load(parent, bindings), name)
                 if other is not None and other.file_id != file_id:
@@ -205,8 +207,30 @@ class ChangeApplier:
             and file.version
             and file.version != (bound and bound.version)
         ):
-            content = await self._content(file_id, file.version.size, family.btime)
+            difference = bound and await self._difference(bound.ino, file_id)
+            content = difference or await self._content(file_id, file.version.size, family.btime)
         return FileUpdate(file_id, family.kind, family.btime, file, content, final)
+
+    async def _difference(self, ino: int, file_id: FileId) -> NewContent | None:
+        """How a file's extents differ from the captured ones, if a transaction can hold that."""
+        added: dict[bytes, bytes] = {}
+        replaced: dict[bytes, bytes] = {}
+        size = data_bytes = 0
+
+        async def note(offset: bytes, old: bytes | None, new: bytes | None) -> None:
+            nonlocal size, data_bytes
+            data_bytes += items.decode_extent(new)[0] if new else 0
+            if old != new and size <= editor.MAX_EXTENT_BYTES:
+                size += _weight(max(old or b"", new or b"", key=len))
+                added.update({offset: new} if new else {})
+                replaced.update({offset: old} if old else {})
+
+        captured = self._trees.open(self._captured.view.root)
+        own = StoredContent(captured, items.group(ino, items.EXTENT))
+        await own.compare(self._state.content(file_id), note)
+        return (
+            None if size > editor.MAX_EXTENT_BYTES else NewContent(added, data_bytes, 0, replaced)
+        )
 
     async def _content(self, file_id: FileId, file_size: int, btime: int) -> NewContent:
         """Read a file's extents. If a transaction cannot hold them, write them to an orphan."""

@@ -133,6 +133,7 @@ def wanted_aspects(kind: int, file: SharedFile, inos: Mapping[FileId, int]) -> d
         for key, facts in by_key.items()
     }
     if file.version is not None:
+        wanted[MODE] = file.value(MODE) or b"", wanted[MODE][1]
         wanted.setdefault(MTIME, (pack(file.version.mtime), ()))
     if kind == DIR and (others := len({fact.value for fact in by_key[MTIME]}) - 1) > 0:
         # Programs cache listings by mtime, so it must also change at the site whose mtime won.

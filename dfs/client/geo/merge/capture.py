@@ -4,11 +4,13 @@ A change replaces exactly the version or facts in the inode's binding. Whatever 
 state holds has not reached the volume yet, so no program has seen it, and it is concurrent.
 """
 
+import os
 from collections import defaultdict
 from functools import partial
 from typing import NamedTuple
 
-from dfs.base.codec import pack
+from dfs.base.codec import pack, unpack
+from dfs.base.formatting import human_size
 from dfs.base.ids import ROOT_INO
 from dfs.client.geo.merge.bindings import (
     BindingTable,
@@ -32,6 +34,7 @@ from dfs.client.geo.merge.records import (
     ORIGINAL,
     OWNER,
     ROOT_ID,
+    SET_ID,
     ContentVersion,
     Dot,
     Fact,
@@ -46,10 +49,11 @@ from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.trees import TreeReader
 from dfs.client.posix.attributes import get_target
 from dfs.client.posix.namespace import Namespace
-from dfs.errors import Corrupt
+from dfs.errors import Corrupt, InvalidArgument
 from dfs.volume import items
-from dfs.volume.items import DIR, LNK, Inode
+from dfs.volume.items import DIR, LNK, REG, Inode
 
+MAX_FACTS, FACT_OVERHEAD = 4 << 20, 32  # bytes; the facts of a file are a single item
 MAX_RANK = (1 << 63) - 1  # of an mtime, so that later versions can still rank higher
 
 
@@ -154,7 +158,14 @@ class LocalCapture:
         if not values and ino != ROOT_INO:
             raise Corrupt(f"inode {ino} has no name: repair the volume with `dfs fsck --repair`")
         target = get_target(txn, ino) if inode.kind == LNK else b""
-        return _Observed(inode, values | read_attributes(txn, ino, inode), target)
+        values |= read_attributes(txn, ino, inode)
+        if sum(FACT_OVERHEAD + len(key) + len(value) for key, value in values.items()) > MAX_FACTS:
+            name_shown = os.fsdecode(next((name for _, name in local_names(values)), b"/"))
+            raise InvalidArgument(
+                f"{name_shown!r} (inode {ino}) has over {human_size(MAX_FACTS)} of hard links and"
+                " extended attributes, which stops replication at this site: remove some"
+            )
+        return _Observed(inode, values, target)
 
     async def _capture(self, ino: int, merger: StateMerger) -> None:
         stored = await self._bindings.of_inode(ino)
@@ -170,12 +181,13 @@ class LocalCapture:
         }
         written = await self._was_written(old, seen.inode)
         if changed or written:
+            changed |= {MODE} if _is_privileged(seen.inode) else set()
             dot = self._actor.new_dot()
             version = _new_version(old, seen, dot) if written else old.version
             facts = await self._facts(seen, version, dot)
             aspects = {key: aspect for key, aspect in old.aspects.items() if key not in changed}
             for key in changed & facts.keys():
-                aspects[key] = fingerprint(facts[key].value), ((facts[key].field, dot),)
+                aspects[key] = fingerprint(seen.values[key]), ((facts[key].field, dot),)
             if written:
                 aspects[MTIME] = facts.pop(MTIME).value, ()
             new = old._replace(dataver=seen.inode.dataver, version=version, aspects=aspects)
@@ -230,6 +242,9 @@ class LocalCapture:
             for key, value in seen.values.items()
             if key[:1] != NAME
         }
+        if version is not None and _is_privileged(seen.inode):
+            mode = *unpack(seen.values[MODE]), seen.values[OWNER], version.dot
+            facts[MODE] = facts[MODE]._replace(value=pack(mode))
         for parent, name in local_names(seen.values):
             field = name_field((await self._directory_id(parent), name))
             facts[name_aspect((parent, name))] = Fact(field, 0, b"", dot)
@@ -250,6 +265,10 @@ class LocalCapture:
             )
         file_id = await self._directory_id(ino) if inode.kind == DIR else self._actor.new_file_id()
         return InodeBinding(ino, file_id, inode.kind, inode.btime, 0, None, {})
+
+
+def _is_privileged(inode: Inode) -> bool:
+    return inode.kind == REG and bool(inode.mode & SET_ID)
 
 
 def _new_version(old: InodeBinding, seen: _Observed, dot: Dot) -> ContentVersion:

@@ -1,6 +1,7 @@
 """Copying, comparing and reading the content of files, wherever its extents are stored."""
 
 import logging
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 
 from dfs.base.codec import Buffer
@@ -13,6 +14,8 @@ log = logging.getLogger(__name__)
 
 WINDOW = items.MAX_EXTENT
 INLINE = 4 << 10  # bytes of new content that need no chunk
+
+VisitExtent = Callable[[bytes, bytes | None, bytes | None], Awaitable[None]]  # offset, old, new
 
 
 class PlainChunks(Protocol):
@@ -33,23 +36,32 @@ class StoredContent(NamedTuple):
     tree: TreeDraft
     prefix: bytes
 
-    async def replace(self, source: "StoredContent | None") -> None:
-        """Make these extents equal to those of `source`, or remove them."""
+    async def compare(self, source: "StoredContent | None", visit: VisitExtent) -> None:
+        """Visit each offset at which this file or `source` has an extent, in order."""
         own = self.tree.scan(self.prefix)
         old = await anext(own, None)
         if source is not None:
-            async for source_key, value in source.tree.scan(source.prefix):
-                key = self.prefix + source_key[-8:]
-                while old is not None and old[0] < key:
-                    await self.tree.put(old[0], None)
+            async for key, value in source.tree.scan(source.prefix):
+                offset, replaced = key[-8:], None
+                while old is not None and old[0][-8:] <= offset:
+                    if old[0][-8:] == offset:
+                        replaced = old[1]
+                    else:
+                        await visit(old[0][-8:], old[1], None)
                     old = await anext(own, None)
-                if old != (key, value):
-                    await self.tree.put(key, value)
-                if old is not None and old[0] == key:
-                    old = await anext(own, None)
+                await visit(offset, replaced, value)
         while old is not None:
-            await self.tree.put(old[0], None)
+            await visit(old[0][-8:], old[1], None)
             old = await anext(own, None)
+
+    async def replace(self, source: "StoredContent | None") -> None:
+        """Make these extents equal to those of `source`, or remove them."""
+
+        async def copy(offset: bytes, old: bytes | None, new: bytes | None) -> None:
+            if old != new:
+                await self.tree.put(self.prefix + offset, new)
+
+        await self.compare(source, copy)
 
     async def window(self, start: int) -> tuple[list[Extent], int]:
         """The extents within `WINDOW` bytes from `start`, and the offset of the next data."""

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import ROOT_INO
+from dfs.client.data.contents import find_extents, overlapping
 from dfs.client.geo.merge.bindings import (
     Aspect,
     InodeBinding,
@@ -27,6 +28,7 @@ from dfs.client.geo.merge.records import (
     MTIME,
     NAME,
     OWNER,
+    SET_ID,
     XATTR,
     ContentVersion,
     FileId,
@@ -39,12 +41,11 @@ from dfs.client.posix.limits import VolumeLimits
 from dfs.client.posix.namespace import Namespace
 from dfs.errors import FsError
 from dfs.volume import holes, items
-from dfs.volume.commitsize import EFFECT_OVERHEAD
 from dfs.volume.effects import LAST, SET
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.view import Txn
 
-MAX_EXTENT_BYTES = 2 << 20  # of the extent items that one update compares or writes
+MAX_EXTENT_BYTES = 2 << 20  # of the extent items that one update changes
 MAX_NAMES = 1000  # hard links that one update adds or removes; the next turn continues
 
 
@@ -54,6 +55,7 @@ class NewContent(NamedTuple):
     extents: Mapping[bytes, bytes]
     data_bytes: int
     orphan: int = 0
+    replaced: Mapping[bytes, bytes] | None = None  # if given, the other extents stay
 
 
 class FileUpdate(NamedTuple):
@@ -109,6 +111,10 @@ class VolumeEditor:
             return
         parents = {parent: self._inos.get(parent, 0) for parent, _ in file.locations}
         wanted = wanted_aspects(update.kind, file, parents)
+        if ino and update.kind == REG and self._would_grant_privileges(ino, wanted):
+            return
+        if ino and self._was_compacted(ino, update.content):
+            return
         if ino and update.content.orphan and self._is_removable(ino):
             self._remove(ino)
             if ino := self._inos.get(update.file_id, 0):
@@ -133,6 +139,15 @@ class VolumeEditor:
         # An overwrite in place patches the INODE without a conflict, but it does write an extent.
         self._txn.reads(items.group(ino, items.EXTENT))
         return get_inode(self._txn, ino).dataver == self._bindings[ino].dataver
+
+    def _would_grant_privileges(self, ino: int, wanted: Mapping[bytes, Aspect]) -> bool:
+        """Whether set-ID bits could meet an owner or content that they were not meant for."""
+        inode = get_inode(self._txn, ino)
+        if not (inode.mode | unpack(wanted[MODE][0])[0]) & SET_ID:
+            return False
+        actual, binding = read_attributes(self._txn, ino, inode), self._bindings[ino]
+        changed = any(binding.differs(key, actual[key]) for key in (MODE, OWNER))
+        return changed or not self._is_unwritten(ino)
 
     def _is_removable(self, ino: int) -> bool:
         if self._bindings[ino].kind == DIR:
@@ -275,7 +290,7 @@ class VolumeEditor:
         inode = get_inode(txn, ino)
         if inode.kind == REG:
             if not new.orphan:
-                self._replace_extents(ino, inode, new.extents)
+                self._replace_extents(ino, inode, new)
             self._namespace.charge(txn, version.size - inode.size, 0)
             inode.size, inode.dataver = version.size, inode.dataver + 1
             inode.flags = holes.noted(inode.flags, inode.dataver, version.size - new.data_bytes)
@@ -285,20 +300,28 @@ class VolumeEditor:
         self._bind(binding._replace(dataver=inode.dataver, version=version, aspects=aspects))
         return True
 
-    def _replace_extents(self, ino: int, inode: Inode, new: Mapping[bytes, bytes]) -> None:
+    def _was_compacted(self, ino: int, new: NewContent) -> bool:
+        """Whether the content is as captured, but a difference of extents no longer fits."""
+        if new.replaced is None or not self._is_unwritten(ino):
+            return False
         txn, group = self._txn, items.group(ino, items.EXTENT)
-        old, size, end = {}, 0, items.group_end(group)
-        for key, value in txn.view.scan(group, end) if inode.dataver else ():
-            size += EFFECT_OVERHEAD + len(key) + len(value)
-            if size > MAX_EXTENT_BYTES:
-                txn.delete_range(key, end)
-                break
-            old[key[-8:]] = value
-        for offset in sorted(old.keys() - new.keys()):
-            txn.delete(group + offset)
-        for offset, value in new.items():
-            if old.get(offset) != value:
-                txn.put(group + offset, value)
+        for offset, value in new.extents.items():
+            start = int.from_bytes(offset)
+            end = start + items.decode_extent(value)[0]
+            found = overlapping(find_extents(txn, ino, start, end), start, end)
+            if any(extent.offset.to_bytes(8) not in new.replaced for extent in found):
+                return True
+        return any(txn.view.get(group + at) != value for at, value in new.replaced.items())
+
+    def _replace_extents(self, ino: int, inode: Inode, new: NewContent) -> None:
+        txn, group = self._txn, items.group(ino, items.EXTENT)
+        if new.replaced is not None:
+            for offset in sorted(new.replaced.keys() - new.extents.keys()):
+                txn.delete(group + offset)
+        elif inode.dataver:
+            txn.delete_range(group, items.group_end(group))
+        for offset, value in new.extents.items():
+            txn.put(group + offset, value)
 
     def _update_attributes(self, ino: int, wanted: Mapping[bytes, Aspect]) -> None:
         actual = read_attributes(self._txn, ino, get_inode(self._txn, ino))

@@ -4,8 +4,10 @@
 leave entries in a deleted directory, a cycle of directories, or two files with one name.
 """
 
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
+from dfs.base.codec import pack
 from dfs.client.geo.merge import rules
 from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.reconcile import HeldVersion, Reconciler
@@ -34,7 +36,7 @@ from dfs.volume.items import DIR, REG
 
 MAX_COPIES = 10  # conflict copies of one name from one site
 MAX_ABSORBED = 8  # united files that a file remembers
-_ACCESS = (MODE, OWNER, XATTR + acl.DEFAULT)  # Directories are united only if these are equal.
+_ACCESS = (MODE, OWNER, XATTR + acl.DEFAULT)  # Files are united only if these are equal.
 
 FindFamily = Callable[[FileId], Awaitable[FileFamily]]
 Contents = Mapping[ContentVersion, StoredContent]
@@ -149,6 +151,10 @@ class StateMerger:
             chain = [*above]
             chosen = max(chain[chain.index(directory) :])
             await self._move_aside(chosen, above[chosen], ROOT_ID)
+            # Its former ancestors may have kept other users out.
+            facts = {f for f in (await self.state.file(chosen)).facts if f.field != MODE}
+            facts.add(Fact(MODE, 0, pack((0o700, None)), self._actor.new_dot()))
+            await self._put_file(chosen, SharedFile(None, frozenset(facts)), {})
 
     async def _separate(self, at: Location) -> None:
         """Leave a name to one file: a directory if there is one, and else the youngest."""
@@ -165,10 +171,12 @@ class StateMerger:
 
     async def _unite(self, kind: int, at: Location, winner: FileId, loser: FileId) -> bool:
         """Try to make one file of two that have the same name and kind."""
+        pair = [await self.state.file(file_id) for file_id in (winner, loser)]
+        same_access = all(pair[0].value(field) == pair[1].value(field) for field in _ACCESS)
         first, second = await self._held(winner), await self._held(loser)
         if first and second:
-            path, copy = await self._path(at), winner[FAMILY_SIZE:]
-            one = await self._reconciler.reconcile(kind, path, copy, first, second)
+            place = kind, await self._path(at), winner[FAMILY_SIZE:]
+            one = await self._reconciler.reconcile(*place, first, second, may_share=same_access)
             if one is None:
                 return False
             if one is second:
@@ -176,14 +184,17 @@ class StateMerger:
             elif one is not first:
                 united = SharedFile(one.version, first.facts)
                 await self._put_file(winner, united, {one.version: one.content})
-        kept, gone = await self.state.file(winner), await self.state.file(loser)
-        if kind == DIR:
-            if any(kept.value(field) != gone.value(field) for field in _ACCESS):
-                return False
+        elif same_access:
+            moves: defaultdict[FileId, dict[Location, Location]] = defaultdict(dict)
             for location, child in await self.state.entries(loser):
-                await self._rename(child, location, (winner, location[1]))
-        await self._rename(loser, at, None)
-        if kind in (DIR, REG) and len(gone.locations) == 1:
+                moves[child][location] = winner, location[1]
+            for child, names in moves.items():
+                await self._rename(child, names)
+        else:
+            return False
+        kept, gone = await self.state.file(winner), await self.state.file(loser)
+        await self._rename(loser, {at: None})
+        if same_access and kind in (DIR, REG) and len(gone.locations) == 1:
             await self._put_file(winner, self._absorbing(kept, loser, gone), {})
         return True
 
@@ -209,7 +220,7 @@ class StateMerger:
         for _, location, file_id, held in sorted(copies)[:-MAX_COPIES]:
             kind = (await self.state.family(file_id)).kind
             await self._reconciler.discard(kind, await self._path(location), held)
-            await self._rename(file_id, location, None)
+            await self._rename(file_id, {location: None})
 
     # ------------------------------------------------------------------ steps
 
@@ -238,15 +249,14 @@ class StateMerger:
         while True:
             new = directory, conflict_name(old[1], site, file_id, attempt)
             if await self.state.files_at(new) in ([], [file_id]):
-                return await self._rename(file_id, old, new)
+                return await self._rename(file_id, {old: new})
             attempt += 1
 
-    async def _rename(self, file_id: FileId, old: Location, new: Location | None) -> None:
-        """Replace or remove one name. A file ends with its last name."""
-        file = await self.state.file(file_id)
-        facts = {fact for fact in file.facts if fact.field != name_field(old)}
-        if new is not None:
-            facts.add(rules.new_name(new, self._actor))
+    async def _rename(self, file_id: FileId, names: Mapping[Location, Location | None]) -> None:
+        """Replace or remove names. A file ends with its last name."""
+        file, old = await self.state.file(file_id), {*map(name_field, names)}
+        facts = {fact for fact in file.facts if fact.field not in old}
+        facts |= {rules.new_name(new, self._actor) for new in names.values() if new is not None}
         renamed = file._replace(facts=frozenset(facts))
         await self._put_file(file_id, renamed if renamed.locations else None, {})
 

@@ -41,15 +41,25 @@ class Reconciler:
         self._discarded = discarded
 
     async def reconcile(
-        self, kind: int, path: list[bytes], copy: bytes, first: HeldVersion, second: HeldVersion
+        self,
+        kind: int,
+        path: list[bytes],
+        copy: bytes,
+        first: HeldVersion,
+        second: HeldVersion,
+        *,
+        may_share: bool = True,
     ) -> HeldVersion | None:
-        """One of the two versions, a new one for the member `copy`, or None to keep both."""
+        """One of the two versions, a new one for the member `copy`, or None to keep both.
+
+        Without `may_share`, different users have access to them, so they do not become one file.
+        """
         older, newer = sorted((first, second), key=lambda held: held.version)
         action = self._policy.action_for(b"/" + b"/".join(path))
         try:
-            if await self._are_equal(kind, older, newer):
+            if may_share and await self._are_equal(kind, older, newer):
                 return newer
-            if action == UNION and kind == REG:
+            if may_share and action == UNION and kind == REG:
                 return await self._unite(copy, older, newer)
         except NotFound as e:
             log.warning("both versions of %r are kept, because one cannot be read: %s", path, e)
@@ -81,8 +91,8 @@ class Reconciler:
         if any(b"\0" in text for text in texts):
             return None
         united = unite_lines(*texts)
-        if united in texts:
-            return pair[texts.index(united)]
+        if united == texts[1]:  # The older one is never kept, because another site may drop it.
+            return newer
         mtime, dot = max(held.version.mtime for held in pair), self._actor.new_dot()
         version = ContentVersion(newer.version.rank + 1, dot, copy, len(united), mtime)
         content = await store_content(newer.content.tree.reader, united, chunks)

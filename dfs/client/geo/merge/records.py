@@ -17,7 +17,8 @@ A *dot* is (actor, counter) and identifies one change. Content is a `ContentVers
 else about a file is a set of `Fact` values, whose field is one of these:
 
     NAME + parent ID + name    no value
-    MODE                       (permission bits, access ACL or None)
+    MODE                       (permission bits, access ACL or None); with set-ID bits on a regular
+                               file also the OWNER value and the dot of the content they are for
     OWNER                      (uid, gid)
     MTIME [+ dot]              ns; for a file, it overrides the mtime of the version with that dot
     XATTR + name               the attribute's bytes
@@ -27,7 +28,7 @@ else about a file is a set of `Fact` values, whose field is one of these:
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from dfs.base.codec import pack
+from dfs.base.codec import pack, unpack
 from dfs.volume import items
 
 MAGIC = b"dfs-site"
@@ -40,6 +41,7 @@ ACTOR_SIZE, FAMILY_SIZE, ID_SIZE = 8, 13, 20
 ORIGINAL = bytes(ID_SIZE - FAMILY_SIZE)
 ROOT_ID = bytes(ID_SIZE)
 NAME, MODE, OWNER, MTIME, XATTR, ABSORBED = b"n", b"m", b"o", b"t", b"x", b"a"
+SET_ID = 0o6000
 
 FileId = bytes
 Dot = tuple[bytes, int]
@@ -81,7 +83,13 @@ class SharedFile(NamedTuple):
     def value(self, field: bytes) -> bytes | None:
         """The value that applies to a field, or None."""
         found = [fact for fact in self.facts if fact.field == field]
-        return max(found).value if found else None
+        value = max(found).value if found else None
+        if field == MODE and value is not None and self.version is not None:
+            mode, access_list, *meant_for = unpack(value)
+            if meant_for and meant_for != [self.value(OWNER), self.version.dot]:
+                mode &= ~SET_ID  # as a write or chown does on one machine
+            return pack((mode, access_list))
+        return value
 
 
 class FileFamily(NamedTuple):

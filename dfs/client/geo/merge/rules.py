@@ -135,9 +135,9 @@ def _resolve_directory(facts: set[Fact], former: frozenset[Fact], actor: SiteAct
     """A directory exists while it has a name. Of several names, the smallest wins."""
     if not (locations := locations_in(facts)):
         return set()
-    winner = name_field(locations[0])
-    kept = {fact for fact in facts if fact.field[:1] != NAME or fact.field == winner}
-    return with_attributes(kept, former, actor)
+    if len(locations) > 1:  # Another site may be dropping the winner's dot in favour of a third.
+        facts = {f for f in facts if f.field[:1] != NAME} | {new_name(locations[0], actor)}
+    return with_attributes(facts, former, actor)
 
 
 def with_attributes(facts: set[Fact], former: Iterable[Fact], actor: SiteActor) -> set[Fact]:

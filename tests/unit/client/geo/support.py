@@ -78,15 +78,18 @@ class Site:
                     self.run(NAMES.rmdir, *self.at(path), self.now())
                 case "chmod":
                     self.run(attributes.set_attr, self.ino(path), self.now(), mode=int(*more, 8))
+                case "chown":
+                    self.run(attributes.set_attr, self.ino(path), self.now(), uid=int(*more))
                 case _:
                     raise ValueError(command)
 
-    def cycle(self, *roots):
+    def cycle(self, *roots, before_applying=""):
         replica, problems = self.replica, []
         finish(replica.capture(self.volume.checkpoint(), self.now()))
         for root in filter(None, roots):
             self.store.roots[".incoming"] = root
             finish(replica.merge(".incoming", self.now()))
+        self.do(before_applying)
         if finish(replica.has_work()):
             problems = finish(replica.apply(self.volume, b"%d" % self.now()))
             finish(replica.capture(self.volume.checkpoint(), self.now()))

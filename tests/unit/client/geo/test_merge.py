@@ -5,11 +5,12 @@ from pathlib import Path
 import pytest
 
 from dfs.client.data.contents import FileContents
-from dfs.client.geo.merge import editor
+from dfs.client.geo.merge import capture, editor
 from dfs.client.geo.merge.replica import BINDINGS, CAPTURED, SHARED
 from dfs.client.posix import attributes
+from dfs.errors import InvalidArgument
 from dfs.testing.geo.memory_site import SALT, finish
-from dfs.volume import commitsize, holes, items, tree
+from dfs.volume import commitsize, extents, holes, items, tree
 from tests.unit.client.geo.support import NAMES, converge, make_sites
 
 RULES = [
@@ -26,6 +27,7 @@ RULES = [
     ("write f 0; ln f g", "write f 1", "write g 2", "f=2 f~a=1 g=2"),
     ("", "write f 1", "write f 2", "f=2 f~a=1"),
     ("", "write f 1", "write f 1", "f=1"),
+    ("", "write f 1; chmod f 600", "write f 1", "f=1 f~a=1"),
     ("", "mkdir f", "write f 2", "f/ f~b=2"),
     ("", "mkdir d; mkdir d/e; write d/e/f 1", "mkdir d; mkdir d/e; write d/e/g 2", "d/ d/e/ d/e/f=1 d/e/g=2"),
     ("", "mkdir d; chmod d 700; write d/f 1", "mkdir d", "d/ d~a/ d~a/f=1"),
@@ -143,6 +145,60 @@ def test_devices_and_holes_arrive():
     a.run(FileContents(NAMES, clear_privileges=False).truncate, a.ino("f"), 1000, a.now())
     converge(a, b)
     assert holes.known(b.inode("f").flags, b.inode("f").dataver) == 999
+
+
+def test_a_small_change_of_a_file_with_many_extents_is_made_in_place(monkeypatch):
+    monkeypatch.setattr(editor, "MAX_EXTENT_BYTES", 500)
+    a, b = make_sites()
+    a.write("f", "x" * 40, piece=1)
+    converge(a, b)
+    ino, contents = b.ino("f"), FileContents(NAMES, clear_privileges=False)
+    a.run(contents.write, a.ino("f"), a.inode("f"), [extents.inline(39, b"yz")], a.now(), scan=True)
+    assert (converge(a, b), b.ino("f")) == ("f=" + "x" * 39 + "yz", ino)
+
+
+@pytest.mark.parametrize("captured", [False, True])
+@pytest.mark.parametrize(
+    ("at_b", "mode"), [("", 0o4755), ("write f 2", 0o755), ("chown f 5", 0o755)]
+)
+def test_set_id_bits_never_meet_another_owner_or_content(at_b, mode, captured):
+    a, b = make_sites("write f 0")
+    a.do("chmod f 4755")
+    a.cycle()
+    b.do(at_b if captured else "")
+    b.cycle(a.root, before_applying="" if captured else at_b)
+    converge(a, b)
+    assert a.inode("f").mode == mode
+
+
+def test_a_directory_that_a_cycle_brings_to_the_root_is_private():
+    a, b = make_sites("mkdir p; chmod p 700; mkdir p/d; mkdir p/e")
+    a.do("mv p/d p/e/d")
+    b.do("mv p/e p/d/e")
+    converge(a, b)
+    assert a.inode(min(a.files())).mode == 0o700
+
+
+def test_sites_that_drop_different_names_of_a_directory_keep_it():
+    a, b = make_sites("mkdir d")
+    for site, name in ((a, "x"), (b, "y")):
+        site.do(f"mv d {name}")
+        site.cycle()
+    stale = b.root
+    b.cycle(a.root)
+    a.do("mv x z")
+    a.cycle(stale)
+    assert converge(a, b) == "x/"
+
+
+def test_a_file_over_the_limit_of_attributes_is_named(monkeypatch):
+    monkeypatch.setattr(capture, "MAX_FACTS", 1000)
+    a, b = make_sites("write f 0")
+    a.run(attributes.set_xattr, a.ino("f"), b"user.big", bytes(1000), a.now())
+    with pytest.raises(InvalidArgument, match=r"'f' \(inode \d+\) has over 1000 B"):
+        a.cycle()
+    a.run(attributes.remove_xattr, a.ino("f"), b"user.big", a.now())
+    assert converge(a, b) == "f=0"
 
 
 def test_a_quota_refuses_no_merge():

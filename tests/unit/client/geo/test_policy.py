@@ -113,3 +113,11 @@ def test_only_the_last_conflict_copies_stay_and_the_others_are_saved(command):
     copies = [int(text) for path, text in a.files().items() if path != "f"]
     assert sorted(copies) == [*range(3, MAX_COPIES + 3)]
     assert sorted(a.discarded().values()) == ["0", "1", "2"]
+
+
+def test_sites_with_different_policies_do_not_drop_each_others_version():
+    a, b = make_sites("write f 0", "*=union")
+    b.replica._policy = ConflictPolicy(2, parse_rules(["*=newest"]))
+    a.write("f", "1\n2\n")
+    b.write("f", "1\n")
+    assert converge(a, b) == "f=1\n2\n"
