@@ -115,6 +115,7 @@ class SimulatedSite:
                 pause = 0.1
                 try:
                     await run_worker(self.world.connect(name), host, access)
+                    self.world.machines[0].services[METADATA].geo._reports = {}  # as the host does
                 except* DfsError:  # The node starts a failed process again.
                     pause = 2
                 await trio.sleep(pause)
