@@ -340,7 +340,7 @@ def check_items(changed: Any, after: bytes) -> None:
     for key, _ in changed:
         if type(key) is not bytes or key <= after:
             raise Corrupt(f"the item {key!r} is out of order")
-        if items.split_key(key)[0] == items.REGISTRY_INO:
+        if items.split_key(key)[0] == items.REGISTRY_INO and not key.startswith(items.SITE_KEYS):
             raise Corrupt(f"the item {key!r} is not a valid file system item")
         after = key
     validation.validate(tuple([effect(key, value) for key, value in changed]))
