@@ -28,6 +28,11 @@ def dfs_name(given: str) -> str:
     return f"csi-{digest(given.encode()).hex()[:40]}"
 
 
+def linked_name(claim: str) -> str:
+    """The name in all clusters of the volume of NAMESPACE/NAME.  A namespace has no dots."""
+    return dfs_name(claim.replace("/", "."))
+
+
 def deleted_name(volume_id: bytes) -> str:
     """The name of a volume that was deleted and is kept for its snapshots."""
     return f"{DELETED_PREFIX}{volume_id.hex()}"

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.admin.sharedfile import replace_file
+from dfs.client.links import check_mode
 from dfs.client.opening import find_volume
 from dfs.csi import binds
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
@@ -19,8 +20,8 @@ from dfs.csi.identity import NAME
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
-from dfs.csi.requests import VolumeAccess, require_fields
-from dfs.csi.volumes import SHARED, is_shared
+from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
+from dfs.csi.volumes import SHARED, is_shared, is_site
 from dfs.errors import ConfigError, DeadlineExceeded, Unreachable, VolumeNotFound
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
 
@@ -113,6 +114,9 @@ class NodeService:
                 raise VolumeNotFound(
                     f"volume {wanted.name} was deleted, and a different volume now has its name"
                 )
+            if is_site(info):
+                check_site_access([request.volume_capability])
+            check_mode(info.name, info.volume_id, info.params, "rw" if access.writes else "ro")
             # A user's credential cannot read the registry, so the volume context says it too.
             shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
             mount = MountRequest(

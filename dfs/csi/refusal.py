@@ -46,8 +46,12 @@ _CODES: tuple[tuple[type[DfsError], str], ...] = (
     (Unreachable, "UNAVAILABLE"),
     (Busy, "UNAVAILABLE"),
 )
-
-
+_ERRNO_CODES = {
+    errno.ENOSPC: "RESOURCE_EXHAUSTED",
+    errno.EDQUOT: "RESOURCE_EXHAUSTED",
+    errno.EROFS: "FAILED_PRECONDITION",  # a mirror
+    errno.EIO: "UNAVAILABLE",
+}
 _DEAD = (errno.ENOTCONN, errno.ECONNABORTED, errno.EIO)  # a mount that is about to be replaced
 
 
@@ -67,6 +71,4 @@ def as_refusal(error: BaseException) -> Refused | None:
     for kind, code in _CODES:
         if isinstance(error, kind):
             return Refused(code, str(error))
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return Refused("RESOURCE_EXHAUSTED", str(error))
-    return Refused("UNAVAILABLE" if error.errno == errno.EIO else "INTERNAL", str(error))
+    return Refused(_ERRNO_CODES.get(error.errno, "INTERNAL"), str(error))

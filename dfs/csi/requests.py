@@ -4,11 +4,13 @@ import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from dfs.admin.fstab import program_arguments
 from dfs.base.idmap import LAST
 from dfs.base.sizes import parse_number
+from dfs.client.geo.linking import FIRST_NAME
+from dfs.client.geo.naming import check_site_name
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
@@ -98,6 +100,17 @@ def needs_sharing(capabilities: Sequence[Any]) -> bool:
     return many and any(access.exclusive for access in accesses)
 
 
+def check_site_access(capabilities: Sequence[Any]) -> None:
+    """Raise `Refused` for access that promises a single writer, which a site cannot provide."""
+    for capability in capabilities:
+        exclusive = "--exclusive" in program_arguments(VolumeAccess.of(capability).options)
+        if exclusive or not _mode(capability).startswith("MULTI_NODE"):
+            raise invalid(
+                "other clusters write to a site, so it allows only ReadWriteMany and ReadOnlyMany,"
+                " without the mount option exclusive: give a database a mirror instead"
+            )
+
+
 def _mode(capability: Any) -> str:
     return label("VolumeCapability.AccessMode.Mode", capability.access_mode.mode)
 
@@ -161,16 +174,46 @@ _FOREIGN = "csi.storage.k8s.io/"  # prefix of informational parameters that Kube
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")
 
 
+class RequestedLinks(NamedTuple):
+    """The class parameters that link a volume to other clusters.  Each is a site name, or ""."""
+
+    site: str = ""  # this cluster
+    join: str = ""  # the cluster that already is a site of the volume
+    mirror: str = ""  # the cluster that gets a mirror
+
+    @classmethod
+    def of(cls, given: Mapping[str, str]) -> "RequestedLinks":
+        """Parse the parameters of a class."""
+        names = {name: given[name] for name in cls._fields if name in given}
+        for name, text in names.items():
+            try:
+                check_site_name(text)
+            except InvalidArgument as e:
+                raise invalid(f"parameter {name}: {e}") from None
+            if text in ("true", "false"):
+                raise invalid(f"parameter {name} is the name of a cluster, not true or false")
+        links = cls(**names)
+        if links.join and not links.site:
+            raise invalid("parameter join needs the parameter site, which names this cluster")
+        if links.join and (fixed := [name for name in _FIXED if name in given]):
+            raise invalid(f"a joining site gets {fixed[0]} from {links.join}: omit that parameter")
+        ends = [*({"site": FIRST_NAME} | names).values()]
+        if twice := [name for name in ends if ends.count(name) > 1]:
+            raise invalid(f"two clusters are called {twice[0]}: site, join and mirror must differ")
+        return links
+
+
 def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, Any]:
     """Translate class parameters into volume parameters; `mutable` allows only mutable ones."""
     known = _MUTABLE if mutable else {**_FIXED, **_MUTABLE}
+    names = [*known, *(() if mutable else RequestedLinks._fields)]
     found = {}
     for name, text in given.items():
         if name in known:
             read, own = known[name]
             found[own] = read(name, text)
-        elif mutable or not name.startswith(_FOREIGN):
-            raise invalid(f"unknown parameter {name!r}; the parameters are {', '.join(known)}")
+        elif name not in names and (mutable or not name.startswith(_FOREIGN)):
+            raise invalid(f"unknown parameter {name!r}; the parameters are {', '.join(names)}")
     return found
 
 

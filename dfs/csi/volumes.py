@@ -7,7 +7,7 @@ itself.  Any instance of the driver can therefore answer a repeated call.
 import contextlib
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from dfs.client.capacity import watching
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import validate_copies
 from dfs.client.encryption import check_servers, new_key
+from dfs.client.links import VolumeLinks
 from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
@@ -25,13 +26,16 @@ from dfs.client.states import State, until
 from dfs.client.usage import change_limits
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
+from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
-from dfs.csi.names import RECORD, SnapshotId, VolumeId, deleted_name, dfs_name
+from dfs.csi.names import RECORD, SnapshotId, VolumeId, deleted_name, dfs_name, linked_name
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
     ENCRYPT,
+    RequestedLinks,
     RequestedSize,
     VolumeAccess,
+    check_site_access,
     claim,
     needs_sharing,
     page,
@@ -45,6 +49,8 @@ from dfs.volume.retention import PARAMETER as HISTORY
 log = logging.getLogger(__name__)
 
 SHARED = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
+LINKS = "links"  # a key of `RECORD`: the `RequestedLinks`
+LINKED = "linked"  # a key of `RECORD`, set once those links have been made
 CAPACITY_TIMEOUT = 5.0  # seconds for the servers to report their free space
 
 
@@ -59,6 +65,7 @@ class CsiVolumeSpec:
     source: str  # "volume ID", "snapshot ID", or "" for an empty volume
     claim: str
     shared: bool = False  # see `needs_sharing`
+    links: RequestedLinks = field(default_factory=RequestedLinks)
 
     @classmethod
     def of(cls, request: Any) -> "CsiVolumeSpec":
@@ -69,8 +76,18 @@ class CsiVolumeSpec:
         if request.HasField("volume_content_source"):
             content = request.volume_content_source
             source = f"{content.WhichOneof('type')} {_source_of(content)}"
+        links, claimed = RequestedLinks.of(request.parameters), claim(request.parameters)
+        if links.site:
+            check_site_access(request.volume_capabilities)
+        if links.join and source:
+            raise invalid(f"a joining site gets its files from {links.join}: omit the data source")
+        if any(links) and "/" not in claimed:
+            raise invalid(
+                "a volume in several clusters is named after its claim: start the provisioner with"
+                " --extra-create-metadata"
+            )
         return cls(
-            dfs_name(request.name),
+            linked_name(claimed) if any(links) else dfs_name(request.name),
             request.name,
             RequestedSize.of(request),
             {
@@ -78,8 +95,9 @@ class CsiVolumeSpec:
                 **parameters(request.mutable_parameters, mutable=True),
             },
             source,
-            claim(request.parameters),
+            claimed,
             shared,
+            links,
         )
 
     def check(self, there: VolumeInfo) -> None:
@@ -88,6 +106,10 @@ class CsiVolumeSpec:
         why = ""
         if record.get("name") != self.given:
             why = "it was not created for this request"
+            if any(self.links):
+                why += ": bind the claim to it with a static PersistentVolume, or delete it"
+        elif RequestedLinks(**record.get(LINKS, {})) != self.links:
+            why = "it was made with other sites or mirrors"
         elif record.get("source") != self.source:
             why = f"it was made from {record.get('source') or 'nothing'}"
         elif not self.room.fits(size := params.get("quota_bytes", 0)):
@@ -99,7 +121,7 @@ class CsiVolumeSpec:
         elif any(
             params.get(name, default) != self.params.get(name, default)
             for name, default in (("copies", 0), ("compress", True))
-            if name in self.params or not self.source
+            if name in self.params or not (self.source or self.links.join)
         ):
             why = "it has other parameters"
         if why:
@@ -110,6 +132,8 @@ class CsiVolumeSpec:
         record: dict[str, Any] = {"name": self.given, "source": self.source, "claim": self.claim}
         if self.shared:
             record[SHARED] = True
+        if any(self.links):
+            record[LINKS] = self.links._asdict()
         size = {"quota_bytes": self.room.size} if self.room.size else {}
         return {**self.params, **size, RECORD: record}
 
@@ -141,8 +165,16 @@ def volume_message(info: VolumeInfo) -> dict[str, Any]:
 def is_shared(info: VolumeInfo) -> bool:
     """Whether the driver created this very volume for one node and for many."""
     record = info.params.get(RECORD, {})
-    # Clones that 0.2 makes inherit the record of their source.
-    return bool(record.get(SHARED)) and dfs_name(record["name"]) == info.name
+    if not record.get(SHARED):
+        return False
+    name = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
+    return name == info.name  # Clones that 0.2 makes inherit the record of their source.
+
+
+def is_site(info: VolumeInfo) -> bool:
+    """Whether other clusters may write to the volume."""
+    links = VolumeLinks.of(info.volume_id, info.params)
+    return links is not None and bool(links.group)
 
 
 def is_deleted(info: VolumeInfo) -> bool:
@@ -197,17 +229,51 @@ class VolumeController:
                 wanted.params["copies"] = copies
             if wanted.params.pop(ENCRYPT, False):
                 wanted.params[SEALED_KEY] = await _new_key(volumes.cluster, request.secrets)
-            there = {info.name: info for info in await volumes.list()}.get(wanted.name)
-            if there is not None and there.state == CREATED:
-                wanted.check(there)
-            elif wanted.source:
-                there = await self._clone(volumes, wanted)
+            there = await lookup(volumes, wanted.name)
+            if any(wanted.links):
+                there = await self._create_linked(volumes, wanted, there, request.secrets)
             else:
-                there = await volumes.create(wanted.name, wanted.registered())
-            if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
-                limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
-                await change_limits(volumes, there.name, *limits)
+                there = await self._create(volumes, wanted, there)
             return {"volume": volume_message(there)}
+
+    async def _create(
+        self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
+    ) -> VolumeInfo:
+        if there is not None and there.state == CREATED:
+            wanted.check(there)
+        elif wanted.source:
+            there = await self._clone(volumes, wanted)
+        else:
+            there = await volumes.create(wanted.name, wanted.registered())
+        if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
+            limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
+            await change_limits(volumes, there.name, *limits)
+        return there
+
+    async def _create_linked(
+        self,
+        volumes: Registry,
+        wanted: CsiVolumeSpec,
+        there: VolumeInfo | None,
+        secrets: Mapping[str, str],
+    ) -> VolumeInfo:
+        """Create a volume and its links.  Once that is done, a repeated call needs no peer."""
+        # A join creates the volume without a record, so an interrupted one leaves none.
+        if there is not None and (RECORD in there.params or not wanted.links.join):
+            wanted.check(there)
+            if there.params[RECORD].get(LINKED):
+                return there
+        async with open_linker(volumes, wanted.name, wanted.links, secrets) as linker:
+            await linker.check(there)
+            if wanted.links.join:
+                await linker.join()
+                size, files = wanted.room.size or None, wanted.params.get("quota_inodes")
+                await change_limits(volumes, wanted.name, size, files)
+                there = await volumes.note(wanted.name, wanted.registered())
+            else:
+                there = await self._create(volumes, wanted, there)
+            await linker.link(there)
+        return await volumes.note(wanted.name, {RECORD: {**there.params[RECORD], LINKED: True}})
 
     async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
         kind, _, text = wanted.source.partition(" ")
@@ -232,16 +298,17 @@ class VolumeController:
         return await clone_volume(volumes, source.name, wanted.name, state, params=params)
 
     async def delete_volume(self, request: Any) -> dict[str, Any]:
-        """Delete a volume.  An unknown or already deleted volume is not an error."""
+        """Delete a volume in this cluster only.  An unknown or deleted volume is not an error."""
         require_fields(request, "volume_id")
         try:
             wanted = VolumeId.parse(request.volume_id)
         except VolumeNotFound:
             return {}
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
-            there = {info.name: info for info in await volumes.list()}.get(wanted.name)
+            there = await lookup(volumes, wanted.name)
             if there is None or wanted.id not in ("", there.volume_id.hex()):
                 return {}
+            await unlink(volumes, there, _session_name(volumes))
             if there.state == CREATED and await lasting_snapshots(volumes, there):
                 await self._keep_for_snapshots(volumes, there)
             else:
@@ -285,8 +352,10 @@ class VolumeController:
         """Confirm that a volume supports the given capabilities and parameters."""
         require_fields(request, "volume_id", "volume_capabilities")
         async with registry(self._file, request.secrets) as volumes:
-            await find(volumes, request.volume_id)
+            info = await find(volumes, request.volume_id)
         try:
+            if RequestedLinks.of(request.parameters).site or is_site(info):
+                check_site_access(request.volume_capabilities)
             for capability in request.volume_capabilities:
                 VolumeAccess.of(capability)
             parameters(request.parameters)

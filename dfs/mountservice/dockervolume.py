@@ -123,7 +123,7 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
 async def delete(file: Path, wanted: DockerVolumeSpec, receipt: str) -> None:
     """Delete the volume if it is still the one for which `create` returned the receipt.
 
-    Raises `InUse` if any machine uses it, or if it has snapshots.
+    Raises `InUse` if any machine uses it, or if it has snapshots, mirrors or sites.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import registry

@@ -135,6 +135,8 @@ def test_only_who_asks_kubernetes_may_and_of_two_controllers_one_works():
     for container in controller["template"]["spec"]["containers"]:
         asks = "--leader-election" in container["args"]
         assert asks == any(m["name"] == "token" for m in container["volumeMounts"])
+    (optional,) = found.pop(("Role", "csi-peers"))["rules"]  # of example/several-clusters.yaml
+    assert (optional["resourceNames"], optional["verbs"]) == (["dfs-peers"], ["get"])
     for (kind, _), role in found.items():
         for rule in role["rules"] if kind in ("Role", "ClusterRole") else ():
             assert not {"*", "secrets"} & {*rule["resources"], *rule["verbs"]}
