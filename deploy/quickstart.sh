@@ -2,7 +2,8 @@
 # Starts a three-node cluster on this machine, mounts a volume, and copies real files in and out.
 #
 #   deploy/quickstart.sh [up]    install missing dependencies, start, copy and compare; safe to repeat
-#   deploy/quickstart.sh down    unmount, stop the cluster and remove its data; keeps the logs after a failure
+#   deploy/quickstart.sh sites   start three active-active sites instead, and show a conflict; safe to repeat
+#   deploy/quickstart.sh down    unmount, stop the clusters and remove their data; keeps the logs after a failure
 #
 # DFS_DEMO_DIR     directory for all data and logs (default: .demo in the checkout)
 # DFS_DEMO_SMALL   set to 1 to copy only a few MB
@@ -15,13 +16,15 @@ DEMO=$(realpath -m "${DFS_DEMO_DIR:-$ROOT/.demo}")
 DFS="$VENV/bin/dfs"
 MNT="$DEMO/mnt"
 VOLUME=demo
+SITES=(seoul virginia ship)
+SITES_DIR="$DEMO/sites"
 SMALL=${DFS_DEMO_SMALL:-}
 export DFS_CLUSTER="$DEMO/cluster.json"
 
-# Prints the first of 6 consecutive free loopback ports.
+# Prints the first of 6 consecutive free loopback ports, which is $1 if possible.
 free_base_port() {
-    "$VENV/bin/python" - <<'PY'
-import random, socket
+    "$VENV/bin/python" - "$@" <<'PY'
+import random, socket, sys
 
 def free(port):
     with socket.socket() as s:
@@ -33,21 +36,22 @@ def free(port):
         return True
 
 # Stay below 32768: the kernel uses higher ports for outgoing connections.
-for base in [7400, *random.sample(range(10000, 32000, 10), 200)]:
+for base in [*map(int, sys.argv[1:]), *random.sample(range(10000, 32000, 10), 200)]:
     if all(free(base + i) for i in range(6)):
         print(base)
         break
 PY
 }
 
+# start_cluster NODES [PREFERRED_PORT]
 start_cluster() {
     if [ ! -e "$DFS_CLUSTER" ]; then
         mkdir -p "$DEMO"
         local port
-        port=$(free_base_port)
+        port=$(free_base_port "${@:2}")
         [ -n "$port" ] || die "cannot find 6 consecutive free ports"
         echo "$port" >"$DEMO/port"
-        "$DFS" cluster init --dir "$DEMO" --nodes 3 --base-port "$port" | sed -n 1p
+        "$DFS" cluster init --dir "$DEMO" --nodes "$1" --base-port "$port" | sed -n 1p
     fi
     "$DFS" cluster up --dir "$DEMO"
 }
@@ -115,7 +119,7 @@ up() {
         [ "$(df --output=avail -k "$DEMO" | tail -n 1)" -gt $((6 << 20)) ] ||
             die "$DEMO needs 6 GiB of free space; set DFS_DEMO_SMALL=1 to copy only a few MB"
     fi
-    start_cluster
+    start_cluster 3 7400
     mount_volume
     copy_library
     put_and_get
@@ -134,13 +138,100 @@ To stop the cluster and remove its data: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %
 TEXT
 }
 
-# Succeeds if the logs should be kept: `up` did not finish, or a program failed.
+# at SITE COMMAND...: runs a command or function on that site's cluster instead of the three-node one.
+at() {
+    local DEMO="$SITES_DIR/$1"
+    local MNT="$DEMO/mnt"
+    local -x DFS_CLUSTER="$DEMO/cluster.json"
+    "${@:2}"
+}
+
+# Every command here can be repeated, also after a run that was interrupted.
+start_sites() {
+    local site
+    for site in "${SITES[@]}"; do
+        say "starting the site $site, a cluster of one node"
+        rm -f "$SITES_DIR/$site/copied"
+        at "$site" start_cluster 1 >/dev/null
+        if [ "$site" != seoul ] && [ ! -d "$SITES_DIR/$site/mnt" ]; then
+            at seoul "$DFS" site add "$VOLUME" "$site" --to "$SITES_DIR/$site" --as seoul
+        fi
+        at "$site" mount_volume >/dev/null
+    done
+    at ship "$DFS" site resume "$VOLUME" >/dev/null
+}
+
+# Lists a directory at every site.
+show_sites() {
+    local site
+    for site in "${SITES[@]}"; do
+        (cd "$SITES_DIR/$site/mnt/$1" && printf '   %-9s' "$site:" && echo "" *)
+    done
+}
+
+# Waits until the other sites have what this one has written.
+wait_for() {
+    at "$1" "$DFS" site wait "$VOLUME" --timeout 2m >/dev/null
+}
+
+sites() {
+    local site run copies number=1
+    setup ""
+    require_fuse
+    start_sites
+    while [ -e "$SITES_DIR/seoul/mnt/run$number" ]; do number=$((number + 1)); done
+    run=run$number
+
+    say "seoul writes $run/plan.txt, and all sites get it"
+    mkdir "$SITES_DIR/seoul/mnt/$run"
+    echo "no plan yet" >"$SITES_DIR/seoul/mnt/$run/plan.txt"
+    wait_for seoul
+    show_sites "$run"
+
+    say "cutting off ship with \`dfs site pause\`: the network stays up, but ship exchanges no changes"
+    at ship "$DFS" site pause "$VOLUME" >/dev/null
+    say "every site writes a file of its own, and both ship and seoul change plan.txt"
+    for site in "${SITES[@]}"; do
+        echo "hello from $site" >"$SITES_DIR/$site/mnt/$run/$site.txt"
+    done
+    echo "sail east" >"$SITES_DIR/ship/mnt/$run/plan.txt"
+    echo "return to port" >"$SITES_DIR/seoul/mnt/$run/plan.txt"
+    at virginia "$DFS" site sync "$VOLUME" --timeout 2m >/dev/null
+    show_sites "$run"
+
+    say "reconnecting ship with \`dfs site resume\`"
+    at ship "$DFS" site resume "$VOLUME" >/dev/null
+    wait_for ship
+    wait_for seoul
+    show_sites "$run"
+    for site in virginia ship; do
+        same_trees "$SITES_DIR/seoul/mnt" "$SITES_DIR/$site/mnt" || die "$site differs from seoul, see above"
+    done
+    copies=("$SITES_DIR/seoul/mnt/$run"/plan.txt.conflict-*)
+    [ -e "${copies[0]}" ] || die "plan.txt has no conflict copy"
+    say "the three trees are equal, and \`dfs conflicts\` shows that both versions of plan.txt are kept"
+    at seoul "$DFS" conflicts "$VOLUME" "/$run"
+    (cd "$SITES_DIR/seoul/mnt/$run" && grep "" plan.txt*)
+    for site in "${SITES[@]}"; do touch "$SITES_DIR/$site/copied"; done
+    cat <<TEXT
+
+The sites are running, and each has the volume "$VOLUME" mounted on $SITES_DIR/SITE/mnt. Try:
+
+    export PATH=$VENV/bin:\$PATH DFS_CLUSTER=$SITES_DIR/seoul
+    dfs site status $VOLUME
+    dfs conflicts $VOLUME /$run/plan.txt --keep ship     # resolves the conflict at all sites
+
+To stop the sites and remove their data: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %q "$DEMO") }deploy/quickstart.sh down
+TEXT
+}
+
+# Succeeds if the logs should be kept: the demo did not finish, or a program failed.
 went_wrong() {
     [ -d "$DEMO/log" ] || return 1
     [ ! -e "$DEMO/copied" ] || grep -qE '^(Traceback|error: |dfs [a-z]+: )|^[0-9T:., Z-]+ (ERROR|CRITICAL) ' "$DEMO"/log/*
 }
 
-down() {
+remove_cluster() {
     local marker logs=""
     if [ -e "$DFS_CLUSTER" ]; then
         [ -x "$DFS" ] || setup ""
@@ -172,11 +263,22 @@ down() {
     say "stopped and removed"
 }
 
+down() {
+    local site
+    for site in "${SITES[@]}"; do
+        [ -d "$SITES_DIR/$site" ] || continue
+        say "stopping the site $site"
+        at "$site" remove_cluster
+        rmdir "$SITES_DIR" 2>/dev/null || true
+    done
+    remove_cluster
+}
+
 case "${1:-up}" in
-up | down) "${1:-up}" ;;
--h | --help | help) sed -n '2,8s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" ;;
+up | sites | down) "${1:-up}" ;;
+-h | --help | help) sed -n '2,9s/^# \{0,1\}//p' "${BASH_SOURCE[0]}" ;;
 *)
-    echo "usage: ${0##*/} [up|down]" >&2
+    echo "usage: ${0##*/} [up|sites|down]" >&2
     exit 2
     ;;
 esac

@@ -54,3 +54,11 @@ def test_down_keeps_the_logs_when_something_went_wrong(demo, what):
     said, left = down(demo)
     assert f"the logs stay in {demo}/log" in said
     assert left == ["log"]
+
+
+def test_down_removes_the_sites_and_keeps_the_logs_of_an_unfinished_one(demo):
+    for name in ("seoul/node1", "seoul/log", "ship/node1", "ship/log"):
+        (demo / "sites" / name).mkdir(parents=True)
+    (demo / "sites/seoul/copied").touch()
+    down(demo)
+    assert sorted((demo / "sites").rglob("*")) == [demo / "sites/ship", demo / "sites/ship/log"]
