@@ -14,8 +14,9 @@ QUORUM_TIMEOUT = 60  # seconds
 
 
 class Rig:
-    def __init__(self, cluster, directory, model):
+    def __init__(self, cluster, far_cluster, directory, model):
         self.cluster = cluster  # a `LocalCluster`
+        self.far_cluster = far_cluster  # the second one, if the seed has mirrors or sites
         self.directory = directory  # for mount points and local files; empty at the start
         self.visibility = Visibility(self, model)
         self.fds = {}  # handle -> descriptor
@@ -23,9 +24,13 @@ class Rig:
         self.real_names = {}  # snapshot in the model -> the name that dfs chose for it
         self._model = model
 
-    def run(self, *arguments, key=None, user=None):
-        """Run `dfs ARGUMENTS` with a volume key and a user's file; returns a `CompletedProcess`."""
-        cluster = self.user_file(user) if user else self.cluster.dir / "cluster.json"
+    def run(self, *arguments, key=None, user=None, far=False):
+        """Run `dfs ARGUMENTS` with a volume key and a user's file; returns a `CompletedProcess`.
+
+        With `far`, the command goes to the second cluster.
+        """
+        directory = (self.far_cluster if far else self.cluster).dir
+        cluster = self.user_file(user) if user else directory / "cluster.json"
         environment = {"DFS_CLUSTER": str(cluster), "DFS_TIMEOUT": str(QUORUM_TIMEOUT)}
         if key:
             environment["DFS_KEY_FILE"] = str(self.key_file(key))

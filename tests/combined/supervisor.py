@@ -39,11 +39,11 @@ class Failure(NamedTuple):
 
 
 class Supervisor:
-    """A context manager.  It keeps one cluster until a run fails, and then starts a new one."""
+    """A context manager.  It keeps its clusters until a run fails, and then starts new ones."""
 
     def __init__(self, parent_directory=None):
         self._parent = parent_directory
-        self._directory = self._cluster = None
+        self._directory = self._cluster = self._far_cluster = None
         LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1)  # daemons and mounts remain our descendants
 
     def __enter__(self):
@@ -58,13 +58,15 @@ class Supervisor:
             self._directory = Path(tempfile.mkdtemp(prefix="dfs-combined-", dir=self._parent))
             self._directory = self._directory.resolve()
             self._cluster = LocalCluster(self._directory).init().up()
+        if self._far_cluster is None and {"mirrors", "sites"} & set(features):
+            self._far_cluster = LocalCluster(self._directory / "far", nodes=1).init().up()
         scratch = self._directory / "seed"
         scratch.mkdir()
         ours, theirs = multiprocessing.Pipe(duplex=False)
         sys.stdout.flush()
         if (worker := os.fork()) == 0:
             try:
-                _work(self._cluster, scratch, features, steps, theirs)
+                _work(self._cluster, self._far_cluster, scratch, features, steps, theirs)
             finally:
                 os._exit(0)
         theirs.close()
@@ -72,6 +74,8 @@ class Supervisor:
             failure = _watch(worker, ours)
         if failure:
             logs = self._cluster.logs(8)
+            if self._far_cluster:
+                logs += f"== the second cluster\n{self._far_cluster.logs(8)}"
             self._destroy()
             return failure._replace(details=failure.details + logs)
         os.kill(worker, signal.SIGKILL)
@@ -98,7 +102,7 @@ class Supervisor:
             time.sleep(0.05)
             _reap()
         shutil.rmtree(self._directory)
-        self._directory = self._cluster = None
+        self._directory = self._cluster = self._far_cluster = None
 
 
 def _children():
@@ -128,13 +132,13 @@ def _watch(worker, pipe):
     return Failure(done, f"no progress for {STEP_TIMEOUT} s; the worker waits in {place}", "")
 
 
-def _work(cluster, directory, features, steps, pipe):
+def _work(cluster, far_cluster, directory, features, steps, pipe):
     faulthandler.enable()
     faulthandler.register(signal.SIGUSR1)
     os.umask(0)
     model, done = Model(features), 0
     try:
-        rig = Rig(cluster, directory, model)
+        rig = Rig(cluster, far_cluster, directory, model)
         for step in steps:
             step.perform(rig, model)
             step.update(model)

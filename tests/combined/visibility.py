@@ -4,7 +4,7 @@ The model has one state, but dfs promises less (`docs/consistency.md`, "What oth
 Actions report here what they change and what they are about to use.  This module then syncs or waits
 as a correct program has to, and no more: where dfs promises a change at once, nothing waits.
 
-A `mount` of None stands for a `dfs` command.
+A `mount` of None stands for a `dfs` command or another site.
 """
 
 import itertools
@@ -65,7 +65,10 @@ class Visibility:
 
     def wrote(self, mount, file):
         self._unsynced[mount.volume.name, file.id] = mount.name
-        others = [m for m in self._model.mounts_of(mount.volume) if m is not mount]
+        self.changed_data(mount, mount.volume, file)
+
+    def changed_data(self, mount, volume, file):
+        others = [m for m in self._model.mounts_of(volume) if m is not mount]
         self._old_data.update((other.name, file.id) for other in others)
 
     def flushed(self, mount, file, handle=None):

@@ -8,9 +8,15 @@ from pathlib import Path
 import pytest
 
 from dfs.system.mountinfo import mounts
+from tests.combined.plan import FEATURES
 
 ROOT = Path(__file__).resolve().parents[2]
-SHORT_RUN = ("--features", "all", "--seeds", "15,100", "--steps", "150")
+# Mirrors and sites would double the cost of the long seeds, so they have a brief one of their own.
+IN_ONE_CLUSTER = ",".join(name for name in FEATURES if name not in ("mirrors", "sites"))
+SHORT_RUNS = (
+    ("--features", IN_ONE_CLUSTER, "--seeds", "15,100", "--steps", "150"),
+    ("--features", "mirrors,sites,encryption", "--seeds", "1465", "--steps", "43"),
+)
 
 # The model loses the last byte of each append.
 MUTANT = """
@@ -40,9 +46,21 @@ def run(*arguments, program=("-m", "tests.combined.run"), **variables):
 @pytest.mark.full
 @pytest.mark.mount
 def test_combined_features_behave_as_the_model_says(tmp_path):
-    status, output = run(*SHORT_RUN, "--dir", tmp_path)
+    missing = []
+    for arguments in SHORT_RUNS:
+        status, output = run(*arguments, "--dir", tmp_path)
+        assert status == 0, output
+        missing.append(set(output.split("actions not exercised: ")[1].splitlines()[0].split(", ")))
+    assert not set.intersection(*missing)
+
+
+@pytest.mark.slow
+@pytest.mark.mount
+def test_mirrors_and_sites_with_all_other_features(tmp_path):
+    status, output = run(
+        "--features", "all", "--seeds", "96,246", "--steps", 111, "--dir", tmp_path
+    )
     assert status == 0, output
-    assert "actions not exercised: none" in output
 
 
 @pytest.mark.full

@@ -5,6 +5,7 @@ from tests.combined.compare import eventually, expect
 from tests.combined.features.files import Put
 from tests.combined.features.mounts import MountVolume
 from tests.combined.features.volumes import any_volume
+from tests.combined.peers import peers_of
 
 NAMES = ("alice", "bob")
 
@@ -72,6 +73,9 @@ class MountAsUser(MountVolume):
 def listed_grants(rig, model, volume):
     listed = {user["name"]: user["volumes"].get(volume.name) for user in rig.json("user", "list")}
     expected = {user: grants(volume).get(user) for user in users(model)}
+    listed = {name.rsplit("-", 1)[0]: mode for name, mode in listed.items()}  # geo-PEER-ID
+    for other in model.volumes.values():
+        expected |= {f"geo-{p.name}": "ro" if other is volume else None for p in peers_of(other)}
     expect(f"grants for volume {volume.name}", listed, expected)
     for user in users(model)[:1]:
         expect_access(rig, volume, user)

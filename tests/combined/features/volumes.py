@@ -3,6 +3,7 @@
 from tests.combined.actions import SETTINGS, Action, Pick, check, rule
 from tests.combined.compare import expect
 from tests.combined.model import Volume
+from tests.combined.peers import peers_of
 
 NAMES = ("a", "b", "c")  # a deleted volume's name is used again
 
@@ -47,7 +48,8 @@ class DeleteVolume(Action):
     volume = Pick(any_volume)
 
     def allowed(self, model):
-        return len(model.volumes) > 1 and not model.mounts_of(model.volumes[self.volume])
+        volume = model.volumes[self.volume]
+        return len(model.volumes) > 1 and not model.mounts_of(volume) and not peers_of(volume)
 
     def perform(self, rig, model):
         force = ["--force"] if model.volumes[self.volume].snapshots else []
