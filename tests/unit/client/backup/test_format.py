@@ -201,3 +201,7 @@ def test_the_end_is_found_from_the_end_of_a_file():
     assert PartEnd.of_tail(data[-stream.TAIL :]) == (True, 0, 2, SECOND[-1][0])
     assert PartEnd.of_tail(data[-stream.TAIL - 1 : -1]) is None
     assert PartEnd.of_tail(b"") is None
+
+
+def test_a_stream_may_have_the_receipts_of_a_site():
+    stream.check_items(((items.SITE_KEYS + b"turn", items.encode_xattr(b"1")),), b"")
