@@ -46,6 +46,8 @@ def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
 
 async def find_snapshots(volumes: Registry, name: str = "") -> Found:
     """All snapshots, or those of one name."""
+    if name.startswith(states.INTERNAL):
+        return []
     there = [info for info in await volumes.list() if info.state == CREATED]
 
     def look(txn: Txn) -> Found:

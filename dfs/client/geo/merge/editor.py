@@ -123,7 +123,7 @@ class VolumeEditor:
             return
         self._update_names(ino, wanted)
         is_current = self._update_content(ino, file.version, update.content)
-        if not (is_current and update.sets_mtime):
+        if not (is_current and update.sets_mtime) or self._would_backdate_write(ino, wanted):
             wanted.pop(MTIME, None)
         self._update_attributes(ino, wanted)
 
@@ -148,6 +148,12 @@ class VolumeEditor:
         actual, binding = read_attributes(self._txn, ino, inode), self._bindings[ino]
         changed = any(binding.differs(key, actual[key]) for key in (MODE, OWNER))
         return changed or not self._is_unwritten(ino)
+
+    def _would_backdate_write(self, ino: int, wanted: Mapping[bytes, Aspect]) -> bool:
+        """Whether another site's `touch` of the old content could hide a local write."""
+        binding = self._bindings[ino]
+        touched = binding.kind == REG and binding.differs(MTIME, wanted[MTIME][0])
+        return touched and not self._is_unwritten(ino)
 
     def _is_removable(self, ino: int) -> bool:
         if self._bindings[ino].kind == DIR:

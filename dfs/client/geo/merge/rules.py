@@ -137,7 +137,8 @@ def _resolve_directory(facts: set[Fact], former: frozenset[Fact], actor: SiteAct
         return set()
     if len(locations) > 1:  # Another site may be dropping the winner's dot in favour of a third.
         facts = {f for f in facts if f.field[:1] != NAME} | {new_name(locations[0], actor)}
-    return with_attributes(facts, former, actor)
+    facts = with_attributes(facts, former, actor)
+    return facts | inherited(facts, former, (MTIME,), actor)  # It has no version with an mtime.
 
 
 def with_attributes(facts: set[Fact], former: Iterable[Fact], actor: SiteActor) -> set[Fact]:
