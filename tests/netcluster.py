@@ -73,6 +73,8 @@ class NetCluster(LocalCluster):
     `others`: names of further machines, for clients.  With `secure` everybody has a credential.
     """
 
+    daemon_options = ()
+
     def __init__(self, base, nodes=5, *, others=(), secure=False):
         super().__init__(base, nodes, ("metadata",))
         self.secure = secure
@@ -85,7 +87,8 @@ class NetCluster(LocalCluster):
 
     def __enter__(self):
         try:
-            return self._begin()
+            self.network.make()
+            return self.begin()
         except BaseException:
             self.destroy()
             raise
@@ -97,8 +100,8 @@ class NetCluster(LocalCluster):
     def __exit__(self, *exc):
         self.destroy()
 
-    def _begin(self):
-        self.network.make()
+    def begin(self):
+        """Create and start the nodes, on a network that exists."""
         ports = [f"tcp://{a}:{METADATA_PORT}" for a in self.addresses.values()]
         ports += [f"tcp://{a}:{CHUNK_PORT}" for a in [*self.addresses.values()][:COPIES]]
         secure = ("--secure",) if self.secure else ()
@@ -146,6 +149,7 @@ class NetCluster(LocalCluster):
             "--map",
             path / "map",
             "--insecure-listen-any",
+            *self.daemon_options,
         )
         with log.open("wb") as out:
             process = subprocess.Popen(

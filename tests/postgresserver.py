@@ -97,6 +97,23 @@ class Postgres:
     def sql(self, text):
         return self.run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", "-c", text).stdout.strip()
 
+    def check_pgbench(self):
+        """The tables of pgbench agree with each other, and no page is damaged. Needs amcheck."""
+        total = "SELECT coalesce(sum({}), 0) FROM pgbench_{}"
+        sums = {
+            self.sql(total.format(column, table))
+            for column, table in (
+                ("bbalance", "branches"),
+                ("tbalance", "tellers"),
+                ("abalance", "accounts"),
+                ("delta", "history"),
+            )
+        }
+        assert len(sums) == 1, sums
+        done = self.run("pg_amcheck", "--all", "--heapallindexed", "--parent-check", check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert done.stdout == ""
+
     def client(self):
         """A `psql` that takes statements, and whose answers are read line by line."""
         return subprocess.Popen(

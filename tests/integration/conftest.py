@@ -3,6 +3,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from geoclusters import running
 
 RELEASED = "eacc23f"
 ROOT = Path(__file__).resolve().parents[2]
@@ -33,3 +34,17 @@ def released(tmp_path_factory):
 def released_with_survive(tmp_path_factory):
     """The programs of the first release that has `--survive`."""
     return unpack("7bc1a43", tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def seoul(tmp_path_factory):
+    """A cluster of one node, for the mirrors and sites of a module."""
+    with running(tmp_path_factory.mktemp("geo"), "seoul") as site:
+        yield site
+
+
+@pytest.fixture(scope="module")
+def busan(tmp_path_factory):
+    """The peer of `seoul`."""
+    with running(tmp_path_factory.mktemp("geo"), "busan") as site:
+        yield site

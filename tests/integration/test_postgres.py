@@ -43,20 +43,7 @@ class Pgbench(Postgres):
         """No committed transaction is lost, tables agree with each other, no page is damaged."""
         there = {tuple(map(int, row.split("|"))) for row in self.sql("TABLE acked").split()}
         assert acknowledged <= there, sorted(acknowledged - there)[:20]
-        total = "SELECT coalesce(sum({}), 0) FROM pgbench_{}"
-        sums = {
-            self.sql(total.format(column, table))
-            for column, table in (
-                ("bbalance", "branches"),
-                ("tbalance", "tellers"),
-                ("abalance", "accounts"),
-                ("delta", "history"),
-            )
-        }
-        assert len(sums) == 1, sums
-        done = self.run("pg_amcheck", "--all", "--heapallindexed", "--parent-check", check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert done.stdout == ""
+        self.check_pgbench()
 
     def load(self, acknowledged, fault=None):
         """TPC-B for a while beside two writers, a fault in the middle; what pgbench says."""
