@@ -32,6 +32,7 @@ RESULT = r"\| readdir_1k \|.*\d"
         (f"versions.py . {ONE}", RESULT),
         ("tails.py --seconds 1 --writers 2", r"killed.*\d"),
         ("backup.py --mib 4 --files 10", r"receive.*\d"),
+        ("sites.py --files 100 --changes 1 --idle 1 --mib 4", r"\| mirror \|.*MiB/s \| \d"),
     ],
     ids=lambda value: value.split(".py")[0] if ".py" in value else "",
 )
