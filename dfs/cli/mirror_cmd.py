@@ -101,10 +101,17 @@ def promote(cluster_path: str | None, volume: str) -> None:
     yourself if the source is still running.
     """
     from dfs.client.geo import linking
+    from dfs.client.geo.settings import require_links
 
-    time = with_registry(cluster_path, lambda volumes: linking.promote(volumes, volume))
+    async def work(volumes: "Registry") -> tuple[bool, int | None]:
+        paused = require_links(await volumes.find(volume)).paused
+        return paused, await linking.promote(volumes, volume)
+
+    paused, time = with_registry(cluster_path, work)
     state = "" if time is None else f", with the state of {local_time(time)}"
     click.echo(f"volume {volume} is writable here{state}")
+    if paused:
+        click.echo(f"replication stays paused until you run `dfs mirror resume {volume}`", err=True)
 
 
 @mirror.command()

@@ -188,9 +188,12 @@ def remove(cluster_path: str | None, volume: str, name: str) -> None:
     site's own name, the volume keeps its files and becomes an ordinary volume for good.
     """
     from dfs.admin.geo import remove_site
+    from dfs.wire.geo_report import SITE
 
     links = with_registry(cluster_path, lambda volumes: remove_site(volumes, volume, name))
     if links.group:
         click.echo(f"volume {volume} is no longer linked to {name}")
+        if not links.named(SITE):
+            click.echo(f"it remains a site until you run `dfs site remove {volume} {links.site}`")
     else:
         click.echo(f"volume {volume} is no longer a site, and keeps its files")

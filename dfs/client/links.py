@@ -61,7 +61,7 @@ def check_mode(name: str, volume_id: bytes, params: Mapping[str, Any], mode: str
         )
     if links is not None and links.group and mode == "rwx":
         raise InvalidArgument(
-            f"other sites write to volume {name}, so it cannot be used exclusively or replaced as"
-            " a whole: use `dfs restore` instead of a rollback, and a volume with a mirror for a"
-            " database"
+            f"volume {name} is a site, so it cannot be used exclusively or replaced as a whole: use"
+            " `dfs restore` instead of a rollback, or make it an ordinary volume for good with"
+            f" `dfs site remove {name} {links.site}`"
         )

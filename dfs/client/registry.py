@@ -303,7 +303,8 @@ def _check_unlinked(info: VolumeInfo) -> None:
         command = (
             f"site remove {info.name} {links.site}" if links.group else f"mirror remove {info.name}"
         )
-        raise InUse(f"volume {info.name} is linked to other clusters: run `dfs {command}` first")
+        what = "a site" if links.group else "linked to another cluster"
+        raise InUse(f"volume {info.name} is {what}: run `dfs {command}` first")
 
 
 def make_root(

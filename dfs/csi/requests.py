@@ -10,7 +10,7 @@ from dfs.admin.fstab import program_arguments
 from dfs.base.idmap import LAST
 from dfs.base.sizes import parse_number
 from dfs.client.geo.linking import FIRST_NAME
-from dfs.client.geo.naming import check_site_name
+from dfs.client.site_names import check_site_name
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument

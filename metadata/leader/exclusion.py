@@ -38,7 +38,7 @@ def in_use(volume: str, mode: str, rival: SessionRecord, idle: float | None) -> 
     who = f"session {rival.sid} ({rival.name or 'without a name'})"
     heard = "" if idle is None else f", last seen {idle:.1f} s ago"
     if rival.name == SESSION_NAME:
-        text = f"volume {volume} receives changes from other sites: run `dfs site pause` and wait"
+        text = f"volume {volume} cannot be opened exclusively while other sites write to it"
         if rival.mode == EXCLUSIVE:
             text = (
                 f"volume {volume} is a read-only mirror: open it read-only, or make the change at"

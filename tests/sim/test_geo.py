@@ -13,6 +13,7 @@ from dfs.client.fsck import fsck
 from dfs.client.geo import control, fetch, linking, replicator, roles
 from dfs.client.geo.conflicts import list_conflicts, resolve_conflict
 from dfs.client.geo.site import LINGER
+from dfs.client.history.purge import purge
 from dfs.client.history.restore_points import read_restore_points
 from dfs.client.opening import open_volume
 from dfs.client.registry import Registry
@@ -25,7 +26,15 @@ from dfs.client.snapshots import (
     list_snapshots,
 )
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import Busy, DeadlineExceeded, FsError, InUse, InvalidArgument, NotFound
+from dfs.errors import (
+    AlreadyExists,
+    Busy,
+    DeadlineExceeded,
+    FsError,
+    InUse,
+    InvalidArgument,
+    NotFound,
+)
 from dfs.testing.geo import scenario_merge, scenario_sites
 from dfs.testing.geo.site_cluster import VOLUME, make_sites
 from dfs.volume.entries import SAME
@@ -286,6 +295,30 @@ async def unlink(volumes, name, peer):
 
 
 @full
+@pytest.mark.parametrize("source_returns", [True, False])
+async def test_a_second_mirror_follows_after_a_failover(source_returns):
+    async with make_sites(Random(1), dict.fromkeys("abc", 1)) as (a, b, c):
+        await write(a, f=b"1")
+        for mirror in (b, c):
+            await a.add(mirror, MIRROR)
+        await sent(a, MIRROR)
+        a.cut_off(cut=not source_returns)
+        await b.operate(linking.promote)
+        await write(b, f=b"2")
+        if source_returns:
+            await a.operate(linking.demote, "b")
+            assert sorted(await sent(b, MIRROR)) == ["a", "c"]
+            assert await c.files() == {"f": b"2"}
+        with pytest.raises(AlreadyExists, match=r"mirror remove v` there.*--overwrite"):
+            await b.add(c, MIRROR, overwrite=True)
+        await c.operate(unlink, "a")
+        await b.add(c, MIRROR, overwrite=True)
+        await write(b, f=b"3")
+        await sent(c, MIRROR)
+        assert await c.files() == {"f": b"3"}
+
+
+@full
 async def test_a_mirror_that_was_removed_at_its_source_can_be_added_again():
     async with linked(MIRROR) as (a, b):
         await a.operate(unlink, "b")
@@ -352,6 +385,15 @@ async def test_conflicts_are_listed_resolved_and_discarded():
         assert points.by_time() == []
         async with open_volume(judge.connect(), VOLUME, at=points.snapshots[0].name) as discarded:
             assert await discarded.read_bytes(*await discarded.list()) == b"a"
+
+        async def purge_path(volumes, name, path):
+            return await purge(volumes, await volumes.find(name), path)
+
+        async with judge.mount() as volume:
+            await volume.remove("cache")
+        assert (await judge.operate(purge_path, b"/cache")).snapshots == [points.snapshots[0].name]
+        with pytest.raises(NotFound):
+            await judge.operate(purge_path, b"/cach")
 
 
 async def test_a_site_hides_its_trees_refuses_a_rollback_and_leaves_nothing_behind():

@@ -13,12 +13,12 @@ from dfs.client.connect import Cluster
 from dfs.client.geo.control import WRITE_BACK
 from dfs.client.geo.merge.records import FileId, Location, VersionVector, mtime_field
 from dfs.client.geo.merge.state import NamedFile, SharedState, author_of
-from dfs.client.geo.naming import KEPT_STEM, parse_conflict, stem_of
 from dfs.client.geo.policy import BOTH, NEWEST
 from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.storage import reader_of
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
+from dfs.client.site_names import KEPT_STEM, parse_conflict, stem_of
 from dfs.errors import Busy, InvalidArgument, NotFound
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import Txn

@@ -11,8 +11,8 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.client import states
 from dfs.client.backup.source import SENT_PARAMS
 from dfs.client.connect import Cluster
+from dfs.client.geo.control import require_site
 from dfs.client.geo.mirror import MIRRORED, has_files
-from dfs.client.geo.naming import check_site_name
 from dfs.client.geo.reports import TIMEOUT, TOO_OLD, ReportReader
 from dfs.client.geo.settings import change_links, require_links, store_credential
 from dfs.client.geo.storage import reader_of
@@ -22,6 +22,7 @@ from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import open_session
 from dfs.client.settings import read_settings
+from dfs.client.site_names import check_site_name
 from dfs.client.snapshots import mark_now
 from dfs.errors import AlreadyExists, Busy, DfsError, InvalidArgument, NotFound, UnknownMethod
 from dfs.rpc.hedging import all_answers
@@ -83,8 +84,8 @@ async def become_site(volumes: Registry, info: VolumeInfo, name: str) -> VolumeL
 async def link_sites(here: LinkEnd, there: LinkEnd, issue: IssueCredential) -> str:
     """Link two sites of one volume, or renew their link. Returns the other site's name."""
     ours, theirs = await here.volumes.find(here.volume), await there.volumes.find(there.volume)
-    our_links, their_links = require_links(ours), VolumeLinks.of(theirs.volume_id, theirs.params)
-    if not our_links.group or their_links is None or their_links.group != our_links.group:
+    our_links, their_links = require_site(ours), VolumeLinks.of(theirs.volume_id, theirs.params)
+    if their_links is None or their_links.group != our_links.group:
         raise InvalidArgument(
             f"volume {there.volume} of the other cluster is not a site of volume {here.volume}:"
             " create a site with `dfs site add`"
@@ -124,14 +125,24 @@ async def _check_addition(
             return
     if links and links.source and role == SITE:
         raise InvalidArgument(f"volume {info.name} is a mirror: add the site at {links.source}")
-    if links and there.site in await _known_names(here.volumes.cluster, info, links):
+    related = role == MIRROR and copy is not None and copy.params["salt"] == info.params["salt"]
+    if related and theirs and theirs.source:
+        raise AlreadyExists(
+            f"volume {there.volume} of the other cluster is the mirror {theirs.site} of"
+            f" {theirs.source}: run `dfs mirror remove {there.volume}` there, and then repeat this"
+            " command with --overwrite"
+        )
+    related = related and not theirs
+    known = await _known_roles(here.volumes.cluster, info, links) if links else {}
+    # After a failover, the old source still lists the mirrors that now move to the new one.
+    moves = related and links and there.site not in links.peers and known.get(there.site) == MIRROR
+    if there.site in known and not moves:
         raise AlreadyExists(
             f"volume {info.name} already has a site or mirror called {there.site}: choose another"
-            " name, or remove that one first"
+            " name, or first remove that one wherever it is linked"
         )
     if copy is None or copy.params.get(COPY_OF) == info.volume_id.hex():
         return
-    related = role == MIRROR and not theirs and copy.params["salt"] == info.params["salt"]
     if not (related and overwrite):
         raise AlreadyExists(
             f"the other cluster already has a volume {copy.name}: choose another name with"
@@ -139,12 +150,13 @@ async def _check_addition(
         )
 
 
-async def _known_names(cluster: Cluster, info: VolumeInfo, links: VolumeLinks) -> set[str]:
+async def _known_roles(cluster: Cluster, info: VolumeInfo, links: VolumeLinks) -> dict[str, str]:
+    neighbours = {name: role for name, (role, _) in links.peers.items()}
     try:
         report = await ReportReader(cluster, info.volume_id).read()
     except Busy:  # The worker is starting, so only the neighbours are known.
-        return {*links.peers}
-    return {*links.peers, *(report.roles() if report.revision == links.revision else ())}
+        return neighbours
+    return (report.roles() if report.revision == links.revision else {}) | neighbours
 
 
 async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> VolumeInfo:

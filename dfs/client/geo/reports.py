@@ -64,7 +64,8 @@ def _explained(errors: list[DfsError]) -> DfsError:
         return final[0]
     if any(isinstance(e, NotFound) for e in errors):
         return Busy(
-            "no geo-replication worker serves the volume. It may be starting, or the volume has"
-            " been unlinked; `dfs node workers` shows the state of the worker `geo`"
+            "no geo-replication worker serves the volume. `dfs node workers` shows whether the"
+            " worker `geo` is starting. If the volume was unlinked or deleted, end the link with"
+            " `dfs site remove` or `dfs mirror remove`"
         )
     return Unreachable(f"no metadata node answers: {errors[0]}")

@@ -14,9 +14,10 @@ from typing import NamedTuple
 
 from dfs.client import states
 from dfs.client.history.restore_points import current_state, read_restore_points
-from dfs.client.history.tree_paths import TreePaths, names_of, prefetch_path
+from dfs.client.history.tree_paths import Names, TreePaths, names_of, prefetch_path
 from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.session.fixed import FixedSession
+from dfs.client.site_names import stem_of
 from dfs.client.snapshots import check_there, list_found
 from dfs.client.states import State
 from dfs.errors import InUse, NotFound
@@ -53,7 +54,12 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
         for state in everything
         if (found := await TreePaths(session, state.root, hints).find(names)) is not None
     }
-    if not inos:
+    discarded = [
+        state.name
+        for state in past.snapshots
+        if states.is_partial(state.name) and await _has_discarded(session, state, names)
+    ]
+    if not inos and not discarded:
         raise NotFound(f"no restore point of the volume contains this path: {past}")
     try:
         await _check_gone(TreePaths(session, now.root, hints), inos)
@@ -63,7 +69,7 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
     having = [state for state in everything if await _has(session, state, inos)]
     gone = [state for state in having if not state.name]
     await _expire(volumes, info, gone)
-    return PurgeResult(gone, [state.name for state in having if state.name])
+    return PurgeResult(gone, [state.name for state in having if state.name] + discarded)
 
 
 async def _expire(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -> None:
@@ -110,6 +116,14 @@ async def _check_gone(now: TreePaths, inos: set[int]) -> None:
         names = await now.path_of(ino)
         where = "" if names is None else f" as /{os.fsdecode(b'/'.join(names))}"
         raise InUse(f"it still exists{where}: remove it first")
+
+
+async def _has_discarded(session: FixedSession, state: State, names: Names) -> bool:
+    """Whether a site's snapshot of discarded versions, which has its own inodes, has this path."""
+    paths = TreePaths(session, state.root, {})
+    if not names or (parent := await paths.find(names[:-1])) is None:
+        return False
+    return stem_of(names[-1]) in {stem_of(name) async for name in paths.all_names(parent.ino)}
 
 
 async def _has(session: FixedSession, state: State, inos: set[int]) -> bool:

@@ -2,7 +2,7 @@
 
 import contextlib
 import errno
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import trio
@@ -119,6 +119,15 @@ class TreePaths:
                         left.remove(ino)
                         found[ino] = self._hints[ino] = name
         return found
+
+    async def all_names(self, parent: int) -> AsyncIterator[bytes]:
+        """The names in a directory."""
+        group, after = items.group(parent, items.ENTRY), b""
+        while page := await self._entries(group, after):
+            after = page[-1][0]
+            for _, value in page:
+                for name, _, _ in items.decode_entries(value):
+                    yield name
 
     async def links(self, ino: int) -> list[tuple[int, bytes]]:
         """The names of a file besides its first one, as (directory, name)."""

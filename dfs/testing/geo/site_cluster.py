@@ -150,11 +150,11 @@ class SimulatedSite:
         async with open_registry(self.connect()) as volumes:
             return await command(volumes, VOLUME, *args, **options)
 
-    async def add(self, other: "SimulatedSite", role: str) -> None:
+    async def add(self, other: "SimulatedSite", role: str, *, overwrite: bool = False) -> None:
         """Make another cluster a site or mirror of the volume."""
         async with open_registry(self.connect()) as here, open_registry(other.connect()) as there:
             ends = LinkEnd(here, VOLUME, self.name), LinkEnd(there, VOLUME, other.name)
-            await add_peer(*ends, role, _credential)
+            await add_peer(*ends, role, _credential, overwrite=overwrite)
         for site in (self, other):
             if not site._workers:
                 site.start_worker()

@@ -10,8 +10,8 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import ROOT_INO
 from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.records import MODE, OWNER, ContentVersion, SharedFile
-from dfs.client.geo.naming import conflict_name
 from dfs.client.geo.trees import TreeDraft, TreeStore
+from dfs.client.site_names import conflict_name
 from dfs.client.states import DISCARDED, PIN_TIME
 from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG, Inode

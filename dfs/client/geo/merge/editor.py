@@ -34,11 +34,11 @@ from dfs.client.geo.merge.records import (
     FileId,
     SharedFile,
 )
-from dfs.client.geo.naming import conflict_name
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
 from dfs.client.posix.limits import VolumeLimits
 from dfs.client.posix.namespace import Namespace
+from dfs.client.site_names import conflict_name
 from dfs.errors import FsError
 from dfs.volume import holes, items
 from dfs.volume.effects import LAST, SET

@@ -29,8 +29,8 @@ from dfs.client.geo.merge.records import (
     name_field,
 )
 from dfs.client.geo.merge.state import SharedState, SiteActor, author_of
-from dfs.client.geo.naming import TAG_SIZE, conflict_name, parse_conflict
 from dfs.client.posix import acl
+from dfs.client.site_names import TAG_SIZE, conflict_name, parse_conflict
 from dfs.errors import Corrupt
 from dfs.volume.items import DIR, REG
 

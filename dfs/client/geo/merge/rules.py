@@ -32,7 +32,7 @@ from dfs.client.geo.merge.records import (
     name_field,
 )
 from dfs.client.geo.merge.state import SiteActor
-from dfs.client.geo.naming import conflict_name
+from dfs.client.site_names import conflict_name
 from dfs.volume.items import DIR
 
 Dotted = TypeVar("Dotted", Fact, ContentVersion)

@@ -21,8 +21,8 @@ from dfs.client.geo.merge.records import (
     SharedFile,
     VersionVector,
 )
-from dfs.client.geo.naming import parse_conflict
 from dfs.client.geo.trees import TreeDraft
+from dfs.client.site_names import parse_conflict
 from dfs.errors import Corrupt
 from dfs.volume import items
 

@@ -6,8 +6,8 @@ import pytest
 
 from dfs.client.geo.merge import reconcile
 from dfs.client.geo.merge.merger import MAX_COPIES
-from dfs.client.geo.naming import check_site_name, conflict_name, parse_conflict
 from dfs.client.geo.policy import ConflictPolicy, parse_rules, unite_lines
+from dfs.client.site_names import check_site_name, conflict_name, parse_conflict
 from dfs.errors import InvalidArgument
 from tests.unit.client.geo.support import converge, described, make_sites
 
