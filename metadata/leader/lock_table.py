@@ -43,10 +43,15 @@ class LeaderLockTable:
 
     def retain(self, sessions: Container[SessionId]) -> None:
         """Forget the locks and requests of all other sessions."""
-        for sid in [sid for sid in self._last if sid not in sessions]:
-            del self._last[sid]
-            self.table.end(sid)
-        self._unreported = {sid for sid in self._unreported if sid in sessions}
+        # A successor has locks before its first request.
+        for sid in (*self._last, *sorted(self._unreported)):
+            if sid not in sessions:
+                self._forget(sid)
+
+    def _forget(self, sid: SessionId) -> None:
+        self._unreported.discard(sid)
+        self._last.pop(sid, None)
+        self.table.end(sid)
 
     def succeed(self, old: SessionId, successor: SessionId, *, tells: bool) -> None:
         """Transfer a session's locks to its successor, which may serve the same programs.
@@ -59,9 +64,7 @@ class LeaderLockTable:
             for place, lock in held:  # added to its other locks: it may succeed several sessions
                 self.table.put(place, lock._replace(owner=(successor, lock.owner[1])))
             self._unreported.add(successor)
-        self._unreported.discard(old)
-        self._last.pop(old, None)
-        self.table.end(old)
+        self._forget(old)
 
     def known_outcomes(self, sid: SessionId, no: int) -> Outcomes | None:
         """The outcomes of a resent request, or None if the request is new."""

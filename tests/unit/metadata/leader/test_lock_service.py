@@ -341,3 +341,14 @@ def test_who_succeeds_two_sessions_has_the_locks_of_both():
         book.succeed(old, 3, tells=True)
     assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]
     assert not book.table.decided
+
+
+def test_inherited_locks_end_with_a_successor_that_never_reported():
+    place, wanted = LockTarget(5, False), RangeLock(3, 3, SHARED, (9, 1))
+    locks = LeaderLockTable(())
+    locks.table.take(place, RangeLock(0, 9, EXCLUSIVE, (1, 77)))
+    locks.table.wait((9, 1), place, wanted)
+    locks.succeed(1, 2, tells=True)
+    locks.retain({9})
+    assert [*locks.table.at(place)] == [wanted]
+    assert locks.unreported(9) == ()
