@@ -48,7 +48,7 @@ PINS = {
     "collect": {
         "late_commit": (5, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
-        "no_recheck": (0, "C4:"),
+        "no_recheck": (1, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
     },
     "delegation": {
