@@ -247,11 +247,11 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (0, "C1:"),
-        "fold_drops": (2, "C3:"),
+        "no_barrier": (3, "C1:"),
+        "fold_drops": (19, "C3:"),
         "wrong_nlink": (4, "has nlink"),
         "newest_first": (3, "liveness: after the faults the volume is not usable"),
-        "early_sync": (0, "V4:"),
+        "early_sync": (2, "V4:"),
     },
 }
 
