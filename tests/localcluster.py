@@ -33,6 +33,7 @@ from tests import forkserver
 
 ROLES = ("metadata", "chunkserver")
 COPIES = 3
+RECONNECT_PAUSE = 1.0  # seconds for which a mount of 0.1 takes a restarted server for down
 
 
 BLOCK = 250  # ports

@@ -1,8 +1,9 @@
 """A local cluster in which nodes and mounts of different releases run side by side."""
 
+import time
 from pathlib import Path
 
-from localcluster import LocalCluster
+from localcluster import RECONNECT_PAUSE, LocalCluster
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -21,6 +22,7 @@ class Versions(LocalCluster):
         self.down(node)
         self.tree = tree
         self.up(node)
+        time.sleep(RECONNECT_PAUSE)
         for role in self.roles:
             environment = Path(f"/proc/{self.pid(node, role)}/environ").read_bytes()
             assert f"PYTHONPATH={tree}".encode() in environment.split(b"\0")

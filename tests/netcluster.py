@@ -10,8 +10,9 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
-from localcluster import COPIES, LocalCluster, wait_gone, wait_until
+from localcluster import COPIES, RECONNECT_PAUSE, LocalCluster, wait_gone, wait_until
 
 METADATA_PORT, CHUNK_PORT = 7400, 7401
 
@@ -203,6 +204,7 @@ class NetCluster(LocalCluster):
         self.tree = tree
         self.up(node)
         wait_until(self.works, 60, f"all is well after {node} was exchanged")
+        time.sleep(RECONNECT_PAUSE)
 
     def works(self):
         """Whether all daemons do their work, before the next one is stopped."""
