@@ -1,0 +1,1 @@
+"""Health checks, and the poller that all views of a cluster's state share; see README.md."""

@@ -1,0 +1,126 @@
+"""The result of one poll of a cluster. All views of the cluster's health are made from it."""
+
+from dataclasses import asdict, dataclass, field
+from enum import IntEnum
+from typing import Any
+
+
+class Severity(IntEnum):
+    """How bad a check is. The value is the exit status of `dfs health`."""
+
+    OK = 0  # for information only
+    WARNING = 1
+    ERROR = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Check:
+    """A raised health check. A report has at most one for each code."""
+
+    code: str
+    severity: Severity
+    summary: str
+    details: dict[str, str]  # the name of an affected node, volume or file -> what is wrong with it
+    remedy: str
+    since: float | None = None  # Unix time, if known
+    muted_until: float | None = None  # Unix time; a muted check does not count towards the verdict
+
+    def as_json(self) -> dict[str, Any]:
+        """The form that `--json` prints."""
+        return asdict(self) | {"severity": self.severity.name, "subjects": [*self.details]}
+
+
+@dataclass(frozen=True, slots=True)
+class CheckEvent:
+    """The beginning or the end of a check."""
+
+    time: float  # Unix time
+    began: bool
+    check: Check
+
+
+@dataclass(frozen=True, slots=True)
+class DataMovement:
+    """The progress of a recovery or a rebalancing."""
+
+    title: str
+    done: int
+    total: int
+    unit: str  # plural
+    eta: float | None  # seconds, if there is a measured rate
+
+
+@dataclass(frozen=True, slots=True)
+class ClientActivity:
+    """An open session of a volume. The counters restart when the volume gets a new leader."""
+
+    session: int
+    name: str  # chosen by the client; by default its program, process ID and host
+    mode: str  # "ro", "rw" or "rwx" (exclusive)
+    release: str  # "" unless the client is older than the leader
+    silent: float  # seconds since its last request
+    has_lease: bool
+    commits: int
+    commit_bytes: int  # of metadata, including small files
+    written_bytes: int  # of file data
+
+
+@dataclass(frozen=True, slots=True)
+class PeerState:
+    """A link of a volume to a mirror, a source or another site."""
+
+    name: str
+    role: str  # of the peer: "mirror", "source" or "site"
+    lag: float | None  # seconds, the larger of both directions; None if unknown
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class BackupSummary:
+    """The state of one backup policy. Times are Unix times."""
+
+    policy: str
+    volume: str
+    target: str  # "" if the policy only makes snapshots
+    last_success: float | None
+    late_at: float  # from this time on, the next backup counts as late
+    error: str  # why the last run failed, or ""
+
+
+@dataclass(slots=True)
+class VolumeSummary:
+    """A volume. Sizes are None while they are unknown, and a quota of 0 is unlimited."""
+
+    name: str
+    id: str
+    state: str = "created"
+    encrypted: bool = False
+    bytes: int | None = None
+    inodes: int | None = None
+    quota_bytes: int = 0
+    quota_inodes: int = 0
+    copies: int = 0
+    seq: int = 0  # the number of journal entries
+    leader: str = ""
+    snapshots: int = 0
+    clients: list[ClientActivity] = field(default_factory=list)
+    peers: list[PeerState] = field(default_factory=list)
+    paused: bool = False  # the replication to and from `peers`
+    conflicts: int = 0
+    backups: list[BackupSummary] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterReport:
+    """What one poll has found."""
+
+    time: float  # Unix time
+    status: dict[str, Any]  # nodes and disks; see `dfs.admin.status.summarise`
+    checks: list[Check]  # the most severe first
+    movements: list[DataMovement]
+    volumes: list[VolumeSummary]  # by name; without a quorum, the last known state
+
+    @property
+    def verdict(self) -> Severity:
+        """The highest severity of the checks that are not muted."""
+        return max((c.severity for c in self.checks if c.muted_until is None), default=Severity.OK)
