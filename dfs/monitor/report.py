@@ -52,7 +52,7 @@ class DataMovement:
 
 @dataclass(frozen=True, slots=True)
 class ClientActivity:
-    """An open session of a volume. The counters restart when the volume gets a new leader."""
+    """An open session of a volume. `commits` restarts when the volume gets a new leader."""
 
     session: int
     name: str  # chosen by the client; by default its program, process ID and host
@@ -61,8 +61,6 @@ class ClientActivity:
     silent: float  # seconds since its last request
     has_lease: bool
     commits: int
-    commit_bytes: int  # of metadata, including small files
-    written_bytes: int  # of file data
 
 
 @dataclass(frozen=True, slots=True)
