@@ -89,7 +89,7 @@ class LeaderCore:
         self.params: dict[str, Any] = {}
         self.gc_cycle = 0  # as of the last MARK
         self.marked = 0  # seq of that MARK, if this core has seen it
-        self._written = 0  # seq of the last DATA entry, likewise
+        self.last_data = 0  # seq of the last DATA entry, likewise
         self.writers: dict[SessionId, str] = {}  # sessions that wrote in this GC cycle, by name
         self.previous_writers: dict[SessionId, str] = {}  # the same for the previous cycle
         self.tree_bytes = 0
@@ -180,7 +180,7 @@ class LeaderCore:
     def _apply_data(self, parts: tuple[tuple[Any, ...], ...]) -> None:
         seq, sessions, record = self.seq, self.sessions, self._window.record
         writers = self.writers
-        self._written = seq
+        self.last_data = seq
         for sid, no, results, effects in parts:
             session = sessions.get(sid)
             if session is not None:
@@ -226,15 +226,20 @@ class LeaderCore:
 
     def is_current_root(self, root: bytes) -> bool:
         """Whether `root` is the newest tree and no data was committed after it."""
-        return self.root == root and self._written <= self.covered
+        return self.root == root and self.last_data <= self.covered
 
     def needs_mark(self, request: Mark) -> bool:
         """Whether the request needs a MARK: data is in no tree yet, or a GC cycle has writers.
 
         Without writers, no commit has to be checked against the cycle. Sessions that wrote before
         the cycle must be distinguished from later ones, even if a checkpoint covers their data.
+
+        A request that begins no cycle gets no MARK while an earlier one awaits its tree. Callers
+        poll, and each MARK costs a build, so slow builds would fall further and further behind.
         """
-        if self._written > self.covered:
+        if request.round == entries.SAME and self.marked > self.covered:
+            return False
+        if self.last_data > self.covered:
             return True
         return request.round > 0 and (
             bool(self.writers) or any(s.writes for s in client_sessions(self.sessions.values()))

@@ -343,6 +343,8 @@ class VolumeService:
         request = Mark(SAME, with_intents=False) if number == JOURNALED else Mark(number)
         number = await term.execute(request)
         marked = core.marked
+        # If the MARK is an earlier caller's, a repetition of this request adds the next one.
+        wanted = max(marked, core.last_data) if request.round == SAME else marked
         self._checkpoints.tick(self._clock.monotonic())
         while core.covered < marked and (left := until - self._clock.monotonic()) > 0:
             await self.replica.wait_for_entry(0, left)
@@ -359,7 +361,7 @@ class VolumeService:
         # Entry timestamps never decrease, so a clock that was once ahead would misdate all later
         # snapshots.
         state = core.covered, core.root, min(core.stamp, self._clock.time_ns())
-        return number, marked, *state, described, self.replica.number
+        return number, wanted, *state, described, self.replica.number
 
     async def recent_writers(self) -> tuple[Any, ...]:
         """Serve `vol.wrote`: name the sessions that wrote in the last two GC cycles."""

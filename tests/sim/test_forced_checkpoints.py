@@ -1,0 +1,54 @@
+"""Forced checkpoints of a busy volume whose tree builds are slower than the callers' polling."""
+
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.volume import entries
+from tests.sim.test_volume_usage import leader, make_volume
+from tests.unit.client.support import write_file
+
+BUILD = 3.0  # simulated seconds
+
+
+@pytest.mark.parametrize("number", [entries.SAME, entries.JOURNALED])
+async def test_waiting_callers_build_no_backlog(number):
+    def slow(builder):
+        async def build(*args):
+            await trio.sleep(BUILD)
+            return await builder(*args)
+
+        return build
+
+    async def write(fs):
+        for n in count():
+            await write_file(fs, ROOT_INO, b"%d" % n, b"data")
+            await fs.session.commit_pending()
+            await trio.sleep(0.2)
+
+    async def force_repeatedly(name):
+        cluster = world.connect(name)
+        for _ in range(4):
+            await trio.sleep(world.random.uniform(0.5, 2))
+            committed = leader(world, volume).term.core.last_data
+            found = await force_checkpoint(cluster, volume, number, deadline=3 * BUILD)
+            assert found.seq >= committed
+
+    async with make_whole_cluster(Random(1)) as world:
+        world.wrap_folder = slow
+        for machine in world.machines:
+            machine.crash()
+            await machine.start()
+        volume = await make_volume(world, "busy")
+        async with world.filesystem(world.connect("writer"), "busy") as fs:
+            async with trio.open_nursery() as writing:
+                writing.start_soon(write, fs)
+                async with trio.open_nursery() as callers:
+                    callers.start_soon(force_repeatedly, "mirror")
+                    callers.start_soon(force_repeatedly, "backup")
+                writing.cancel_scope.cancel()
