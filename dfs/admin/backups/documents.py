@@ -1,0 +1,63 @@
+"""The JSON envelope in which policies, run records and catalogs are stored.
+
+    {"format": "dfs backup KIND", "version": 1, "blake3": CHECKSUM, "content": {...}}
+
+`content` has the fields of a dataclass. CHECKSUM is the hash of `content` as ASCII JSON with sorted
+keys and without white space. A writer would drop the fields that it does not know, so a new field
+needs a new version.
+"""
+
+import json
+from dataclasses import asdict, fields, is_dataclass
+from types import UnionType
+from typing import Any, TypeVar, get_args, get_origin
+
+from blake3 import blake3
+
+from dfs.errors import Corrupt, InvalidArgument, WrongVersion
+
+T = TypeVar("T")
+VERSION = 1
+
+
+def encode(kind: str, value: Any) -> bytes:
+    """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
+    content = asdict(value)
+    envelope = {"format": f"dfs backup {kind}", "version": VERSION, "blake3": _checksum(content)}
+    return json.dumps(envelope | {"content": content}, indent=1).encode() + b"\n"
+
+
+def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
+    """Decode the document that errors call `name`. Raises `Corrupt` or `WrongVersion`."""
+    try:
+        envelope = json.loads(data)
+        if envelope["format"] != f"dfs backup {kind}":
+            raise Corrupt(f"{name} is not a backup {kind}")
+        if envelope["version"] != VERSION:
+            raise WrongVersion(
+                f"{name} has format version {envelope['version']!r:.20}, but this program reads"
+                f" version {VERSION}: upgrade dfs on this machine"
+            )
+        if envelope["blake3"] != _checksum(envelope["content"]):
+            raise Corrupt(f"{name} is damaged: its checksum does not match")
+        value: T = _typed(cls, envelope["content"])
+    except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument) as e:
+        raise Corrupt(f"{name} is damaged: {e}") from e
+    return value
+
+
+def _checksum(content: Any) -> str:
+    return blake3(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
+
+
+def _typed(wanted: Any, value: Any) -> Any:
+    """Convert a JSON value to the annotated type. Raises `TypeError` or `KeyError`."""
+    if type(value) is wanted:
+        return value
+    if isinstance(wanted, UnionType):
+        return None if value is None else _typed(get_args(wanted)[0], value)
+    if get_origin(wanted) is tuple and type(value) is list:
+        return tuple(_typed(get_args(wanted)[0], item) for item in value)
+    if isinstance(wanted, type) and is_dataclass(wanted):
+        return wanted(**{f.name: _typed(f.type, value[f.name]) for f in fields(wanted)})
+    raise TypeError(f"{value!r:.40} has the wrong type")

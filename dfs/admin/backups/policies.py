@@ -1,0 +1,193 @@
+"""Backup policies and the records of their last runs, which the cluster's KV store holds.
+
+The key `backup/NAME/policy` has a `BackupPolicy`, and `backup/NAME/run` has a `RunRecord`, both in
+the envelope of `documents.py`. Neither contains a secret. Runners write only the second key, so
+they cannot undo a change to a policy.
+"""
+
+import re
+from dataclasses import dataclass
+
+from dfs.admin.backups import documents
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.connect import Cluster
+from dfs.client.kv import KV
+from dfs.errors import Corrupt, InvalidArgument, NotFound, WrongVersion
+
+SECOND = 10**9
+MIN_GRACE = 15 * 60  # seconds: three periods of the timers in deploy/
+MAX_KEEP = 5000  # half of the snapshots that a volume can have
+PREFIX = b"backup/"
+POLICY, RUN = "policy", "run"
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+
+
+def check_policy_name(name: str) -> None:
+    """Raise `InvalidArgument` for an invalid policy name."""
+    if not NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"{name!r} is not a valid name for a backup policy: use 1 to 63 letters, digits, dots,"
+            " dashes and underscores, beginning with a letter or digit"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RunRecord:
+    """What the runs of a policy have achieved. Times are in ns, and 0 means never."""
+
+    attempted: int = 0  # when the last run began
+    started: int = 0  # when the last successful backup began
+    finished: int = 0  # when that backup was complete
+    error: str = ""  # why the last run failed
+
+
+@dataclass(frozen=True, slots=True)
+class BackupPolicy:
+    """What to back up, where to and how often. Invalid values raise `InvalidArgument`."""
+
+    name: str
+    volume: str
+    volume_id: str  # hex; a new volume of the same name is not backed up
+    created: int  # ns
+    start: int  # ns; periods begin at this time plus any multiple of `every`
+    every: int  # seconds
+    keep: int  # the number of backups, or of snapshots if there is no target
+    target: str = ""  # a directory or an s3:// URL; "" makes snapshots only
+    full_every: int = 7  # the number of backups in a chain
+    recipients: tuple[str, ...] = ()  # age public keys
+    grace: int | None = None  # seconds that a due backup may take; None is half a period
+
+    def __post_init__(self) -> None:
+        check_policy_name(self.name)
+        if self.every < 1:
+            raise InvalidArgument("--every must be at least one second")
+        for option, value in (("--keep", self.keep), ("--full-every", self.full_every)):
+            if not 1 <= value <= MAX_KEEP:
+                raise InvalidArgument(f"{option} must be between 1 and {MAX_KEEP}, not {value}")
+        if self.recipients and not self.target:
+            raise InvalidArgument("--encrypt-to needs --to, because only backups are encrypted")
+
+    def due_at(self, record: RunRecord) -> int:
+        """Return the start of the first period that has no backup yet, in ns."""
+        if not record.finished:
+            return self.created
+        period = self.every * SECOND
+        return record.started + period - (record.started - self.start) % period
+
+    def is_due(self, record: RunRecord, now: int) -> bool:
+        """Whether a runner should make a backup now."""
+        # A run under a clock that was far ahead must not suspend backups until that date.
+        from_future = record.started > now + max(self.every, MIN_GRACE) * SECOND
+        failed = bool(record.error) or not record.finished
+        return failed or from_future or now >= self.due_at(record)
+
+    def late_at(self, record: RunRecord) -> int:
+        """Return the time from which the next backup counts as late, in ns."""
+        grace = max(self.every // 2, MIN_GRACE) if self.grace is None else self.grace
+        return self.due_at(record) + grace * SECOND
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyStatus:
+    """A policy and its run record. `policy` is None if it is unreadable, and `error` says why."""
+
+    name: str
+    policy: BackupPolicy | None
+    record: RunRecord
+
+    @property
+    def volume(self) -> str:
+        """The name of the volume."""
+        return self.policy.volume if self.policy else ""
+
+    @property
+    def target(self) -> str:
+        """The target, or "" if the policy only makes snapshots."""
+        return self.policy.target if self.policy else ""
+
+    @property
+    def last_success(self) -> float | None:
+        """The Unix time at which the last backup was complete."""
+        return self.record.finished / SECOND or None
+
+    @property
+    def late_at(self) -> float:
+        """The Unix time from which the next backup counts as late."""
+        return self.policy.late_at(self.record) / SECOND if self.policy else 0.0
+
+    @property
+    def error(self) -> str:
+        """Why the last run failed, or ""."""
+        return self.record.error
+
+    def readable(self) -> BackupPolicy:
+        """Return the policy. Raises `Corrupt` if it is unreadable."""
+        if self.policy is None:
+            raise Corrupt(self.error)
+        return self.policy
+
+
+class PolicyTable:
+    """The policies of a cluster. It needs operator access, and raises the errors of `KV`."""
+
+    def __init__(self, cluster: Cluster, *, timeout: float) -> None:
+        self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
+
+    async def all(self) -> list[PolicyStatus]:
+        """Return all policies, by name."""
+        stored = {entry.key: entry.value async for entry in self._kv.scan(PREFIX)}
+        return [
+            _status(name, policy, stored.get(_key(name, RUN)))
+            for name in sorted({key.split(b"/")[1].decode() for key in stored})
+            if (policy := stored.get(_key(name, POLICY))) is not None
+        ]
+
+    async def get(self, name: str) -> PolicyStatus | None:
+        """Return the policy with this name, if it exists."""
+        check_policy_name(name)
+        if (policy := (await self._kv.get(_key(name, POLICY))).value) is None:
+            return None
+        return _status(name, policy, (await self._kv.get(_key(name, RUN))).value)
+
+    async def find(self, name: str) -> PolicyStatus:
+        """Return the policy with this name. Raises `NotFound`."""
+        if (status := await self.get(name)) is None:
+            raise NotFound(
+                f"no backup policy is named {name!r}; `dfs backup list` shows the policies, and"
+                " `dfs backup list --from TARGET` shows the backups in a target"
+            )
+        return status
+
+    async def put(self, policy: BackupPolicy) -> None:
+        """Store a policy."""
+        await self._replace(_key(policy.name, POLICY), documents.encode(POLICY, policy))
+
+    async def record(self, name: str, record: RunRecord) -> None:
+        """Store the run record of a policy."""
+        await self._replace(_key(name, RUN), documents.encode(RUN, record))
+
+    async def delete(self, name: str) -> None:
+        """Delete a policy and its run record."""
+        for key in (_key(name, POLICY), _key(name, RUN)):
+            await self._kv.delete(key, context=(await self._kv.get(key)).context)
+
+    async def _replace(self, key: bytes, value: bytes) -> None:
+        await self._kv.put(key, value, context=(await self._kv.get(key)).context)
+
+
+async def read_policies(cluster: Cluster, *, timeout: float) -> list[PolicyStatus]:
+    """Return all policies by name, without opening a session. Raises the errors of `KV.scan`."""
+    return await PolicyTable(cluster, timeout=timeout).all()
+
+
+def _key(name: str, kind: str) -> bytes:
+    return PREFIX + f"{name}/{kind}".encode()
+
+
+def _status(name: str, policy: bytes, run: bytes | None) -> PolicyStatus:
+    what = f"backup policy {name}"
+    try:
+        record = RunRecord() if run is None else documents.decode(RUN, RunRecord, run, what)
+        return PolicyStatus(name, documents.decode(POLICY, BackupPolicy, policy, what), record)
+    except (Corrupt, WrongVersion) as e:
+        return PolicyStatus(name, None, RunRecord(error=str(e)))
