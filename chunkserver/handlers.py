@@ -60,6 +60,7 @@ class ChunkHandlers:
     accounts: UserAccounts
     repair: Repair
     catch_up: CatchUp
+    served_bytes: int = 0  # by `chunk.get`
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
 
     def table(self) -> dict[str, Handler]:
@@ -170,6 +171,7 @@ class ChunkHandlers:
         except Corrupt as e:
             await self.repair.handle_corrupt(chunk_id, str(e))
             raise
+        self.served_bytes += sum(map(len, buffers))
         return (plain, entry.stamp if entry else 0), buffers
 
     def _locate(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:

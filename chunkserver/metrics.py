@@ -3,7 +3,14 @@
 from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.status import ChunkserverStatus
 from dfs.cluster.map import CHUNK
-from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_disk_level
+from dfs.daemon.metrics import (
+    COUNTER,
+    GAUGE,
+    MetricsPage,
+    MetricSpec,
+    measure_disk_level,
+    measure_members,
+)
 
 STORE = (
     MetricSpec("puts", COUNTER, "chunks_put", "Chunks written"),
@@ -22,7 +29,12 @@ GOSSIP = (
 )
 
 
-def measure(page: MetricsPage, node: ChunkserverStatus, presence: ChunkPresence | None) -> None:
+def measure(
+    page: MetricsPage,
+    node: ChunkserverStatus,
+    presence: ChunkPresence | None,
+    served_bytes: int = 0,
+) -> None:
     """Write the current metrics of a chunkserver to a page."""
     store = node.store
     m = node.peers.map()
@@ -38,6 +50,8 @@ def measure(page: MetricsPage, node: ChunkserverStatus, presence: ChunkPresence 
     )
     page.gauge("chunks_repair_queue", "Chunks waiting for repair", len(node.repair.queue))
     page.gauge("chunks_to_move", "Chunks that must move to other servers", node.to_move())
+    text = "Bytes of encoded chunks sent to readers, without short-circuit reads on this host"
+    page.counter("chunks_get_bytes", text, served_bytes)
     page.counter("chunks_repaired", "Chunks repaired", node.repair.repaired)
     page.counter("chunks_pulled", "Chunks fetched from other servers", node.catch_up.pulled)
     page.counter(
@@ -58,6 +72,7 @@ def measure(page: MetricsPage, node: ChunkserverStatus, presence: ChunkPresence 
     page.gauge("partitions", text, sum(node.peers.own_partitions()) - incomplete, state="complete")
     page.gauge("partitions", text, incomplete, state="incomplete")
     if presence is not None:
+        measure_members(page, m, presence.gossip.status)
         page.table(GOSSIP, presence.gossip.statistics())
     page.table(STORE, store.statistics())
     page.workers(node.workers)

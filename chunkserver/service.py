@@ -153,7 +153,7 @@ class ChunkNode:
 
     def measure(self, page: MetricsPage) -> None:
         """Write the current metrics to a page."""
-        measure(page, self._status, self.presence)
+        measure(page, self._status, self.presence, self.chunk_handlers.served_bytes)
 
     async def _queue_repairs(self) -> None:
         store = self.store

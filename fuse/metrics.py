@@ -1,7 +1,7 @@
 """The Prometheus metrics of a mount; `dfs.daemon.metrics` serves them."""
 
 from dfs.client.filesystem import FileSystem
-from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec
+from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_build
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.transport import FuseTransport
 
@@ -54,6 +54,10 @@ def measure(
     """Write the mount's current metrics to a page."""
     for kind, count in transport.requests().items():
         page.counter("fuse_requests", "FUSE requests received from the kernel", count, kind=kind)
+    for kind, latency in transport.latencies().items():
+        text = "Time from reading a FUSE request to its reply, except waits for locks"
+        page.histogram("fuse_request_seconds", text, latency, kind=kind)
+    measure_build(page)
     session = fs.session.statistics()
     delegated = session["delegation"] > 0
     page.gauge(

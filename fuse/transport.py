@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection
 
 from dfs.base.codec import Buffer
+from dfs.base.histogram import LatencyHistogram
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.operations import Operations
 
@@ -40,6 +41,10 @@ class FuseTransport(ABC):
 
     def requests(self) -> dict[str, int]:
         """Return the number of requests by type, if the transport counts them."""
+        return {}
+
+    def latencies(self) -> dict[str, LatencyHistogram]:
+        """Return the latency of requests by type, if the transport measures it."""
         return {}
 
     @abstractmethod

@@ -17,7 +17,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
-from dfs.daemon.metrics import MetricsPage, measure_disk_level
+from dfs.daemon.metrics import MetricsPage, measure_disk_level, measure_members
 from dfs.daemon.workers import ListedWorker, lines
 from dfs.daemon.workers import handlers as worker_handlers
 from dfs.env import Env, Handler, Reply, RequestContext
@@ -321,6 +321,8 @@ class MetadataNode:
             waits=len(self._redundancy().get("waits", ())),
         )
         self.geo.measure(page)
+        if self.presence is not None:
+            measure_members(page, self._get_map(), self.presence.gossip.status)
         page.workers(self.workers)
         measure_disk_level(page, self._disk_watch.level().label)
 

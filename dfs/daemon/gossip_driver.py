@@ -34,7 +34,7 @@ class DuplicateNodeError(ConfigError):
     """Gossip shows that another process has this node's identity, so this process must stop."""
 
 
-class DaemonLoad(NamedTuple):
+class AnnouncedLoad(NamedTuple):
     """The disk usage and load that a daemon announces."""
 
     disk_total: int  # bytes
@@ -79,7 +79,7 @@ class GossipDriver:
         get_map: Callable[[], ClusterMap],
         *,
         boot: int,
-        info: Callable[[], DaemonLoad],
+        info: Callable[[], AnnouncedLoad],
         address: str = "",
         node_id: bytes = b"",
         on_duplicate: Callable[[str], None] | None = None,

@@ -41,7 +41,15 @@ from dfs.daemon.datadir import (
 )
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
-from dfs.daemon.metrics import MetricsPage, MetricsServer, measure_disk, measure_rpc, parse_listen
+from dfs.daemon.metrics import (
+    MetricsPage,
+    MetricsServer,
+    measure_build,
+    measure_disk,
+    measure_rpc,
+    metrics_handler,
+    parse_listen,
+)
 from dfs.disk.real import RealDisk
 from dfs.env import Disk, Env
 from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
@@ -212,7 +220,7 @@ class _Daemon:
                 outer.start_soon(users.run, endpoint.connected, endpoint.review)
                 outer.start_soon(processes.tidy)
                 with scope:
-                    await self._serve(env, disk, keeper, service)
+                    await self._serve(env, endpoint, disk, keeper, service)
                 outer.cancel_scope.cancel()
         log.info("stopped")
 
@@ -263,16 +271,26 @@ class _Daemon:
         )
 
     async def _serve(
-        self, env: Env, disk: RealDisk, keeper: MapKeeper, service: DaemonService
+        self,
+        env: Env,
+        endpoint: RpcEndpoint,
+        disk: RealDisk,
+        keeper: MapKeeper,
+        service: DaemonService,
     ) -> None:
         service.health.exit_reason = read_exit_reason(disk, env.clock)
         serving = False
+
+        def measure(page: MetricsPage) -> None:
+            if serving:
+                service.measure(page)
+            measure_build(page)
+            measure_disk(page, disk.usage(), disk.statistics())
+            measure_rpc(page, endpoint.statistics())
+
+        endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up
-
-                def measure(page: MetricsPage) -> None:
-                    _measure(service if serving else None, env, disk, page)
-
                 server = MetricsServer(measure, lambda: str(service.health))
                 service.metrics_address = await nursery.start(server.run, *self.metrics)
                 log.info("metrics at http://%s/metrics", server.address)
@@ -312,15 +330,6 @@ async def _recheck_certificates(keeper: MapKeeper, endpoint: RpcEndpoint) -> Non
     while True:
         await keeper.wait_for(keeper.current.epoch + 1)
         endpoint.review()
-
-
-def _measure(service: DaemonService | None, env: Env, disk: RealDisk, page: MetricsPage) -> None:
-    """`service` is None until it serves."""
-    if service is not None:
-        service.measure(page)
-    measure_disk(page, disk.usage(), disk.statistics())
-    if isinstance(env.rpc, RpcEndpoint):
-        measure_rpc(page, env.rpc.statistics())
 
 
 async def _cancel_on_signal(

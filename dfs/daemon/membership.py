@@ -6,7 +6,7 @@ from collections.abc import Callable
 import trio
 
 from dfs.cluster.map import ClusterMap
-from dfs.daemon.gossip_driver import DaemonLoad, GossipDriver
+from dfs.daemon.gossip_driver import AnnouncedLoad, GossipDriver
 from dfs.env import Env
 from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
@@ -54,9 +54,9 @@ class DaemonMembership(ABC):
     def _status(self, member: MemberSnapshot, old: str, new: str) -> None:
         """A member's status changed, or it started again."""
 
-    def _info(self) -> DaemonLoad:
+    def _info(self) -> AnnouncedLoad:
         total, free = self._env.disk.usage()
-        return DaemonLoad(total, free, self._load())
+        return AnnouncedLoad(total, free, self._load())
 
     def _switched(self, _old: ClusterMap, _new: ClusterMap) -> None:
         self.gossip.map_changed()

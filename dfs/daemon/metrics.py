@@ -2,19 +2,31 @@
 
 A scrape copies the existing `.statistics()` of each component into a `MetricsPage`, which takes a
 fraction of a millisecond in the event loop.  `prometheus_client` then formats the page on a thread.
-Metrics therefore cost nothing between scrapes, and no thread touches the event loop's state.
+Between scrapes, only counters and histograms are updated, and no thread touches the event loop's
+state.  The RPC `node.metrics` returns the same page to operators, and needs no metrics port.
 
 `GET /healthz` returns 200 if the daemon can do its work, and 503 with the reason if it cannot.  If
 the event loop hangs, the request gets no response.
 """
 
+import os
+import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import accumulate
+from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
+from dfs.base.clock import Clock
+from dfs.base.histogram import BOUNDS, LatencyHistogram
+from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.workers import ListedWorker
+from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import ConfigError
+from dfs.system.git_commit import COMMIT
+from dfs.version import VERSION
 
 if TYPE_CHECKING:
     from dfs.system.http_server import HttpRequest
@@ -24,7 +36,8 @@ PLAIN_TEXT = "text/plain; charset=utf-8"
 HEAD_LIMIT = 8192  # bytes of a request's head
 REQUEST_TIMEOUT = 10.0  # seconds for a request
 MAX_CONNECTIONS = 8  # connections at once
-GAUGE, COUNTER, SUMMARY = "gauge", "counter", "summary"
+GAUGE, COUNTER, SUMMARY, HISTOGRAM = "gauge", "counter", "summary", "histogram"
+_BOUND_LABELS = tuple("+Inf" if bound == inf else str(bound) for bound in BOUNDS)
 
 
 class MetricFamily(NamedTuple):
@@ -61,6 +74,15 @@ class MetricsPage:
     def summary(self, name: str, text: str, count: float, total: float, **labels: Any) -> None:
         """Add the number of events and the sum of their values."""
         self._add(SUMMARY, name, text, [("_count", count), ("_sum", total)], labels)
+
+    def histogram(self, name: str, text: str, latency: LatencyHistogram, **labels: Any) -> None:
+        """Add the series of a summary, and the number of events up to each bound."""
+        counts = list(accumulate(latency.counts))
+        for bound, count in zip(_BOUND_LABELS, counts, strict=True):
+            self._add(HISTOGRAM, name, text, [("_bucket", count)], labels | {"le": bound})
+        self._add(
+            HISTOGRAM, name, text, [("_count", counts[-1]), ("_sum", latency.seconds)], labels
+        )
 
     def table(self, rows: Iterable[MetricSpec], numbers: Mapping[str, Any], **labels: Any) -> None:
         """Add the `rows` whose keys are in `numbers`; other versions and roles lack some."""
@@ -154,6 +176,23 @@ def render(families: Mapping[str, MetricFamily]) -> tuple[bytes, str]:
     return generate_latest(registry), CONTENT_TYPE_LATEST
 
 
+def metrics_handler(fill: Callable[[MetricsPage], None], clock: Clock) -> Handler:
+    """Return the handler of `node.metrics`. `fill` adds the current metrics to a page."""
+    run, started, cpu_before = os.urandom(8), clock.monotonic(), time.process_time()
+
+    def handle(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        page = MetricsPage()
+        fill(page)
+        families = {
+            name: (kind, text, tuple(samples))
+            for name, (kind, text, samples) in page.families.items()
+            if not args or name in args[0]
+        }
+        return (run, clock.monotonic() - started, time.process_time() - cpu_before, families), b""
+
+    return handle
+
+
 def parse_listen(text: str) -> tuple[str, int]:
     """Parse `[HOST:]PORT`; the default host is loopback.  Raises `ConfigError`."""
     host, _, port = text.rpartition(":")
@@ -235,6 +274,23 @@ RPC = (
 )
 
 
+def measure_build(page: MetricsPage) -> None:
+    """Add the release of this process."""
+    text = "Always 1; the labels give the release. Mounts export it too"
+    page.gauge("build_info", text, 1, version=VERSION, commit=COMMIT or "")
+
+
+def measure_members(
+    page: MetricsPage, cluster: ClusterMap, status: Callable[[int, str], str]
+) -> None:
+    """Count the daemons of the map by their gossip `status(node number, role)`."""
+    text = "Daemons that this daemon's gossip regards as alive, suspect, dead or unknown"
+    for role in ROLES:
+        counts = Counter(status(node.number, role) for node in cluster.nodes if node.address(role))
+        for state in ("alive", "suspect", "dead", "unknown"):
+            page.gauge("members", text, counts[state], role=role, state=state)
+
+
 def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
     """Add the metrics for `RpcEndpoint.statistics()`."""
     page.table(RPC, statistics)
@@ -243,6 +299,9 @@ def measure_rpc(page: MetricsPage, statistics: Mapping[str, Any]) -> None:
         if tasks:
             text = "Latency of the served requests that could not be answered immediately"
             page.summary("rpc_seconds", text, tasks, seconds, method=method)
+    for method, latency in statistics["latencies"].items():
+        text = "Time from receiving a commit, intent, key-value or chunk request to its reply"
+        page.histogram("request_seconds", text, latency, method=method)
     for link in statistics["links"]:
         label = {"peer": link["address"], "link": "bulk" if link["bulk"] else "control"}
         page.summary(
@@ -284,9 +343,8 @@ def measure_disk(page: MetricsPage, usage: tuple[int, int], statistics: Mapping[
     total, free = usage
     page.gauge("disk_total_bytes", "Size of the file system of the data directory", total)
     page.gauge("disk_free_bytes", "Free space in the file system of the data directory", free)
-    if "syncs" in statistics:
-        text = "Latency of fdatasync"
-        page.summary("fsync_seconds", text, statistics["syncs"], statistics["sync_seconds"])
+    if "sync_latency" in statistics:
+        page.histogram("fsync_seconds", "Latency of fdatasync", statistics["sync_latency"])
 
 
 def measure_disk_level(page: MetricsPage, level: str) -> None:

@@ -22,6 +22,7 @@ from typing import Any, NoReturn, TypeVar
 import trio
 
 from dfs.base.buffers import PAGE, allocate_aligned
+from dfs.base.histogram import LatencyHistogram
 from dfs.env import Buffer, Disk
 from dfs.errors import Busy, ConfigError, DfsError, DiskFull, NotFound, StoreFailed
 from dfs.system.threads import ThreadPool
@@ -271,8 +272,7 @@ class RealDisk:
         self._lock = -1
         self._slow = _ALL_SLOW  # a bit for each of the last syncs that was not quick
         self._unproven = SYNCS  # syncs to measure before they may run inline
-        self._syncs = 0
-        self._sync_seconds = 0.0  # racing threads may lose an update; used only for metrics
+        self._syncs = LatencyHistogram()
         self._quick = False
         weakref.finalize(self, self._pool.close)
         if not os.path.isdir(self._root):
@@ -435,16 +435,15 @@ class RealDisk:
         start = perf_counter()
         fdatasync()
         took = perf_counter() - start
-        self._syncs += 1
-        self._sync_seconds += took
+        self._syncs.observe(took)
         self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
         self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)
         self._quick = not self._unproven and self._slow.bit_count() < SYNCS // 2
 
-    def statistics(self) -> dict[str, float]:
-        """Syncs and their seconds, and numbers of the thread pool, see `ThreadPool.statistics`."""
-        own = {"syncs": self._syncs, "sync_seconds": self._sync_seconds}
-        return {**own, **self._pool.statistics()}
+    def statistics(self) -> dict[str, Any]:
+        """Syncs and their latency, and numbers of the thread pool, see `ThreadPool.statistics`."""
+        own = {"syncs": sum(self._syncs.counts), "sync_seconds": self._syncs.seconds}
+        return {**own, "sync_latency": self._syncs, **self._pool.statistics()}
 
 
 def _sync_path(path: str) -> None:

@@ -74,6 +74,7 @@ class RpcEndpoint:
         self.users = users
         self._audit = audit
         self._servers: list[RpcServer] = []
+        self._added_handlers: dict[str, Handler] = {}
         self._timers = Timers()
         self._batch = MessageBatch()
         self._budget = RequestBudget(SERVER_LIMIT)
@@ -121,6 +122,7 @@ class RpcEndpoint:
             "server_bytes": self._budget.used,
             "timers": len(self._timers),
             "methods": {m: tuple(counts) for m, counts in self._methods.items()},
+            "latencies": {m: h for server in self._servers for m, h in server.latencies.items()},
             "breakers": self._pool.breakers() if self._pool else {},
             "links": self._pool.statistics() if self._pool else [],
         }
@@ -221,6 +223,10 @@ class RpcEndpoint:
 
     # ----------------------------------------------------------------------------------- serving
 
+    def add_handler(self, method: str, handler: Handler) -> None:
+        """Add a method about the whole process to the handlers of later calls of `serve`."""
+        self._added_handlers[method] = handler
+
     async def serve(
         self, address: str, handlers: dict[str, Handler], *, started: Callable[[str], None]
     ) -> None:
@@ -233,6 +239,7 @@ class RpcEndpoint:
                     " network could read and delete data; provide a credential, or listen at"
                     " 127.0.0.1"
                 )
+            handlers.update(self._added_handlers)  # no copy: the caller may change them later
             server = RpcServer(
                 handlers,
                 greet=lambda: self._connection(ConnectionRole.SERVER),

@@ -36,6 +36,7 @@ from dfs.auth.credentials import (
 from dfs.auth.grants import FOR_OPERATORS
 from dfs.auth.local_trust import LocalTrust, find_user, is_loopback
 from dfs.base.clock import Clock
+from dfs.base.histogram import LatencyHistogram
 from dfs.env import Deferred, Handler, Reply, RequestContext
 from dfs.errors import (
     Busy,
@@ -75,6 +76,8 @@ _HOW_TO_GET_CREDENTIAL = (
     " cluster invite`)"
 )
 TASK_LIMIT = 4096  # coroutine handlers running for one connection
+# The methods that have a latency histogram. All of them reply from a task or a `Deferred`.
+TIMED = ("vol.commit", "intent.log", "kv.get", "kv.put", "chunk.get", "chunk.put", "chunk.sync")
 _ENDED = (errno.ECONNRESET, errno.EPIPE)
 
 
@@ -108,6 +111,7 @@ class RpcServer:
         self.clock = clock
         self.counts = counts
         self.methods = methods
+        self.latencies = {method: LatencyHistogram() for method in TIMED if method in handlers}
         self.turn = turn
         self.trust = trust
         self.credential = credential
@@ -432,11 +436,11 @@ class _ServerConnection:
                 taken, charge = charge, 0
                 if isinstance(outcome, Deferred):
                     outcome.bind(
-                        partial(self._answered, wants_reply, stream, priority, method, taken)
+                        partial(self._answered, wants_reply, stream, priority, method, taken, now)
                     )
                     continue
                 self._nursery.start_soon(
-                    self._finish, outcome, wants_reply, stream, priority, method, taken
+                    self._finish, outcome, wants_reply, stream, priority, method, taken, now
                 )
         if charge:
             self._uncharge(charge)
@@ -448,6 +452,7 @@ class _ServerConnection:
         priority: int,
         method: str,
         charge: int,
+        received: float,
         answer: Reply | Exception,
     ) -> None:
         """Send the answer of a `Deferred`; under load, answers are batched by the sender task."""
@@ -457,6 +462,8 @@ class _ServerConnection:
             self._reply(stream, priority, method, answer)
         self._tasks -= 1
         self._uncharge(charge)
+        if (latency := self._server.latencies.get(method)) is not None:
+            latency.observe(self._server.clock.monotonic() - received)
         if self._tasks < FEW:
             self._channel.flush()
         else:
@@ -470,6 +477,7 @@ class _ServerConnection:
         priority: int,
         method: str,
         charge: int,
+        received: float,
     ) -> None:
         now = self._server.clock.monotonic
         began = now()
@@ -485,7 +493,10 @@ class _ServerConnection:
             self._uncharge(charge)
             counts = self._server.methods[method]
             counts[1] += 1
-            counts[2] += now() - began
+            ended = now()
+            counts[2] += ended - began
+            if (latency := self._server.latencies.get(method)) is not None:
+                latency.observe(ended - received)
         if self._tasks <= FEW:
             self._channel.flush()
         else:

@@ -135,6 +135,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(({name: value}, ...),)",
             "Returns the state of the background workers; see `dfs.daemon.workers.STATUS`.",
         ),
+        "node.metrics": RpcMethod(
+            OPERATOR,
+            (("names", many("metric names", text())),),
+            "(run, uptime, cpu_seconds, {name: (type, help, ((suffix, labels, value), ...))})",
+            "Returns the daemon's metrics, or only those in `names`. Names lack the prefix `dfs_` and the suffix. "
+            "`run` changes when the daemon restarts. Older nodes reply with UnknownMethod.",
+            needed=0,
+        ),
         "node.steer": RpcMethod(
             OPERATOR,
             (("worker", text()), ("action", one_of("run", "pause", "resume"))),

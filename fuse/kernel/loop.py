@@ -28,11 +28,13 @@ import os
 import select
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
+from time import perf_counter
 from typing import Any
 
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel.busy_poll import BusyPoller
@@ -93,6 +95,7 @@ class RequestLoop:
         self._cancel_scopes: dict[int, trio.CancelScope] = {}  # interruptible requests by ID
         self._stopped = False
         self._counts = [0] * (wire.OPCODES + 1)  # by opcode; the last counts unknown ones
+        self._latencies = [LatencyHistogram() for _ in range(wire.OPCODES)]
         self._waited = 0
 
     def statistics(self) -> dict[str, int]:
@@ -108,6 +111,11 @@ class RequestLoop:
     def requests(self) -> dict[str, int]:
         """Return the number of requests of each type that has occurred."""
         return {op.name.lower(): self._counts[op] for op in Opcode if self._counts[op]}
+
+    def latencies(self) -> dict[str, LatencyHistogram]:
+        """Return the latency of each type of request that has occurred, except waits for locks."""
+        timed = self._latencies
+        return {op.name.lower(): timed[op] for op in Opcode if any(timed[op].counts)}
 
     # ------------------------------------------------------------------ life
 
@@ -179,7 +187,9 @@ class RequestLoop:
 
         async def serve(number: int, handler: Handler, head: Head, body: memoryview) -> None:
             try:
-                await self._serve(partial(self._requests.replay, handler), head, body)
+                await self._serve(
+                    partial(self._requests.replay, handler), head, body, perf_counter()
+                )
             finally:
                 under_way.discard(number)
                 if not under_way:
@@ -276,7 +286,7 @@ class RequestLoop:
             if handler is not None and head[1] not in self._interruptible:
                 begin = self._callback_handlers.get(head[1])
                 if begin is None or not self._defer(begin, handler, head, view[start:size]):
-                    await self._serve(handler, head, view[start:size])
+                    await self._serve(handler, head, view[start:size], perf_counter())
             else:
                 if head[1] != Opcode.INTERRUPT:
                     self._requests.park(size)
@@ -329,6 +339,7 @@ class RequestLoop:
     ) -> bool:
         """Try to have a request answered from a callback; return False if it needs its handler."""
         deferred, unique, copy = self._deferred, head[2], bytes(body)
+        began = perf_counter()
 
         def on_outcome(done: bool) -> None:
             if unique not in deferred:
@@ -337,9 +348,10 @@ class RequestLoop:
                 deferred.discard(unique)
                 self._counts[head[1]] += 1
                 self._reply(unique, b"")
+                self._latencies[head[1]].observe(perf_counter() - began)
                 self._wake_wait_idle()
             elif self._nursery is not None:
-                self._nursery.start_soon(self._serve_deferred, handler, head, copy)
+                self._nursery.start_soon(self._serve_deferred, handler, head, copy, began)
 
         deferred.add(unique)
         try:
@@ -354,14 +366,16 @@ class RequestLoop:
             self._requests.park(self._size)
         return True
 
-    async def _serve_deferred(self, handler: Handler, head: Head, body: bytes) -> None:
+    async def _serve_deferred(
+        self, handler: Handler, head: Head, body: bytes, began: float
+    ) -> None:
         try:
-            await self._serve(handler, head, memoryview(body))
+            await self._serve(handler, head, memoryview(body), began)
         finally:
             self._deferred.discard(head[2])
             self._wake_wait_idle()
 
-    async def _serve(self, handler: Handler, head: Head, body: memoryview) -> None:
+    async def _serve(self, handler: Handler, head: Head, body: memoryview, began: float) -> None:
         self._counts[head[1]] += 1
         try:
             reply = await handler(head, body)
@@ -377,6 +391,7 @@ class RequestLoop:
         else:
             if reply is not None:
                 self._reply(head[2], reply)
+        self._latencies[head[1]].observe(perf_counter() - began)
 
     def _serve_without_worker(self, handler: Handler | None, head: Head, body: bytes) -> None:
         """Dispatch a request that occupies no worker: INTERRUPT, an unknown one, or a lock wait."""

@@ -4,6 +4,7 @@ import os
 from collections.abc import Collection
 
 from dfs.base.codec import Buffer
+from dfs.base.histogram import LatencyHistogram
 from dfs.fuse import notifications
 from dfs.fuse import protocol as wire
 from dfs.fuse.handlers.operations import Operations
@@ -60,6 +61,10 @@ class KernelTransport(FuseTransport):
     def requests(self) -> dict[str, int]:
         """Return the loop's request counts."""
         return {} if self._loop is None else self._loop.requests()
+
+    def latencies(self) -> dict[str, LatencyHistogram]:
+        """Return the loop's histograms."""
+        return {} if self._loop is None else self._loop.latencies()
 
     def stop(self) -> None:
         """End the loop."""

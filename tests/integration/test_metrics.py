@@ -1,10 +1,15 @@
 """Metrics and background loops of a real cluster."""
 
 import json
+import random
 import urllib.request
+from functools import partial
 
 import pytest
+import trio
 from prometheus_client.parser import text_string_to_metric_families
+
+from dfs.monitor.load import LoadMeter
 
 
 def scrape(address, path="/metrics"):
@@ -37,6 +42,9 @@ def test_every_daemon_is_scraped(shared_cluster):
                 "dfs_disk_level",
                 "dfs_fsync_seconds",
                 "dfs_rpc_requests",
+                "dfs_request_seconds",
+                "dfs_members",
+                "dfs_build_info",
                 "dfs_worker_rounds",
                 "process_cpu_seconds",
             }
@@ -79,3 +87,36 @@ def test_loops_are_listed_and_steered(shared_cluster):
         failed = c.dfs("node", "workers", *args, check=False)
         assert failed.returncode != 0
         assert said in failed.stderr
+
+
+def test_the_load_of_real_daemons(shared_cluster, monkeypatch):
+    monkeypatch.setattr("dfs.monitor.load.TIMEOUT", 60)
+    c = shared_cluster
+    data = random.Random(1).randbytes(1 << 20)
+
+    def work():
+        c.dfs("volume", "create", "busy")
+        c.dfs("put", "-", "busy:/file", input=data, text=False)
+        c.dfs("kv", "put", "size", "large")
+
+    async def measure(cluster):
+        meter, call = LoadMeter(cluster), partial(cluster.rpc.call, timeout=60)
+        await meter.read()
+        await trio.to_thread.run_sync(work)
+        sent = 0
+        for node in cluster.get_map().nodes:  # a client on this host would bypass the chunkservers
+            (chunks,), _ = await call(node.chunk_addr, "chunk.list", (b"", 10))
+            for chunk_id, *_ in chunks:
+                sent += len((await call(node.chunk_addr, "chunk.get", (chunk_id, 0, -1)))[1])
+        (*_, everything), _ = await call(node.metadata_addr, "node.metrics")
+        assert {"build_info", "members", "lsm_bytes"} <= everything.keys()
+        return await meter.read(), sent
+
+    loads, sent = c.ask(measure)
+    assert [load.error for load in loads] == [""] * 6
+    assert all(load.requests > 0 and load.cpu > 0 for load in loads)
+    assert sum(load.commits for load in loads) > 0
+    assert sum(load.written_bytes * load.interval for load in loads) >= 2 * len(data)
+    assert round(sum(load.read_bytes * load.interval for load in loads)) >= sent >= len(data)
+    timed = {name for load in loads for name, x in load.latencies.items() if x.mean > 0 < x.p99}
+    assert timed >= {"vol.commit", "kv.put", "chunk.put", "chunk.get", "fsync"}

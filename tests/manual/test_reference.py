@@ -26,5 +26,7 @@ def test_every_environment_variable_is_described():
 
 
 def test_every_module_that_defines_metrics_is_read():
-    found = git_grep("-lE", r"page\.(gauge|counter|summary|table)\(", "--", "*.py", ":!tests")
+    found = git_grep(
+        "-lE", r"page\.(gauge|counter|summary|histogram|table)\(", "--", "*.py", ":!tests"
+    )
     assert set(found) == set(metrics.SOURCES)

@@ -15,6 +15,7 @@ SOURCES = {
     "metadata/geo_host.py": "The metadata node that replicates to mirrors and sites",
     "chunkserver/metrics.py": "Chunkservers",
     "fuse/metrics.py": "Mounts",
+    "dfs/monitor/exporter.py": "The dashboard",
 }
 INTRODUCTION = """
 # Metrics
@@ -23,8 +24,8 @@ Daemons and mounts serve these Prometheus metrics at `/metrics` if their [`metri
 [Monitoring](../monitoring.md) describes the setup and suggests alerts.
 
 Counters start at zero when the process starts. A summary has the two series `_count` and `_sum`, and no quantiles. A
-metric is absent while the component that it describes is not running. Every process also exports the standard
-`process_*` metrics for CPU time, memory and file descriptors.
+histogram adds `_bucket`, with bounds from 25 µs to 30 s. A metric is absent while the component that it describes is
+not running. Every process also exports the standard `process_*` metrics for CPU time, memory and file descriptors.
 """
 
 
@@ -47,7 +48,7 @@ def defined_in(source):
         if called == "MetricSpec":
             _, kind, name, text = node.args
             kind = kind.id.lower()
-        elif called in ("gauge", "counter", "summary"):
+        elif called in ("gauge", "counter", "summary", "histogram"):
             kind, (name, text, *_) = called, node.args
         else:
             continue

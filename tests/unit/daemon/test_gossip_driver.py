@@ -10,7 +10,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode
-from dfs.daemon.gossip_driver import DaemonLoad, DuplicateNodeError, GossipDriver, next_boot
+from dfs.daemon.gossip_driver import AnnouncedLoad, DuplicateNodeError, GossipDriver, next_boot
 from dfs.errors import Corrupt, LocalProtocolError
 from dfs.gossip.messages import VERSION
 from dfs.gossip.swim import Swim
@@ -62,7 +62,7 @@ def env_of(endpoint, clock=None):
 
 
 def info():
-    return DaemonLoad(1000, 500, 0.25)
+    return AnnouncedLoad(1000, 500, 0.25)
 
 
 def gossip_of(endpoint, number, get_map, boot=1, role=METADATA, clock=None, **more):

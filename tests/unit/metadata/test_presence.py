@@ -9,7 +9,7 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.cli.context import explain
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.daemon.gossip_driver import DaemonLoad, DuplicateNodeError, GossipDriver
+from dfs.daemon.gossip_driver import AnnouncedLoad, DuplicateNodeError, GossipDriver
 from dfs.errors import ConfigError
 from dfs.metadata.presence import MetadataPresence
 from dfs.rpc.mapkeeper import CATCH_UP, MapKeeper
@@ -285,7 +285,7 @@ async def twin_of(network, cluster_map, number, boot):
     endpoint = network.endpoint("twin")
     env = SimpleNamespace(clock=SystemClock(), rpc=endpoint, random=random.Random(8))
     gossip = GossipDriver(
-        env, number, METADATA, lambda: cluster_map, boot=boot, info=lambda: DaemonLoad(1, 1, 0.0),
+        env, number, METADATA, lambda: cluster_map, boot=boot, info=lambda: AnnouncedLoad(1, 1, 0.0),
         address="tcp://elsewhere:1",
     )  # fmt: skip
 
