@@ -2,14 +2,14 @@
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import trio
 
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
-from dfs.admin.members import change_blockers, membership
+from dfs.admin.members import change_blockers, describe_transition, membership
 from dfs.admin.node_credentials import read, store
 from dfs.admin.nodes import statuses, wait_for_ping
 from dfs.admin.processes import LOCK_TIMEOUT, start
@@ -33,12 +33,19 @@ _BEGUN = "The change has begun; when the new nodes are running, run: dfs cluster
 
 
 async def apply(
-    file: Path, epoch: int, *, timeout: float, wait: float, start_timeout: float | None
-) -> None:
+    file: Path,
+    epoch: int,
+    *,
+    timeout: float,
+    wait: float,
+    start_timeout: float | None,
+    progress: Callable[[str], None] | None = None,
+) -> ClusterMap:
     """Apply the staged edits, starting with the map of `epoch`, and start new local nodes.
 
     All times are seconds. `timeout` limits each step that needs a quorum, and `start_timeout` the
     start of new nodes. `wait` limits the wait for the end of the change; 0 does not wait.
+    `progress` receives descriptions of the remaining work. Returns the newest map.
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):
@@ -57,7 +64,7 @@ async def apply(
             await _start_and_wait(directory, cluster, nodes, start_timeout, _REPEAT.format(epoch))
             if not (await members.staged()).edits:
                 log.info("done: the new nodes receive no data while their weight is 0")
-                return
+                return newest
         before = cluster.get_map()
         new = await members.begin(epoch)
         log.info(f"epoch {new.epoch}: the change has begun")
@@ -68,13 +75,11 @@ async def apply(
             await _start_and_wait(directory, cluster, late, start_timeout, _BEGUN)
         await _wait_for_moved(cluster, before, new, start_timeout or START_TIMEOUT)
         if new.transition is None:
-            return
+            return new
         if wait:
-            await _wait(cluster, members, wait)
-        else:
-            log.info(
-                "the change continues in the background; `dfs cluster status` shows its progress"
-            )
+            return await _wait(cluster, members, wait, progress)
+        log.info("the change continues in the background; `dfs cluster status` shows its progress")
+        return new
 
 
 def _check_directories(directory: ClusterDir, present: ClusterMap, edits: Sequence[Edit]) -> None:
@@ -119,13 +124,14 @@ def _save_map(directory: ClusterDir, newest: ClusterMap) -> None:
         )
 
 
-async def update_files(file: Path, timeout: float) -> None:
-    """Write the newest map and its members' addresses next to a cluster file."""
+async def update_files(file: Path, timeout: float) -> ClusterMap:
+    """Write the newest map and its members' addresses next to a cluster file; return the map."""
     async with membership(file, timeout) as (_, members):
         newest = await members.newest()
     directory = ClusterDir.of_file(file)
     directory.adopt(newest)
     log.info(f"{directory.path}: updated map and cluster.json to epoch {newest.epoch}")
+    return newest
 
 
 async def _start_and_wait(
@@ -209,13 +215,17 @@ async def _wait_for_moved(
                 log.info(f"{node.name} answers at {node.address(role)}")
 
 
-async def wait_for_change(file: Path, seconds: float, timeout: float) -> None:
-    """Return when no transition is under way; raises `DfsError` after `seconds`."""
+async def wait_for_change(
+    file: Path, seconds: float, timeout: float, progress: Callable[[str], None] | None = None
+) -> ClusterMap:
+    """Return the map when no transition is under way; raises `DfsError` after `seconds`."""
     async with membership(file, timeout) as (cluster, members):
-        await _wait(cluster, members, seconds)
+        return await _wait(cluster, members, seconds, progress)
 
 
-async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
+async def _wait(
+    cluster: Cluster, members: Membership, seconds: float, progress: Callable[[str], None] | None
+) -> ClusterMap:
     end = trio.current_time() + seconds
     while True:
         newest = await members.newest()
@@ -225,7 +235,9 @@ async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
             if not comparing:
                 log.info(f"done: epoch {newest.epoch} is stable")
                 await report_lost_chunks(cluster, newest)
-                return
+                return newest
+        if progress is not None:
+            progress("; ".join(comparing) or await _remaining(cluster, newest))
         if trio.current_time() > end:
             why = comparing or await change_blockers(cluster) or ["no node reports a cause"]
             raise DfsError(
@@ -234,6 +246,13 @@ async def _wait(cluster: Cluster, members: Membership, seconds: float) -> None:
                 "its progress"
             )
         await trio.sleep(_POLL)
+
+
+async def _remaining(cluster: Cluster, newest: ClusterMap) -> str:
+    """Describe the work that is left of a transition."""
+    answers = (await statuses(cluster.rpc, newest)).values()
+    left = sum(answer.get("to_move", 0) for answer in answers if isinstance(answer, dict))
+    return (f"{count(left, 'chunk')} left; " if left else "") + describe_transition(newest)
 
 
 async def _comparing(cluster: Cluster, newest: ClusterMap) -> list[str]:

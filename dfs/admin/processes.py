@@ -37,11 +37,11 @@ LOCK_TIMEOUT = 60.0  # seconds that `down` waits for a running `up`
 EXIT_TIMEOUT = 10.0  # seconds a process is given to notice that its port is taken
 
 
-async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
+async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]:
     """Start local nodes, wait until each serves, and bootstrap the cluster if it is new.
 
     Metadata daemons cannot serve before a majority of them runs; without one it is enough that they
-    answer pings.  `timeout`: seconds for each of these steps.
+    answer pings.  `timeout`: seconds for each of these steps.  Returns the names of the nodes.
 
     Raises `DfsError` that names every process that failed, after all others have been started.
     """
@@ -77,6 +77,7 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> None:
         f"up: {', '.join(node.name for node in nodes)} "
         f"({count(new, 'process')} started, {len(started) - new} already running)"
     )
+    return [node.name for node in nodes]
 
 
 def _refuse_blank(directory: ClusterDir, nodes: list[ClusterNode]) -> list[Failure]:
@@ -153,8 +154,8 @@ async def bootstrap_cluster(file: Path, timeout: float) -> bool:
         return await bootstrap(cluster.rpc, cluster.get_map(), timeout=timeout)
 
 
-def stop_nodes(path: Path, names: tuple[str, ...]) -> None:
-    """Stop local nodes; without names also unmount what is mounted from this directory."""
+def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
+    """Stop local nodes and return their names. Without `names`, also end the local mounts."""
     directory = ClusterDir(path)
     cluster = directory.load_map()
     nodes = _choose(directory, cluster, names)
@@ -170,6 +171,7 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> None:
     log.info(
         f"down: {', '.join(node.name for node in nodes)} ({count(len(running), 'process')} stopped)"
     )
+    return [node.name for node in nodes]
 
 
 def _choose(

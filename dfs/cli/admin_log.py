@@ -2,9 +2,7 @@
 
 import logging
 
-import click
-
-from dfs.cli.context import warn
+from dfs.cli.context import say, warn
 
 
 class _Lines(logging.Handler):
@@ -13,7 +11,7 @@ class _Lines(logging.Handler):
         if record.levelno >= logging.WARNING:
             warn(record.getMessage())
         else:
-            click.echo(record.getMessage())
+            say(record.getMessage())
 
 
 def show_progress() -> None:

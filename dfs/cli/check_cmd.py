@@ -12,7 +12,16 @@ import click
 
 from dfs.base.formatting import printable
 from dfs.cli.completion import volume_names
-from dfs.cli.context import cluster_file, cluster_option, echo_json, explain, json_option, run_async
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    explain,
+    json_option,
+    run_async,
+    warn,
+)
+from dfs.cli.progress_line import ProgressLine
 from dfs.errors import DfsError, leaves
 
 
@@ -258,7 +267,10 @@ def fsck(
             try:
                 async with registry(cluster, mode="ro") as volumes:
                     await volumes.find(volume)
-                return await checker.fsck(cluster, volume, all_copies=all_copies, repair=repair)
+                with ProgressLine(f"checking {volume}") as line:
+                    return await checker.fsck(
+                        cluster, volume, all_copies=all_copies, repair=repair, progress=line.update
+                    )
             except DfsError:  # a fork may be the cause: its sides form no quorum together
                 for fork in await known_forks(cluster):
                     click.echo(f"dfs: {fork.describe(cluster.get_map())}", err=True)
@@ -291,7 +303,7 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
         nonlocal failed
         failed += 1
         for line in explain(error) or [str(error)]:
-            click.echo(f"dfs: {what}{line}", err=True)
+            warn(f"{what}{line}")
 
     async def look() -> list[DamagedFile]:
         found: list[DamagedFile] = []
@@ -299,11 +311,13 @@ def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
             async with registry(cluster, mode="ro") as volumes:
                 known = [x.name for x in await volumes.list() if x.state == CREATED]
                 names = known if volume is None else [(await volumes.find(volume)).name]
-            for name in names:
-                try:
-                    found += await lost_files(cluster, name)
-                except DfsError as e:  # continue with the other volumes
-                    fail(e, f"volume {name}: ")
+            with ProgressLine("looking for lost data") as line:
+                for done, name in enumerate(names):
+                    line.update("volumes", done, len(names))
+                    try:
+                        found += await lost_files(cluster, name)
+                    except DfsError as e:  # continue with the other volumes
+                        fail(e, f"volume {name}: ")
         return found
 
     found: list[DamagedFile] = []

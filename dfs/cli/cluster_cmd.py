@@ -3,6 +3,7 @@
 import secrets
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -11,17 +12,27 @@ from dfs.base.durations import format_duration
 from dfs.base.formatting import count
 from dfs.cli.completion import node_names
 from dfs.cli.context import (
+    JsonObject,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
+    json_result,
+    print_result,
     quorum_timeout,
     run_async,
 )
 from dfs.cli.member_cmd import node
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.recover_cmd import recover
 from dfs.cli.units import duration
 from dfs.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from dfs.admin.local import ClusterDir
+    from dfs.cluster.map import ClusterMap
 
 DEFAULT_DIR = ".demo"
 LONGEST = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
@@ -60,6 +71,7 @@ _ZONES = click.option(
 
 
 @cluster.command()
+@json_result
 @click.option(
     "--dir",
     "directory",
@@ -86,7 +98,7 @@ _ZONES = click.option(
     "--machines",
     metavar="HOST,HOST,...",
     help="Create one node on each of these machines, run by systemd. This machine must be one "
-    "of them. Cannot be used with other options.",
+    "of them. Cannot be used with other options, except --json.",
 )
 @click.option(
     "--secure",
@@ -103,7 +115,7 @@ def init(
     spec: Path | None,
     machines: str | None,
     secure: bool,
-) -> None:
+) -> JsonObject:
     """Create a cluster.
 
     The command writes the cluster map and the cluster file, and creates the data directories
@@ -132,8 +144,7 @@ def init(
     from dfs.cluster.map import ROLES, ClusterMap
 
     if machines is not None:
-        _found_on_machines(machines)
-        return
+        return _found_on_machines(machines)
     if spec is None:
         members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host), None
     else:
@@ -179,16 +190,30 @@ def init(
         )
     if nearby:
         click.echo(f"start it: dfs cluster up --dir {directory}")
+    return _created(target, [])
 
 
-def _found_on_machines(machines: str) -> None:
+def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
+    new = directory.load_map()
+    return {
+        "cluster_id": new.cluster_id,
+        "file": str(directory.file),
+        "nodes": [member.name for member in new.nodes],
+        "copies": new.n,
+        "join_commands": join_commands,
+    }
+
+
+def _found_on_machines(machines: str) -> JsonObject:
     from dfs.admin.founding import found_cluster, members
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.machine import ETC
 
     context = click.get_current_context()
     given = [
         option.opts[0]
         for option in context.command.params
-        if option.name != "machines"
+        if option.name not in ("machines", "as_json")
         and context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
     ]
     if given:
@@ -200,12 +225,14 @@ def _found_on_machines(machines: str) -> None:
         )
         for line in lines:
             click.echo(f"  {line}")
+    return _created(ClusterDir(ETC), lines)
 
 
 @cluster.command()
 @cluster_option
+@json_result
 @click.option("--finish", is_flag=True, help="Refuse connections without a credential from now on.")
-def secure(cluster_path: str | None, finish: bool) -> None:
+def secure(cluster_path: str | None, finish: bool) -> JsonObject:
     """Turn on authentication and TLS in a running cluster.
 
     The first run gives each daemon a certificate and restarts the daemons one at a time. They
@@ -222,7 +249,9 @@ def secure(cluster_path: str | None, finish: bool) -> None:
     from dfs.admin import securing
 
     file = cluster_file(cluster_path)
-    run_async(securing.finish if finish else securing.begin, file)
+    with ProgressLine("securing the cluster"):
+        run_async(securing.finish if finish else securing.begin, file)
+    return {"finished": finish}
 
 
 @cluster.group()
@@ -232,6 +261,7 @@ def credential() -> None:
 
 @credential.command()
 @cluster_option
+@json_result
 @click.option(
     "-o",
     "--output",
@@ -239,7 +269,7 @@ def credential() -> None:
     help="Also write the new credential to this file, which works with --cluster FILE on any "
     "machine.",
 )
-def rotate(cluster_path: str | None, output: Path | None) -> None:
+def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
     """Replace the operator credential and revoke the old one.
 
     All copies of the old credential stop working. The cluster stays available, and programs
@@ -248,11 +278,13 @@ def rotate(cluster_path: str | None, output: Path | None) -> None:
     """
     from dfs.admin.rotation import rotate as replace
 
-    for path in run_async(replace, cluster_file(cluster_path), output, quorum_timeout()):
+    written = run_async(replace, cluster_file(cluster_path), output, quorum_timeout())
+    for path in written:
         click.echo(
             f"{path}: new operator credential; it grants full access, and all earlier ones are "
             "revoked"
         )
+    return {"files": [str(path) for path in written]}
 
 
 def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
@@ -265,6 +297,7 @@ def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) 
 
 @cluster.command()
 @cluster_option
+@json_option
 @click.option(
     "--valid",
     type=duration,
@@ -275,7 +308,7 @@ def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) 
     help="How long the invitation is valid, at most 7d.",
 )
 @click.argument("name", shell_complete=node_names)
-def invite(cluster_path: str | None, valid: float, name: str) -> None:
+def invite(cluster_path: str | None, as_json: bool, valid: float, name: str) -> None:
     """Print the command that sets up node NAME on its machine.
 
     The command contains an invitation, which works once. NAME must already be a member: `dfs
@@ -285,19 +318,24 @@ def invite(cluster_path: str | None, valid: float, name: str) -> None:
     from dfs.admin.invitations import invitation_for
 
     given = run_async(invitation_for, cluster_file(cluster_path), name, valid)
-    click.echo(f"dfs node join {name} {given}")
+    command = f"dfs node join {name} {given}"
+    if as_json:
+        echo_json({"node": name, "invitation": str(given), "command": command, "valid": valid})
+    else:
+        click.echo(command)
 
 
 @cluster.command()
 @_DIR
 @cluster_option
+@json_result
 @click.option(
     "--timeout", default=60.0, show_default=True, help="Seconds to wait for the daemons to answer."
 )
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 def up(
     directory: Path | None, cluster_path: str | None, timeout: float, nodes: tuple[str, ...]
-) -> None:
+) -> JsonObject:
     """Start local nodes and wait until they answer.
 
     Without NODE, the command starts all nodes in the cluster directory. Daemons that are
@@ -313,15 +351,16 @@ def up(
     from dfs.admin.processes import start
 
     path = _directory(directory, cluster_path)
-    with ClusterDir(path).locked(timeout):
-        run_async(start, path, nodes, timeout)
+    with ClusterDir(path).locked(timeout), ProgressLine("starting the nodes"):
+        return {"nodes": run_async(start, path, nodes, timeout)}
 
 
 @cluster.command()
 @_DIR
 @cluster_option
+@json_result
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
-def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...]) -> None:
+def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...]) -> JsonObject:
     """Stop local nodes.
 
     Without NODE, the command first unmounts the mounts that were started from this cluster
@@ -331,12 +370,13 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
     from dfs.admin.processes import LOCK_TIMEOUT, stop_nodes
 
     path = _directory(directory, cluster_path)
-    with ClusterDir(path).locked(LOCK_TIMEOUT):
-        stop_nodes(path, nodes)
+    with ClusterDir(path).locked(LOCK_TIMEOUT), ProgressLine("stopping the nodes"):
+        return {"nodes": stop_nodes(path, nodes)}
 
 
 @cluster.command()
 @cluster_option
+@json_result
 @click.option(
     "--wait",
     "timeout",
@@ -344,7 +384,7 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
     show_default=True,
     help="Seconds to wait for the daemons to answer.",
 )
-def bootstrap(cluster_path: str | None, timeout: float) -> None:
+def bootstrap(cluster_path: str | None, timeout: float) -> JsonObject:
     """Create the system volume of a new cluster.
 
     The system volume holds the list of volumes. `dfs cluster up` creates it automatically. Run
@@ -352,8 +392,10 @@ def bootstrap(cluster_path: str | None, timeout: float) -> None:
     """
     from dfs.admin.processes import bootstrap_cluster
 
-    made = run_async(bootstrap_cluster, cluster_file(cluster_path), timeout)
+    with ProgressLine("waiting for the nodes"):
+        made = run_async(bootstrap_cluster, cluster_file(cluster_path), timeout)
     click.echo("made the system volume" if made else "the cluster has its system volume")
+    return {"created": made}
 
 
 @cluster.command()
@@ -417,6 +459,7 @@ def plan(
 
 @cluster.command()
 @cluster_option
+@json_result
 @click.option("--epoch", required=True, type=int, help="The epoch that `dfs cluster plan` printed.")
 @click.option(
     "--wait",
@@ -429,7 +472,9 @@ def plan(
     type=float,
     help="Seconds to wait for new nodes to start. [default: 30; 600 if they are on other machines]",
 )
-def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None) -> None:
+def apply(
+    cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None
+) -> JsonObject:
     """Apply the staged membership changes.
 
     The command refuses to run if the cluster map has changed since the plan was shown. New
@@ -444,7 +489,7 @@ def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: floa
     from dfs.admin.changes import apply as apply_staged
 
     file = cluster_file(cluster_path)
-    run_async(
+    return _follow_change(
         partial(
             apply_staged,
             file,
@@ -458,12 +503,21 @@ def apply(cluster_path: str | None, epoch: int, wait: float, start_timeout: floa
 
 @cluster.command("wait")
 @cluster_option
+@json_result
 @click.option("--timeout", default=600.0, show_default=True, help="Seconds to wait before failing.")
-def wait_(cluster_path: str | None, timeout: float) -> None:
+def wait_(cluster_path: str | None, timeout: float) -> JsonObject:
     """Wait until the current membership change is complete."""
     from dfs.admin.changes import wait_for_change
 
-    run_async(wait_for_change, cluster_file(cluster_path), timeout, quorum_timeout())
+    file = cluster_file(cluster_path)
+    return _follow_change(partial(wait_for_change, file, timeout, quorum_timeout()))
+
+
+def _follow_change(work: "Callable[..., Awaitable[ClusterMap]]") -> JsonObject:
+    with ProgressLine("changing the cluster") as line:
+        # Measuring the progress costs a request to every daemon.
+        newest = run_async(partial(work, progress=line.update if line.on_terminal else None))
+    return {"epoch": newest.epoch, "complete": newest.transition is None}
 
 
 @cluster.command("map")
@@ -493,7 +547,8 @@ def map_(
     from dfs.cli.members import show_map
 
     if update:
-        run_async(update_files, cluster_file(cluster_path), quorum_timeout())
+        work = partial(update_files, cluster_file(cluster_path), quorum_timeout())
+        print_result(lambda: {"epoch": run_async(work).epoch}, as_json=as_json)
         return
     run_async(
         partial(show_map, cluster_file(cluster_path), output, history=history, as_json=as_json)

@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from dfs.cli.context import Interrupted, echo_json, json_option
+
 SECTIONS = {
     # heading in --help: {name: (module in dfs.cli, one line for --help)}
     "Cluster commands": {
@@ -78,8 +80,6 @@ def _without_click() -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt as e:
-        from dfs.cli.context import Interrupted
-
         raise Interrupted(2) from e
 
 
@@ -122,11 +122,14 @@ class LazyGroup(click.Group):
                 )
 
 
-def _print_version() -> None:
+def _print_version(*, as_json: bool = False) -> None:
     from dfs.system.git_commit import COMMIT
     from dfs.version import VERSION, describe
 
-    click.echo(f"dfs {describe(VERSION, COMMIT)}")
+    if as_json:
+        echo_json({"version": VERSION, "commit": COMMIT or None})
+    else:
+        click.echo(f"dfs {describe(VERSION, COMMIT)}")
 
 
 def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -> None:
@@ -179,6 +182,7 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
 
 
 @click.command()
-def version() -> None:
+@json_option
+def version(as_json: bool) -> None:
     """Show the release number and the commit."""
-    _print_version()
+    _print_version(as_json=as_json)

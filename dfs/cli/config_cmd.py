@@ -5,7 +5,7 @@ from pathlib import Path
 
 import click
 
-from dfs.cli.context import cluster_file, cluster_option
+from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option
 from dfs.errors import ConfigError
 
 
@@ -19,29 +19,43 @@ def config() -> None:
 
 @config.command()
 @cluster_option
+@json_option
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
-def check(cluster_path: str | None, file: Path | None) -> None:
+def check(cluster_path: str | None, as_json: bool, file: Path | None) -> None:
     """Check a configuration file and print each error.
 
     Without FILE, the command checks the file that daemons and mounts on this machine use: the
     one that DFS_CONFIG names, or dfs.toml next to the cluster file. User names in the file are
     looked up on this machine. The exit status is 1 if there are errors.
     """
+    path = file or _used(cluster_path)
+    problems = config_problems(path)
+    if as_json:
+        echo_json({"file": str(path), "ok": not problems, "problems": problems})
+    elif not problems:
+        click.echo(f"{path} is good")
+    if problems:
+        raise ExceptionGroup("config", [ConfigError(text) for text in problems])
+
+
+def config_problems(path: Path) -> list[str]:
+    """Return a message for each error in a configuration file."""
     from dfs.cli.mount_cmd import mount
     from dfs.cli.mount_config import find_mistakes
     from dfs.daemon.arguments import OPTIONS
     from dfs.daemon.datadir import PROGRAMS
     from dfs.system.configfile import DAEMON, read
 
-    found = read(file or _used(cluster_path))
+    try:
+        found = read(path)
+    except ConfigError as e:
+        return [str(e)]
     problems = found.table_problems()
     if not problems:
         for table in (DAEMON, *PROGRAMS.values()):
             problems += found.as_arguments(table, OPTIONS)[1]
         problems += find_mistakes(found, mount)
-    if problems:
-        raise ExceptionGroup("config", [ConfigError(text) for text in problems])
-    click.echo(f"{found.path} is good")
+    return problems
 
 
 @config.command()

@@ -2,6 +2,7 @@
 
 import contextlib
 import contextvars
+import functools
 import json
 import os
 import re
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
+JsonObject = dict[str, Any]
 MACHINE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
 DEFAULTS = (Path(".demo/cluster.json"), Path("cluster.json"), MACHINE)
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
@@ -55,6 +57,27 @@ def json_option(command: F) -> F:
     return click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
     )
+
+
+def json_result(command: Callable[..., JsonObject]) -> Callable[..., None]:
+    """Add `--json` to a command that prints messages as it works, and returns its result.
+
+    With the option, the messages go to stderr, and the result is all that stdout gets.
+    """
+
+    @functools.wraps(command)
+    def run(*args: Any, as_json: bool, **options: Any) -> None:
+        print_result(functools.partial(command, *args, **options), as_json=as_json)
+
+    return json_option(run)
+
+
+def print_result(work: Callable[[], object], *, as_json: bool) -> None:
+    """Call `work`. With `as_json`, send its messages to stderr and print its result as JSON."""
+    with contextlib.redirect_stdout(sys.stderr if as_json else sys.stdout):
+        result = work()
+    if as_json:
+        echo_json(result)
 
 
 def cluster_file(choice: str | None) -> Path:
@@ -214,6 +237,11 @@ def explain(error: BaseException) -> list[str] | None:
         if line not in lines:
             lines.append(line)
     return lines
+
+
+def say(text: str) -> None:
+    """Print a line on the current `sys.stdout`, which a progress line may have replaced."""
+    click.echo(text, file=sys.stdout)
 
 
 def warn(text: str) -> None:

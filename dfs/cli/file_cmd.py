@@ -4,6 +4,7 @@ import errno
 import os
 import stat as stat_bits
 import sys
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -14,6 +15,7 @@ from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import at_option
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async
 from dfs.cli.location import LOCATION, VolumeLocation
+from dfs.cli.progress_line import ProgressLine
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 if TYPE_CHECKING:
@@ -302,7 +304,10 @@ def rm(
         try:
             attr = await lstat_location(fs, place)
             if recursive:
-                await remove_tree(fs, place.path, problems.below(place))
+                with ProgressLine(f"removing {place}") as line:
+                    await remove_tree(
+                        fs, place.path, problems.below(place), partial(line.update, "files")
+                    )
             elif attr.is_dir:
                 raise InvalidArgument(f"{place} is a directory: use -r")
             else:
@@ -347,7 +352,10 @@ def du(
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
-        size, files, directories = await disk_usage(fs, place.path, attr, problems.below(place))
+        with ProgressLine(f"measuring {place}") as line:
+            size, files, directories = await disk_usage(
+                fs, place.path, attr, problems.below(place), partial(line.update, "files")
+            )
         sums.append({"path": place.text, "bytes": size, "files": files, "directories": directories})
         if not as_json:
             click.echo(f"{human_size(size):>10}  {files} files, {directories} directories  {place}")

@@ -9,11 +9,13 @@ import click
 
 from dfs.base.formatting import count, human_size, local_time
 from dfs.cli.context import (
+    JsonObject,
     T,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
+    json_result,
     quorum_timeout,
     run_async,
     warn,
@@ -119,8 +121,9 @@ def _lines(found: dict[str, Any]) -> list[str]:
 
 @gc.command()
 @cluster_option
+@json_result
 @click.option("--dry-run", is_flag=True, help="Only count the garbage; delete nothing.")
-def run(cluster_path: str | None, dry_run: bool) -> None:
+def run(cluster_path: str | None, dry_run: bool) -> JsonObject:
     """Delete all garbage now.
 
     This includes unreferenced data that would otherwise be kept for a grace period of one day.
@@ -132,20 +135,23 @@ def run(cluster_path: str | None, dry_run: bool) -> None:
 
     run_async(_call, cluster_file(cluster_path), partial(garbage_collection.run, dry=dry_run))
     click.echo("garbage collection has started; `dfs gc status` shows its progress")
+    return {"dry_run": dry_run}
 
 
 @gc.command()
 @cluster_option
-def pause(cluster_path: str | None) -> None:
+@json_result
+def pause(cluster_path: str | None) -> JsonObject:
     """Pause garbage collection until `dfs gc resume`."""
-    _control(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
+    return _control(cluster_path, "pause", "paused: nothing is deleted until `dfs gc resume`")
 
 
 @gc.command()
 @cluster_option
-def resume(cluster_path: str | None) -> None:
+@json_result
+def resume(cluster_path: str | None) -> JsonObject:
     """Resume garbage collection after `dfs gc pause`."""
-    _control(cluster_path, "resume", "garbage collection resumed")
+    return _control(cluster_path, "resume", "garbage collection resumed")
 
 
 @gc.command()
@@ -175,12 +181,14 @@ def rate(cluster_path: str | None, as_json: bool, rate: float | None) -> None:
         click.echo(f"at most {found:g} deletions per second" if found else "unlimited")
 
 
-def _control(cluster_path: str | None, action: str, done: str) -> None:
+def _control(cluster_path: str | None, action: str, done: str) -> JsonObject:
     from dfs.admin.garbage_collection import pause_or_resume
 
-    for name in run_async(_call, cluster_file(cluster_path), pause_or_resume, action):
+    unreachable = run_async(_call, cluster_file(cluster_path), pause_or_resume, action)
+    for name in unreachable:
         click.echo(f"{name} does not answer: repeat the command when it is back", err=True)
     click.echo(done)
+    return {"paused": action == "pause", "unreachable": unreachable}
 
 
 @gc.command()

@@ -10,7 +10,8 @@ import click
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.completion import volume_names
-from dfs.cli.context import cluster_file, echo_json, run_async
+from dfs.cli.context import JsonObject, cluster_file, echo_json, run_async
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.registry import with_registry
 from dfs.cli.suggestions import files
 from dfs.cli.units import duration
@@ -86,12 +87,28 @@ def with_both(
     return run_async(run)
 
 
-def set_paused(cluster_path: str | None, volume: str, *, paused: bool) -> None:
+def set_paused(cluster_path: str | None, volume: str, *, paused: bool) -> JsonObject:
     """Run `pause` or `resume`."""
     from dfs.client.geo import control
 
     with_registry(cluster_path, lambda volumes: control.set_paused(volumes, volume, paused=paused))
     click.echo(f"replication of volume {volume} {'is paused' if paused else 'continues'}")
+    return {"volume": volume, "paused": paused}
+
+
+def wait(
+    cluster_path: str | None, volume: str, role: str, peers: int | None, timeout: float
+) -> JsonObject:
+    """Run `wait` for a number of the peers with a role, or for all of them."""
+    from dfs.client.geo.control import wait_until_sent
+
+    async def work(volumes: "Registry") -> list[str]:
+        with ProgressLine(f"replicating {volume}") as line:
+            return await wait_until_sent(volumes, volume, role, peers, timeout, line.update)
+
+    names = sorted(with_registry(cluster_path, work, mode="ro"))
+    click.echo(f"the changes of volume {volume} have reached {', '.join(names)}")
+    return {"volume": volume, "peers": names}
 
 
 def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None:

@@ -8,10 +8,12 @@ import click
 from dfs.base.formatting import count, human_size
 from dfs.cli.completion import node_names
 from dfs.cli.context import (
+    JsonObject,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
+    json_result,
     metadata_addresses,
     run_async,
 )
@@ -60,11 +62,12 @@ def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str
 
 @hints.command()
 @cluster_option
+@json_result
 @click.argument("target", metavar="NODE-OR-TARGET", shell_complete=node_names)
 @click.option(
     "--at", "holder", metavar="NODE", help="Drop only the hints that are stored on this node."
 )
-def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
+def drop(cluster_path: str | None, target: str, holder: str | None) -> JsonObject:
     """Drop the hints that are addressed to a node.
 
     Give the name of the node, or its number if it is no longer a member. No data is lost,
@@ -82,6 +85,7 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> None:
         f"dropped {count(total, 'hint')} for {target} ({where}); anti-entropy will bring the node "
         "up to date"
     )
+    return {"target": target, "dropped": dropped}
 
 
 async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[str, Any]]]:

@@ -8,6 +8,7 @@ from dfs.base.formatting import count, local_time, printable
 from dfs.cli.completion import volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
 from dfs.cli.location import LOCATION, VolumeLocation
+from dfs.cli.progress_line import ProgressLine
 from dfs.errors import DfsError
 
 if TYPE_CHECKING:
@@ -89,7 +90,8 @@ def purge(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> Non
             except DfsError as e:
                 raise type(e)(f"{place}: {e}", *e.details) from e
 
-    done = run_async(work)
+    with ProgressLine(f"purging {place}"):
+        done = run_async(work)
     if as_json:
         times = [state.time for state in done.given_up]
         echo_json({"given_up": times, "snapshots": done.snapshots})

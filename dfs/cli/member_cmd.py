@@ -6,7 +6,15 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import F, cluster_file, cluster_option, quorum_timeout, run_async
+from dfs.cli.context import (
+    F,
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    json_result,
+    quorum_timeout,
+    run_async,
+)
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -74,6 +82,7 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 
 @node.command()
 @cluster_option
+@json_result
 @_description(
     zone=(
         "that of the other nodes on its host; otherwise the zone with the least capacity if "
@@ -85,7 +94,7 @@ def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def add(
     cluster_path: str | None, names: tuple[str, ...], weight: float | None, **given: Any
-) -> None:
+) -> JsonObject:
     """Stage the addition of new nodes.
 
     On a local cluster, dfs chooses the ports. Otherwise give the addresses, and add one node
@@ -111,41 +120,44 @@ def add(
             edits.append(Add(new))
         return edits
 
-    _stage(file, make)
+    return _stage(file, make)
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.argument("name", shell_complete=node_names)
-def drain(cluster_path: str | None, name: str) -> None:
+def drain(cluster_path: str | None, name: str) -> JsonObject:
     """Stage moving all data off node NAME.
 
     The node stays a member. `dfs cluster node undrain` reverses the change.
     """
     from dfs.cluster.edits import Drain
 
-    _stage(cluster_file(cluster_path), lambda *_: [Drain(name)])
+    return _stage(cluster_file(cluster_path), lambda *_: [Drain(name)])
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.option(
     "--weight",
     default=0.0,
     help="Capacity in each role. [default: the mean weight of the other nodes]",
 )
 @click.argument("name", shell_complete=node_names)
-def undrain(cluster_path: str | None, name: str, weight: float) -> None:
+def undrain(cluster_path: str | None, name: str, weight: float) -> JsonObject:
     """Stage moving data back onto the drained node NAME."""
     from dfs.cluster.edits import Undrain
 
-    _stage(cluster_file(cluster_path), lambda *_: [Undrain(name, weight)])
+    return _stage(cluster_file(cluster_path), lambda *_: [Undrain(name, weight)])
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.argument("name", shell_complete=node_names)
-def remove(cluster_path: str | None, name: str) -> None:
+def remove(cluster_path: str | None, name: str) -> JsonObject:
     """Stage the permanent removal (decommissioning) of node NAME.
 
     The node may be up or down. The other nodes re-replicate its data from the remaining
@@ -153,11 +165,12 @@ def remove(cluster_path: str | None, name: str) -> None:
     """
     from dfs.cluster.edits import Remove
 
-    _stage(cluster_file(cluster_path), lambda *_: [Remove(name)])
+    return _stage(cluster_file(cluster_path), lambda *_: [Remove(name)])
 
 
 @node.command()
 @cluster_option
+@json_result
 @_description(
     zone="that of the other nodes on its host, otherwise that of OLD",
     rack="chosen like the zone, unless --zone names a different zone",
@@ -167,7 +180,7 @@ def remove(cluster_path: str | None, name: str) -> None:
 @click.argument("new")
 def replace(
     cluster_path: str | None, old: str, new: str, weight: float | None, **given: Any
-) -> None:
+) -> JsonObject:
     """Stage the replacement of node OLD by a new node NEW.
 
     OLD is removed permanently. Use this command after a disk is lost, because a node must never
@@ -193,15 +206,18 @@ def replace(
         made = new_node(file, cluster, staged, new, weights=weights, like=like, **given)
         return [Replace(old, made)]
 
-    _stage(file, make)
+    return _stage(file, make)
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.option("--metadata", metavar="ADDRESS", help="New address of the node's metadata daemon.")
 @click.option("--chunk", metavar="ADDRESS", help="New address of the node's chunkserver.")
 @click.argument("name", shell_complete=node_names)
-def address(cluster_path: str | None, metadata: str | None, chunk: str | None, name: str) -> None:
+def address(
+    cluster_path: str | None, metadata: str | None, chunk: str | None, name: str
+) -> JsonObject:
     """Stage new addresses for node NAME, which keeps its data.
 
     Change one node at a time. When the change is applied, the running daemons of the node
@@ -216,11 +232,12 @@ def address(cluster_path: str | None, metadata: str | None, chunk: str | None, n
     if not (metadata or chunk):
         raise click.UsageError("give --metadata ADDRESS, --chunk ADDRESS, or both")
     edit = SetAddress(name, metadata or "", chunk or "")
-    _stage(cluster_file(cluster_path), lambda *_: [edit])
+    return _stage(cluster_file(cluster_path), lambda *_: [edit])
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.option(
     "--role",
     type=click.Choice(["metadata", "chunk"]),
@@ -229,7 +246,7 @@ def address(cluster_path: str | None, metadata: str | None, chunk: str | None, n
 )
 @click.argument("name", shell_complete=node_names)
 @click.argument("weight", type=click.FloatRange(0.0))
-def weight(cluster_path: str | None, role: str, name: str, weight: float) -> None:
+def weight(cluster_path: str | None, role: str, name: str, weight: float) -> JsonObject:
     """Stage a new weight for node NAME in one role.
 
     The node's share of the data is proportional to its weight.
@@ -240,11 +257,12 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Non
     """
     from dfs.cluster.edits import SetWeight
 
-    _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
+    return _stage(cluster_file(cluster_path), lambda *_: [SetWeight(name, role, weight)])
 
 
 @node.command()
 @cluster_option
+@json_result
 @click.option("--zone", help="The new zone. [default: unchanged]")
 @click.option("--rack", help="The new rack. [default: unchanged]")
 @click.option("--host", help="The new host label. [default: unchanged]")
@@ -257,7 +275,7 @@ def weight(cluster_path: str | None, role: str, name: str, weight: float) -> Non
 @click.argument("names", nargs=-1, metavar="[NAME]...", shell_complete=node_names)
 def place(
     cluster_path: str | None, by_host: bool, names: tuple[str, ...], **labels: str | None
-) -> None:
+) -> JsonObject:
     """Stage new failure domains (zone, rack, host) for nodes.
 
     Replicas are placed according to these labels, so applying the change moves data.
@@ -273,25 +291,26 @@ def place(
     labelled = any(label is not None for label in labels.values())
     file = cluster_file(cluster_path)
     if by_host and not (names or labelled):
-        _stage(file, lambda cluster, _staged: place_by_host(cluster))
-    elif names and labelled and not by_host:
-        _stage(file, lambda *_: [SetDomains(name, **labels) for name in names])
-    else:
-        raise click.UsageError("give NAME with --zone, --rack or --host, or give only --by-host")
+        return _stage(file, lambda cluster, _staged: place_by_host(cluster))
+    if names and labelled and not by_host:
+        return _stage(file, lambda *_: [SetDomains(name, **labels) for name in names])
+    raise click.UsageError("give NAME with --zone, --rack or --host, or give only --by-host")
 
 
 @node.command()
 @cluster_option
-def staged(cluster_path: str | None) -> None:
+@json_result
+def staged(cluster_path: str | None) -> JsonObject:
     """List the staged changes."""
     from dfs.cli.members import show_staged
 
-    run_async(show_staged, cluster_file(cluster_path))
+    return run_async(show_staged, cluster_file(cluster_path))
 
 
 @node.command()
 @cluster_option
-def reset(cluster_path: str | None) -> None:
+@json_result
+def reset(cluster_path: str | None) -> JsonObject:
     """Discard the staged changes."""
     from dfs.admin.members import membership
 
@@ -299,10 +318,12 @@ def reset(cluster_path: str | None) -> None:
         async with membership(cluster_file(cluster_path), quorum_timeout()) as (_, members):
             return await members.reset()
 
-    click.echo("discarded the staged changes" if run_async(work) else "nothing was staged")
+    discarded = run_async(work)
+    click.echo("discarded the staged changes" if discarded else "nothing was staged")
+    return {"discarded": discarded}
 
 
-def _stage(file: Any, make: Any) -> None:
+def _stage(file: Any, make: Any) -> JsonObject:
     from dfs.cli.members import stage
 
-    run_async(stage, file, make)
+    return run_async(stage, file, make)

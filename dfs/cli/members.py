@@ -1,5 +1,6 @@
 """The output of `dfs cluster node`, `dfs cluster plan` and `dfs cluster map`."""
 
+import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -13,7 +14,7 @@ from dfs.admin.members import history as ask_history
 from dfs.admin.sharedfile import replace_file
 from dfs.base.formatting import human_size, local_time
 from dfs.base.hashing import PARTITIONS
-from dfs.cli.context import echo_json, quorum_timeout
+from dfs.cli.context import JsonObject, echo_json, quorum_timeout
 from dfs.cluster.change_plan import ChangePlan
 from dfs.cluster.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
@@ -21,7 +22,7 @@ from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, NoQuorum
 
 
-async def stage(file: Path, make: Any) -> None:
+async def stage(file: Path, make: Any) -> JsonObject:
     """Stage the edits that `make(newest map, staged edits)` returns, and print the next step."""
     async with membership(file, quorum_timeout()) as (cluster, members):
         try:
@@ -35,22 +36,24 @@ async def stage(file: Path, make: Any) -> None:
         edits = make(await members.newest(), before.edits)
         staged = await members.stage(edits)
         epoch = cluster.get_map().epoch + 1
-    _print_staged(staged.edits, epoch)
+    return _report_staged(staged.edits, epoch)
 
 
-async def show_staged(file: Path) -> None:
+async def show_staged(file: Path) -> JsonObject:
     """List the staged edits."""
     async with membership(file, quorum_timeout()) as (_, members):
         staged = await members.staged()
-        _print_staged(staged.edits, (await members.newest()).epoch + 1)
+        return _report_staged(staged.edits, (await members.newest()).epoch + 1)
 
 
-def _print_staged(edits: Sequence[Edit], epoch: int) -> None:
+def _report_staged(edits: Sequence[Edit], epoch: int) -> JsonObject:
     if not edits:
         click.echo("no changes are staged")
-        return
-    click.echo(f"staged: {'; '.join(describe(edit) for edit in edits)}")
+        return {"changes": [], "epoch": None}
+    changes = [describe(edit) for edit in edits]
+    click.echo(f"staged: {'; '.join(changes)}")
     click.echo(f"review: dfs cluster plan      apply: dfs cluster apply --epoch {epoch}")
+    return {"changes": changes, "epoch": epoch}
 
 
 async def show_change(file: Path, *, as_json: bool) -> None:
@@ -155,7 +158,11 @@ async def show_map(file: Path, output: Path | None, *, history: bool, as_json: b
             write = output.write_bytes if _is_special(output) else partial(replace_file, output)
             await trio.to_thread.run_sync(write, newest.encode())
             message = f"wrote the map of epoch {newest.epoch} to {output}"
-            click.echo(message, err=_is_special(output))  # which may be standard output
+            stream = sys.stderr if _is_special(output) else None  # the map may go to stdout
+            if as_json:
+                echo_json({"epoch": newest.epoch}, stream)
+            else:
+                click.echo(message, stream)
             return
         if history:
             _print_history(await ask_history(cluster, newest), as_json=as_json)

@@ -6,7 +6,8 @@ import click
 
 from dfs.base.formatting import local_time
 from dfs.cli import geo
-from dfs.cli.context import cluster_option, json_option
+from dfs.cli.context import JsonObject, cluster_option, json_option, json_result
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.registry import with_registry
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ def mirror() -> None:
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.other_cluster_options("--to")
 @geo.own_name_option
 @click.option(
@@ -42,7 +44,7 @@ def add(
     overwrite: bool,
     volume: str,
     name: str,
-) -> None:
+) -> JsonObject:
     """Create the mirror NAME of VOLUME in another cluster.
 
     The default name is `remote`. The files follow in the background, and the volume can stay
@@ -62,6 +64,7 @@ def add(
 
     geo.with_both(cluster_path, other_path, work)
     click.echo(f"{name} is a mirror of volume {volume}")
+    return {"volume": volume, "peer": name}
 
 
 @mirror.command()
@@ -78,23 +81,21 @@ def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.timeout_option
 @geo.volume_argument
-def wait(cluster_path: str | None, timeout: float, volume: str) -> None:
+def wait(cluster_path: str | None, timeout: float, volume: str) -> JsonObject:
     """Wait until the mirrors have all that was written so far."""
-    from dfs.client.geo.control import wait_until_sent
     from dfs.wire.geo_report import MIRROR
 
-    names = with_registry(
-        cluster_path, lambda v: wait_until_sent(v, volume, MIRROR, None, timeout), mode="ro"
-    )
-    click.echo(f"the changes of volume {volume} have reached {', '.join(sorted(names))}")
+    return geo.wait(cluster_path, volume, MIRROR, None, timeout)
 
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.volume_argument
-def promote(cluster_path: str | None, volume: str) -> None:
+def promote(cluster_path: str | None, volume: str) -> JsonObject:
     """Fail over: make this cluster's mirror writable.
 
     The source need not be reachable. The command cannot stop programs there, so stop them
@@ -107,18 +108,21 @@ def promote(cluster_path: str | None, volume: str) -> None:
         paused = require_links(await volumes.find(volume)).paused
         return paused, await linking.promote(volumes, volume)
 
-    paused, time = with_registry(cluster_path, work)
+    with ProgressLine(f"promoting {volume}"):
+        paused, time = with_registry(cluster_path, work)
     state = "" if time is None else f", with the state of {local_time(time)}"
     click.echo(f"volume {volume} is writable here{state}")
     if paused:
         click.echo(f"replication stays paused until you run `dfs mirror resume {volume}`", err=True)
+    return {"volume": volume, "time_ns": time, "paused": paused}
 
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.volume_argument
 @click.argument("name", default="")
-def demote(cluster_path: str | None, volume: str, name: str) -> None:
+def demote(cluster_path: str | None, volume: str, name: str) -> JsonObject:
     """Make this cluster's volume follow its former mirror NAME.
 
     NAME is needed only if the volume has several mirrors. No client may have the volume open
@@ -129,29 +133,33 @@ def demote(cluster_path: str | None, volume: str, name: str) -> None:
 
     source = with_registry(cluster_path, lambda volumes: linking.demote(volumes, volume, name))
     click.echo(f"volume {volume} is a read-only mirror of {source}")
+    return {"volume": volume, "peer": source}
 
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.volume_argument
-def pause(cluster_path: str | None, volume: str) -> None:
+def pause(cluster_path: str | None, volume: str) -> JsonObject:
     """Stop offering or fetching changes in this cluster."""
-    geo.set_paused(cluster_path, volume, paused=True)
+    return geo.set_paused(cluster_path, volume, paused=True)
 
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.volume_argument
-def resume(cluster_path: str | None, volume: str) -> None:
+def resume(cluster_path: str | None, volume: str) -> JsonObject:
     """Continue after `dfs mirror pause`."""
-    geo.set_paused(cluster_path, volume, paused=False)
+    return geo.set_paused(cluster_path, volume, paused=False)
 
 
 @mirror.command()
 @cluster_option
+@json_result
 @geo.volume_argument
 @click.argument("name", default="")
-def remove(cluster_path: str | None, volume: str, name: str) -> None:
+def remove(cluster_path: str | None, volume: str, name: str) -> JsonObject:
     """End the link to the mirror or source NAME.
 
     Run the command at both ends; the other end need not be reachable. The mirror keeps its
@@ -161,3 +169,4 @@ def remove(cluster_path: str | None, volume: str, name: str) -> None:
 
     peer = with_registry(cluster_path, lambda volumes: remove_mirror(volumes, volume, name))
     click.echo(f"volume {volume} is no longer linked to {peer}")
+    return {"volume": volume, "peer": peer}

@@ -13,9 +13,18 @@ from dfs.admin.mount_options import MOUNT_OPTIONS, MountOptionSpec, find_conflic
 from dfs.base.formatting import local_time, printable
 from dfs.cli.at import time_option
 from dfs.cli.completion import volumes_and_locations
-from dfs.cli.context import F, cluster_file, cluster_option, quorum_timeout, run_async
+from dfs.cli.context import (
+    F,
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    json_result,
+    quorum_timeout,
+    run_async,
+)
 from dfs.cli.location import LOCATION, is_location
 from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.suggestions import directories
 from dfs.errors import ConfigError
 
@@ -59,6 +68,7 @@ def _mount_options(command: F) -> F:
 
 @click.command(cls=ConfiguredCommand)
 @cluster_option
+@json_result
 @click.option(
     "--foreground", is_flag=True, help="Serve the mount in the foreground until it is interrupted."
 )
@@ -86,7 +96,7 @@ def mount(
     volume: str,
     mountpoint: Path,
     **values: Any,
-) -> None:
+) -> JsonObject:
     """Mount VOLUME on the empty directory MOUNTPOINT.
 
     The command returns when the mount is ready. VOLUME:/PATH mounts only that directory of the
@@ -117,10 +127,12 @@ def mount(
     if upgrade:
         upgrade_mount(mountpoint)
         click.echo(f"a new process serves {click.format_filename(mountpoint)}")
-        return
+        return {"mountpoint": str(mountpoint.absolute())}
 
     if conflict := find_conflict(values):
         raise click.UsageError(conflict)
+    if foreground and click.get_current_context().params["as_json"]:
+        raise click.UsageError("--json and --foreground cannot be used together")
     if values["anon"] and not values["root_squash"]:
         raise click.UsageError("--anon needs --root-squash")
     file = cluster_file(cluster_path)
@@ -145,9 +157,16 @@ def mount(
             environment("fuse"),
         )
     forget_dead(runtime_dir_of(file))
-    start_mount(file, volume, where, options, pid_file and pid_file.absolute())
+    pid = start_mount(file, volume, where, options, pid_file and pid_file.absolute())
     then = f" as of {local_time(found.time)}" if found is not None else ""
     click.echo(f"{printable(named)}{then} is mounted on {click.format_filename(mountpoint)}")
+    return {
+        "mountpoint": str(where),
+        "volume": volume,
+        "path": os.fsdecode(folder),
+        "pid": pid,
+        "time_ns": None if found is None else found.time,
+    }
 
 
 async def _find(file: Path, volume: str, at: str | None) -> "State | None":
@@ -165,9 +184,10 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 @click.command()
 @click.option("--lazy", is_flag=True, help="Detach the mount now, even if files are open.")
 @cluster_option
+@json_result
 # Not click.Path, whose stat call would hang on an unresponsive mount.
 @click.argument("mountpoint", type=Path, shell_complete=directories)
-def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
+def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> JsonObject:
     """Unmount MOUNTPOINT and wait until its writes are committed.
 
     If the mount is busy, the command lists what uses it. If the same mount is also attached
@@ -180,9 +200,12 @@ def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> None:
     from dfs.admin.mounts import forget_dead, runtime_dir_of
     from dfs.admin.unmount import unmount
 
-    unmount(mountpoint, lazy=lazy)
+    result = {"mountpoint": str(mountpoint.absolute())}
+    with ProgressLine(f"unmounting {mountpoint}"):
+        unmount(mountpoint, lazy=lazy)
     try:
         file = cluster_file(cluster_path)
     except ConfigError:
-        return  # unmounting works without knowing the cluster; only its pid file stays behind
+        return result  # unmounting works without a cluster; only its pid file stays behind
     forget_dead(runtime_dir_of(file))
+    return result

@@ -115,7 +115,9 @@ def _arguments(options: list[str], *, sloppy: bool) -> list[str]:
     offered = [
         option
         for option in mount.params
-        if isinstance(option, click.Option) and not option.hidden and option.name != "foreground"
+        if isinstance(option, click.Option)
+        and not option.hidden
+        and option.name not in ("foreground", "as_json")
     ]
     known = {flag[2:]: one.is_flag for one in offered for flag in one.opts + one.secondary_opts}
     return to_flags(options, known, ["ro", *sorted(one.opts[0][2:] for one in offered)], sloppy)

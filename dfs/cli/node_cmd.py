@@ -7,9 +7,19 @@ from pathlib import Path
 import click
 
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, json_option, run_async
+from dfs.cli.context import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    json_option,
+    json_result,
+    print_result,
+    run_async,
+)
+from dfs.cli.progress_line import ProgressLine
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
+from dfs.version import VERSION
 
 ROLE_OF = {program: role for role, program in PROGRAMS.items()}
 
@@ -23,6 +33,7 @@ def node() -> None:
 
 
 @node.command("format")
+@json_result
 @click.option(
     "--cluster-map",
     required=True,
@@ -81,7 +92,7 @@ def format_(
     join: str | None,
     zone: str,
     host: str,
-) -> None:
+) -> JsonObject:
     """Create the data directories of a node.
 
     The command creates DATA/metadata and DATA/chunks, each with a marker file that identifies
@@ -162,9 +173,11 @@ def format_(
         )
     if not made:
         click.echo(f"{data} is already formatted for {name}")
+    return {"node": name, "created": [str(path) for path in made]}
 
 
 @node.command()
+@json_result
 @click.option(
     "--dir",
     "directory",
@@ -184,7 +197,7 @@ def format_(
 @click.argument("seeds", nargs=-1, metavar="[INVITATION | ADDRESS...]")
 def join(
     directory: Path | None, allow: bool, cluster_id: str, name: str, seeds: tuple[str, ...]
-) -> None:
+) -> JsonObject:
     """Set up this machine as node NAME, and start it.
 
     NAME must already be a member of the cluster. `dfs cluster apply` prints the complete
@@ -199,13 +212,18 @@ def join(
 
     from dfs.admin.join import join as join_cluster
 
-    run_async(
-        partial(join_cluster, name, seeds, cluster_id=cluster_id, directory=directory, allow=allow)
-    )
+    with ProgressLine(f"setting up {name}"):
+        run_async(
+            partial(
+                join_cluster, name, seeds, cluster_id=cluster_id, directory=directory, allow=allow
+            )
+        )
+    return {"node": name}
 
 
 @node.command()
-def setup() -> None:
+@json_result
+def setup() -> JsonObject:
     """Update this machine's systemd units and mount helpers.
 
     Run the command as root after you upgrade dfs. Running daemons keep the old version until
@@ -219,6 +237,7 @@ def setup() -> None:
     click.echo(
         "this machine is ready; running daemons switch to this version at `systemctl restart`"
     )
+    return {"version": VERSION}
 
 
 @node.command()
@@ -257,7 +276,7 @@ def workers(
         ctx.exit(0 if listing.show(file, name, as_json=as_json) else 1)
     if name is None or len(wanted) > 1:
         raise click.UsageError("give a NODE and exactly one of --run, --pause and --resume")
-    listing.control(file, name, *wanted[0])
+    print_result(partial(listing.control, file, name, *wanted[0]), as_json=as_json)
 
 
 @node.command()

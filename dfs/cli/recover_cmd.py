@@ -7,7 +7,15 @@ import click
 
 from dfs.base.formatting import local_time, printable
 from dfs.cli.completion import node_names
-from dfs.cli.context import cluster_file, cluster_option, confirm, run_async
+from dfs.cli.context import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    confirm,
+    json_result,
+    run_async,
+)
+from dfs.cli.progress_line import ProgressLine
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -18,6 +26,7 @@ RESTART_TIMEOUT = 300.0  # seconds for the daemon to restart and read its logs
 
 @click.command()
 @cluster_option
+@json_result
 @click.option(
     "--data",
     type=click.Path(path_type=Path, file_okay=False),
@@ -42,7 +51,7 @@ def recover(
     dry_run: bool,
     yes: bool,
     nodes: tuple[str, ...],
-) -> None:
+) -> JsonObject:
     """Recover from the permanent loss of a majority of nodes.
 
     The cluster continues with only the surviving NODEs. All other nodes are excluded
@@ -79,11 +88,12 @@ def recover(
     else:
         _report(plan)
     if dry_run:
-        return
+        return _as_json(plan) | {"recovered": plan.after == plan.before}
     question = "Exclude these daemons permanently, and recover?"
     if plan.after != plan.before and not yes and not confirm(question):
         raise ConfigError("nothing was changed; pass --yes to recover without confirmation")
-    run_async(recovery.request_recovery, plan, RESTART_TIMEOUT)
+    with ProgressLine("recovering the cluster"):
+        run_async(recovery.request_recovery, plan, RESTART_TIMEOUT)
     if directory is not None:
         directory.adopt(plan.after)
     click.echo(f"recovered, map epoch {plan.after.epoch}. Next:")
@@ -91,6 +101,22 @@ def recover(
     click.echo("  2. restart all mounts and programs that use the cluster")
     click.echo("  3. check each volume: dfs fsck VOLUME")
     click.echo("  4. add nodes to restore the replication factor: dfs cluster node add NAME...")
+    return _as_json(plan) | {"recovered": True}
+
+
+def _as_json(plan: "RecoveryPlan") -> JsonObject:
+    from dfs.cluster.map import ROLES
+
+    return {
+        "epoch": plan.after.epoch,
+        "survivors": [node.name for node in plan.after.nodes],
+        "excluded": plan.excluded(),
+        "partitions_lost": {role: plan.partitions_lost(role) for role in ROLES},
+        "volumes": [
+            {"id": volume, "name": end.name, "seq": end.seq, "time_ns": end.time_ns}
+            for volume, end in plan.journals.items()
+        ],
+    }
 
 
 def _report(plan: "RecoveryPlan") -> None:

@@ -21,6 +21,7 @@ from dfs.cli.context import (
 from dfs.cli.file_cmd import KINDS
 from dfs.cli.location import LOCATION, VolumeLocation
 from dfs.cli.oldcopies import warn_of_old_copies
+from dfs.cli.progress_line import ProgressLine
 from dfs.errors import AlreadyExists, FsError, NotFound
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
                 raise NotFound(f"{place} does not exist, and no restore point contains it: {past}")
             return found, now
 
-    found, now = run_async(work)
+    with ProgressLine(f"searching the history of {place}"):
+        found, now = run_async(work)
     if as_json:
         versions = [(version, version.state is not now) for version in found.versions]
         echo_json([_version_as_dict(place.volume, v, kept=kept) for v, kept in versions])
@@ -190,7 +192,8 @@ def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | 
                 new = past.find(moments["to"] or "", now)
             return await changes_between(session, old.root, new.root)
 
-    found = run_async(work)
+    with ProgressLine(f"comparing the versions of {volume}"):
+        found = run_async(work)
     if as_json:
         echo_json([_change_as_dict(change) for change in found])
         return
@@ -266,6 +269,9 @@ def restore(
     file = cluster_file(cluster_path)
     done, problems, seen = RestoreProgress(), ErrorReporter(), 0
 
+    def restored() -> str:
+        return f"{count(done.files, 'file')}, {human_size(done.bytes)}"
+
     def unreadable(path: bytes, error: FsError) -> None:
         nonlocal seen
         if done.files > seen:
@@ -288,7 +294,7 @@ def restore(
                     with prefix_errors(target):
                         into = await final_target(fs, source, place.name, target)
                 try:
-                    with prefix_errors(into):
+                    with prefix_errors(into), ProgressLine(f"restoring {into}", restored):
                         if target is None:
                             await job.restore_parents(into.path)
                         await job.run(source, into.path, force=force)

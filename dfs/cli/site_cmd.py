@@ -5,7 +5,8 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.cli import geo
-from dfs.cli.context import cluster_option, echo_json, json_option
+from dfs.cli.context import JsonObject, cluster_option, echo_json, json_option, json_result
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.registry import with_registry
 
 if TYPE_CHECKING:
@@ -26,6 +27,7 @@ def site() -> None:
 
 @site.command()
 @cluster_option
+@json_result
 @geo.other_cluster_options("--to")
 @geo.own_name_option
 @geo.volume_argument
@@ -37,7 +39,7 @@ def add(
     own_name: str,
     volume: str,
     name: str,
-) -> None:
+) -> JsonObject:
     """Make another cluster the site NAME of VOLUME.
 
     The command creates the volume there and links the two sites. The files follow in the
@@ -57,13 +59,15 @@ def add(
 
     links = geo.with_both(cluster_path, other_path, work)
     click.echo(f"{name} is a site of volume {volume}, and linked to {links.site}")
+    return {"volume": volume, "peer": name}
 
 
 @site.command()
 @cluster_option
+@json_result
 @geo.other_cluster_options("--with")
 @geo.volume_argument
-def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: str) -> None:
+def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: str) -> JsonObject:
     """Link this site to another existing site of VOLUME.
 
     Sites pass changes on, so more links are needed only to bypass a site that is down. For two
@@ -75,7 +79,9 @@ def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: 
     async def work(here: "Registry", there: "Registry") -> str:
         return await link_sites(LinkEnd(here, volume), LinkEnd(there, remote_volume or volume))
 
-    click.echo(f"volume {volume} is linked to {geo.with_both(cluster_path, other_path, work)}")
+    peer = geo.with_both(cluster_path, other_path, work)
+    click.echo(f"volume {volume} is linked to {peer}")
+    return {"volume": volume, "peer": peer}
 
 
 @site.command()
@@ -93,21 +99,27 @@ def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
 
 @site.command()
 @cluster_option
+@json_result
 @geo.timeout_option
 @geo.volume_argument
-def sync(cluster_path: str | None, timeout: float, volume: str) -> None:
+def sync(cluster_path: str | None, timeout: float, volume: str) -> JsonObject:
     """Exchange all changes with the directly linked sites.
 
     If replication is paused here, it runs until the command ends.
     """
     from dfs.client.geo.control import synchronize
 
-    names = with_registry(cluster_path, lambda volumes: synchronize(volumes, volume, timeout))
+    with ProgressLine(f"synchronizing {volume}") as line:
+        names = with_registry(
+            cluster_path, lambda volumes: synchronize(volumes, volume, timeout, line.update)
+        )
     click.echo(f"volume {volume} is in sync with {', '.join(names)}")
+    return {"volume": volume, "peers": names}
 
 
 @site.command()
 @cluster_option
+@json_result
 @click.option(
     "--sites",
     type=click.IntRange(1),
@@ -116,34 +128,32 @@ def sync(cluster_path: str | None, timeout: float, volume: str) -> None:
 )
 @geo.timeout_option
 @geo.volume_argument
-def wait(cluster_path: str | None, sites: int | None, timeout: float, volume: str) -> None:
+def wait(cluster_path: str | None, sites: int | None, timeout: float, volume: str) -> JsonObject:
     """Wait until other sites have all that was written here.
 
     The data then survives the loss of this site.
     """
-    from dfs.client.geo.control import wait_until_sent
     from dfs.wire.geo_report import SITE
 
-    names = with_registry(
-        cluster_path, lambda v: wait_until_sent(v, volume, SITE, sites, timeout), mode="ro"
-    )
-    click.echo(f"the changes of volume {volume} have reached {', '.join(sorted(names))}")
+    return geo.wait(cluster_path, volume, SITE, sites, timeout)
 
 
 @site.command()
 @cluster_option
+@json_result
 @geo.volume_argument
-def pause(cluster_path: str | None, volume: str) -> None:
+def pause(cluster_path: str | None, volume: str) -> JsonObject:
     """Stop offering and fetching changes at this site."""
-    geo.set_paused(cluster_path, volume, paused=True)
+    return geo.set_paused(cluster_path, volume, paused=True)
 
 
 @site.command()
 @cluster_option
+@json_result
 @geo.volume_argument
-def resume(cluster_path: str | None, volume: str) -> None:
+def resume(cluster_path: str | None, volume: str) -> JsonObject:
     """Continue after `dfs site pause`."""
-    geo.set_paused(cluster_path, volume, paused=False)
+    return geo.set_paused(cluster_path, volume, paused=False)
 
 
 @site.command()
@@ -179,9 +189,10 @@ def policy(cluster_path: str | None, as_json: bool, volume: str, rules: tuple[st
 
 @site.command()
 @cluster_option
+@json_result
 @geo.volume_argument
 @click.argument("name")
-def remove(cluster_path: str | None, volume: str, name: str) -> None:
+def remove(cluster_path: str | None, volume: str, name: str) -> JsonObject:
     """End the link to the site NAME, and revoke its access.
 
     Run the command at each site that is linked to NAME; NAME need not be reachable. With this
@@ -197,3 +208,4 @@ def remove(cluster_path: str | None, volume: str, name: str) -> None:
             click.echo(f"it remains a site until you run `dfs site remove {volume} {links.site}`")
     else:
         click.echo(f"volume {volume} is no longer a site, and keeps its files")
+    return {"volume": volume, "peer": name, "is_site": bool(links.group)}

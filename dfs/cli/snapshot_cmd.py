@@ -8,8 +8,9 @@ import click
 from dfs.base.formatting import local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
-from dfs.cli.context import cluster_option, echo_json, json_option, warn
+from dfs.cli.context import JsonObject, cluster_option, echo_json, json_option, print_result, warn
 from dfs.cli.oldcopies import copies_in_state, warn_of_old_copies
+from dfs.cli.progress_line import ProgressLine
 from dfs.cli.registry import with_registry
 from dfs.errors import InUse, NotFound
 
@@ -157,7 +158,8 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
         warn_of_old_copies(volumes.cluster, volume, then, now)
         return before
 
-    before = with_registry(cluster_path, work)
+    with ProgressLine(f"rolling back {volume}"):
+        before = with_registry(cluster_path, work)
     if as_json:
         echo_json({"volume": volume, "name": name, "before": before.name})
     else:
@@ -169,9 +171,10 @@ def rollback(cluster_path: str | None, as_json: bool, force: bool, volume: str, 
 
 @snapshot.command()
 @cluster_option
+@json_option
 @click.argument("volume", shell_complete=volume_names)
 @click.argument("names", nargs=-1, required=True, metavar="NAME...", shell_complete=snapshot_names)
-def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> None:
+def delete(cluster_path: str | None, as_json: bool, volume: str, names: tuple[str, ...]) -> None:
     """Delete snapshots of VOLUME.
 
     The volume and its clones are not affected.
@@ -179,8 +182,9 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
     from dfs.cli.problems import ErrorReporter
     from dfs.client.snapshots import delete_snapshot
 
-    async def work(volumes: "Registry") -> None:
+    async def work(volumes: "Registry") -> JsonObject:
         await volumes.find(volume)
+        deleted = []
         for name in names:
             try:
                 await delete_snapshot(volumes, volume, name)
@@ -188,9 +192,11 @@ def delete(cluster_path: str | None, volume: str, names: tuple[str, ...]) -> Non
                 problems.report(e)
             else:
                 click.echo(f"deleted snapshot {name} of volume {volume}")
+                deleted.append(name)
+        return {"volume": volume, "deleted": deleted}
 
     problems = ErrorReporter()
-    with_registry(cluster_path, work)
+    print_result(partial(with_registry, cluster_path, work), as_json=as_json)
     problems.finish()
 
 

@@ -11,10 +11,12 @@ import click
 from dfs.base.formatting import count, local_time
 from dfs.cli.completion import user_names, volume_grants, volume_names
 from dfs.cli.context import (
+    JsonObject,
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
+    json_result,
     quorum_timeout,
     run_async,
     warn,
@@ -132,6 +134,7 @@ def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
 
 @user.command()
 @cluster_option
+@json_result
 @click.option(
     "--grant",
     "volumes",
@@ -159,7 +162,7 @@ def add(
     expires: float | None,
     output: Path | None,
     name: str,
-) -> None:
+) -> JsonObject:
     """Add a user and write the user's credential file.
 
     Keep the file secret: it is all that a client needs to act as this user.
@@ -187,6 +190,7 @@ def add(
             click.echo(
                 f"nothing is granted yet: grant a volume with `dfs user grant {name} VOLUME:rw`"
             )
+    return {"name": name, "file": str(path)}
 
 
 @user.command("list")
@@ -222,6 +226,7 @@ def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]
 
 @user.command()
 @cluster_option
+@json_result
 @_KEYS
 @click.option(
     "--expires",
@@ -243,7 +248,7 @@ def grant(
     expires: float | None,
     name: str,
     volumes: dict[str, bool],
-) -> None:
+) -> JsonObject:
     """Add or change grants of a user, or change their expiry.
 
     The command prints the resulting grants. They apply at once to new connections, and within
@@ -260,17 +265,20 @@ def grant(
         )
     until = None if expires is None else _expiry(expires)
     grants = _admin(cluster_path, "grant", name, volumes, keys, until)
-    click.echo(_line(name, grants, _deleted(cluster_path, grants)))
+    deleted = _deleted(cluster_path, grants)
+    click.echo(_line(name, grants, deleted))
+    return _as_json(name, grants, deleted)
 
 
 @user.command()
 @cluster_option
+@json_result
 @_KEYS
 @_NAME
 @click.argument("volumes", nargs=-1, metavar="[VOLUME]...", shell_complete=volume_names)
 def revoke(
     cluster_path: str | None, keys: tuple[str, ...], name: str, volumes: tuple[str, ...]
-) -> None:
+) -> JsonObject:
     """Revoke grants from a user, or delete the user.
 
     Without VOLUME or --keys, the command revokes everything and deletes the user. A revocation
@@ -285,13 +293,15 @@ def revoke(
     _admin(cluster_path, "revoke", name, volumes, keys)
     what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
     click.echo(f"revoked {what} from {name}")
+    return {"name": name, "volumes": volumes, "keys": keys, "deleted": not (volumes or keys)}
 
 
 @user.command()
 @cluster_option
+@json_result
 @_FILE
 @_NAME
-def rotate(cluster_path: str | None, output: Path | None, name: str) -> None:
+def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObject:
     """Issue a new credential file and revoke the old one.
 
     The user keeps all grants.
@@ -302,3 +312,4 @@ def rotate(cluster_path: str | None, output: Path | None, name: str) -> None:
     check_name(name)
     _check_writable(path)
     _write(path, _admin(cluster_path, "rotate", name))
+    return {"name": name, "file": str(path)}

@@ -13,11 +13,13 @@ from dfs.base.formatting import count, human_size, local_time
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import (
+    JsonObject,
     cluster_file,
     cluster_option,
     confirm,
     echo_json,
     json_option,
+    json_result,
     quorum_timeout,
     run_async,
     warn,
@@ -399,6 +401,7 @@ def set_(
 
 @volume.command()
 @cluster_option
+@json_result
 @click.option(
     "--new-key-file",
     required=True,
@@ -406,7 +409,7 @@ def set_(
     help="The file that contains the new key.",
 )
 @click.argument("name", shell_complete=volume_names)
-def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
+def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> JsonObject:
     """Change the key of an encrypted volume.
 
     The data is not re-encrypted. DFS_KEY_FILE or DFS_KEY_COMMAND must supply the current key,
@@ -431,10 +434,12 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
 
     run_async(work)
     click.echo(f"volume {name} now uses the key in {new_key_file}")
+    return {"name": name, "key_file": str(new_key_file)}
 
 
 @volume.command()
 @cluster_option
+@json_result
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--force",
@@ -443,7 +448,7 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> None:
     "snapshots are deleted.",
 )
 @click.argument("name", shell_complete=volume_names)
-def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
+def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonObject:
     """Delete the volume NAME with all its files and history.
 
     Without --force, the command refuses to delete a volume that has snapshots, or that a mount
@@ -459,10 +464,10 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
         async with connect_registry(file, mode="ro") as volumes:
             await volumes.there(name)
 
-    async def work() -> None:
+    async def work() -> "VolumeInfo":
         async with connect_registry(file) as volumes:
             try:
-                await volumes.delete(name, force=force, by=session_name(volumes.cluster))
+                return await volumes.delete(name, force=force, by=session_name(volumes.cluster))
             except InUse as e:
                 raise InUse(f"{e}, or delete it with --force", *e.details) from e
 
@@ -472,8 +477,9 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> None:
             raise click.ClickException(
                 f"volume {name} was not deleted: pass --yes to delete it without confirmation"
             )
-    run_async(work)
+    deleted = run_async(work)
     click.echo(f"deleted volume {name}")
+    return {"name": name, "id": deleted.volume_id}
 
 
 async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:

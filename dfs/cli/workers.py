@@ -8,7 +8,7 @@ import trio
 
 from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.base.formatting import human_size, printable
-from dfs.cli.context import echo_json, run_async
+from dfs.cli.context import JsonObject, echo_json, run_async
 from dfs.cli.status import print_table
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
@@ -36,10 +36,12 @@ def show(file: Path, name: str | None, *, as_json: bool) -> bool:
     return not any(isinstance(workers, DfsError) for workers in found.values())
 
 
-def control(file: Path, name: str, worker: str, action: str) -> None:
+def control(file: Path, name: str, worker: str, action: str) -> list[JsonObject]:
     """Run, pause or resume a worker in each daemon of a node that has it."""
-    for role, status in run_async(_control, file, name, worker, action):
+    done = run_async(_control, file, name, worker, action)
+    for role, status in done:
         click.echo(f"{name} {PROGRAMS[role]}: {worker} is {status['state']}")
+    return [{"node": name, "role": PROGRAMS[role], "workers": [status]} for role, status in done]
 
 
 def _named(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:

@@ -167,12 +167,16 @@ async def make_directories(
 
 
 async def disk_usage(
-    fs: FileSystem, path: bytes, attr: Attr | None = None, on_error: OnError | None = None
+    fs: FileSystem,
+    path: bytes,
+    attr: Attr | None = None,
+    on_error: OnError | None = None,
+    progress: Callable[[int], None] | None = None,
 ) -> tuple[int, int, int]:
     """Return (bytes in regular files, non-directories, directories) at and below a path.
 
     A file with several names counts once. `attr` saves the lookup of `path`. See `walk` for
-    `on_error`.
+    `on_error`. `progress` receives the number of non-directories so far.
     """
     size = nodes = directories = 0
     seen: set[int] = set()
@@ -186,6 +190,8 @@ async def disk_usage(
                 continue
             seen.add(found.ino)
         nodes += 1
+        if progress is not None:
+            progress(nodes)
         size += found.size if found.is_file else 0
     return size, nodes, directories
 

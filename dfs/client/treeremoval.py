@@ -13,13 +13,19 @@ from dfs.errors import FsError
 PARALLEL = 12  # files removed at once: their commits go out together
 
 
-async def remove_tree(fs: FileSystem, path: bytes, on_error: OnError | None = None) -> int:
+async def remove_tree(
+    fs: FileSystem,
+    path: bytes,
+    on_error: OnError | None = None,
+    progress: Callable[[int], None] | None = None,
+) -> int:
     """Remove a path like `rm -r`, and return the number of names removed.
 
     Names that disappear meanwhile are ignored. If `on_error` is given, it receives each failure and
-    the removal continues. Otherwise the first failure is raised.
+    the removal continues. Otherwise the first failure is raised. `progress` receives the number
+    of names removed so far.
     """
-    removal = _TreeRemoval(fs, path, on_error)
+    removal = _TreeRemoval(fs, path, on_error, progress)
     await removal.run()
     return removal.removed
 
@@ -27,10 +33,17 @@ async def remove_tree(fs: FileSystem, path: bytes, on_error: OnError | None = No
 class _TreeRemoval:
     """The state of one `remove_tree`. It does not recurse, because trees can be very deep."""
 
-    def __init__(self, fs: FileSystem, path: bytes, on_error: OnError | None) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        path: bytes,
+        on_error: OnError | None,
+        progress: Callable[[int], None] | None,
+    ) -> None:
         self._fs = fs
         self._path = path
         self._on_error = on_error
+        self._progress = progress
         self._above: list[bytes] = []  # the path to the directory that is being emptied
         self._kept: set[int] = set()  # directories that cannot become empty
         self.removed = 0
@@ -88,6 +101,8 @@ class _TreeRemoval:
             self._failed(parent, name, e)
         else:
             self.removed += 1
+            if self._progress is not None:
+                self._progress(self.removed)
 
     def _failed(self, directory: int, name: bytes, error: FsError) -> None:
         if error.errno in (errno.ENOENT, errno.ESTALE):

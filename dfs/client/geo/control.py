@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import trio
 
+from dfs.client.chunks.replica_check import Progress
 from dfs.client.geo.policy import UNION, parse_rules
 from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.settings import change_links, require_links
@@ -59,7 +60,12 @@ async def set_policy(volumes: Registry, volume: str, texts: Iterable[str]) -> Vo
 
 
 async def wait_until_sent(
-    volumes: Registry, volume: str, role: str, count: int | None, timeout: float
+    volumes: Registry,
+    volume: str,
+    role: str,
+    count: int | None,
+    timeout: float,
+    progress: Progress | None = None,
 ) -> list[str]:
     """Wait until `count` sites or mirrors, or all, have what was written here; return their names.
 
@@ -77,10 +83,12 @@ async def wait_until_sent(
 
     if not (links.source or links.named(role)):
         raise NotFound(f"volume {volume} is linked to no {role}: `dfs {role} add` makes one")
-    return [target for _, target in await _wait(volumes, info, routes, count, timeout)]
+    return [target for _, target in await _wait(volumes, info, routes, count, timeout, progress)]
 
 
-async def synchronize(volumes: Registry, volume: str, timeout: float) -> list[str]:
+async def synchronize(
+    volumes: Registry, volume: str, timeout: float, progress: Progress | None = None
+) -> list[str]:
     """Exchange all changes with the directly linked sites, even if replication is paused."""
     links = require_site(await volumes.find(volume))
     if not (peers := links.named(SITE)):
@@ -90,7 +98,7 @@ async def synchronize(volumes: Registry, volume: str, timeout: float) -> list[st
             await set_paused(volumes, volume, paused=False)
         info = await volumes.find(volume)
         both_ways = [route for peer in peers for route in ((peer, links.site), (links.site, peer))]
-        await _wait(volumes, info, lambda _: both_ways, None, timeout)
+        await _wait(volumes, info, lambda _: both_ways, None, timeout, progress)
     finally:
         if links.paused:
             with trio.CancelScope(shield=True):
@@ -104,6 +112,7 @@ async def _wait(
     routes: Callable[[GeoReport], list[tuple[str, str]]],
     count: int | None,
     timeout: float,
+    progress: Progress | None,
 ) -> list[tuple[str, str]]:
     """Wait until the changes so far have travelled `count` routes, each an origin and a target."""
     links = require_links(info)
@@ -123,6 +132,8 @@ async def _wait(
         return len(arrived(report)) >= (count or len(routes(report)))
 
     def is_decided(report: GeoReport) -> bool:
+        if progress is not None:
+            progress("transfers complete", len(arrived(report)), count or len(routes(report)))
         everywhere = len(arrived(report)) == len(routes(report))
         return report.revision >= links.revision and (everywhere or is_enough(report))
 
