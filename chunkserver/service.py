@@ -149,7 +149,16 @@ class ChunkNode:
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `node.status`."""
-        return self._status.fields(self.metrics_address)
+        unreachable = () if self.presence is None else self.presence.gossip.unreachable()
+        return self._status.fields(self.metrics_address) | {"unreachable": unreachable}
+
+    def backlogs(self) -> dict[str, int]:
+        """Return the number of chunks that each kind of background work has left."""
+        return {
+            "catch-up": self.catch_up.waiting,
+            "hand-over": self.hand_over.foreign(),
+            "repair": len(self.repair.queue) - len(self.repair.lost),
+        }
 
     def measure(self, page: MetricsPage) -> None:
         """Write the current metrics to a page."""
@@ -184,9 +193,9 @@ class ChunkNode:
 
     def _watch_health(self) -> None:
         store, health = self.store, self.health
-        health.add(lambda: store.failed and f"writes are refused: {store.failed}")
+        health.add(lambda: store.failed and f"writes are refused: {store.failed}", code="DISK_FAILED")
         watch_disk(health, self._env.disk, store.disk_watch)
-        health.add(lambda: failing_workers(self.workers))
+        health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         watch_map(health, self._keeper)
 
     def _map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:

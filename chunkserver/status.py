@@ -19,6 +19,7 @@ from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
 
 ROLE = "chunkserver"
+MAX_LOST_IDS = 1000  # in one status
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,8 +61,10 @@ class ChunkserverStatus:
         errors = [*(Counter(store.recovery.errors) + self.repair.errors).items()]
         if self.health.exit_reason:
             errors.append((self.health.exit_reason, 1))
-        if self.repair.lost:
-            errors.append(("chunks with no good replica on any chunkserver", len(self.repair.lost)))
+        # A client may have written a lost chunk again since the last attempt to repair it.
+        lost = [chunk_id for chunk_id in self.repair.lost if not store.has(chunk_id)]
+        if lost:
+            errors.append(("chunks with no good replica on any chunkserver", len(lost)))
         number, unresponsive = self.repair.missing()
         if number:
             names = ", ".join(node_map.node(n).name for n in unresponsive)
@@ -78,7 +81,7 @@ class ChunkserverStatus:
             **self.space(),
             "lenient": credential_rollout.is_lenient(self.env.rpc),
             "errors": tuple(errors),
-            "unhealthy": str(self.health),
+            **self.health.fields(),
             "metrics": metrics_address,
             "workers": lines(self.workers),
             "chunks": len(store.index),
@@ -89,7 +92,12 @@ class ChunkserverStatus:
             "single": self.hand_over.foreign_single_copies(),
             "incomplete": self.catch_up.incomplete(),
             "quarantined": len(store.quarantine.ids),
+            "corrupt": sum(
+                i not in self.repair.lost and not store.has(i) for i in store.quarantine.ids
+            ),
+            "unavailable": (number, tuple(unresponsive)),
             "repair_queue": len(self.repair.queue),
-            "lost": len(self.repair.lost),
+            "lost": len(lost),
+            "lost_ids": tuple(sorted(lost)[:MAX_LOST_IDS]),
             "store": store.statistics(),
         }

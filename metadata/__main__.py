@@ -12,4 +12,4 @@ if __name__ == "__main__":
         from dfs.daemon.lifecycle import main
         from dfs.metadata.node import MOST_RESERVE, MetadataNode
 
-        main(METADATA, partial(MetadataNode, reserve=MOST_RESERVE, replicates=True))
+        main(METADATA, partial(MetadataNode, reserve=MOST_RESERVE, hosts_jobs=True))

@@ -73,6 +73,7 @@ class Collector(Worker):
         self._ended = -inf
         self._begun = 0  # cycles begun on this node
         self._in_vain = 0  # the last of them if it found nothing to free, otherwise 0
+        self._held_since = inf  # since when every cycle was held up
         self.report: dict[str, Any] = {}
 
     def run_urgently(self, *, dry: bool = False) -> None:
@@ -97,7 +98,7 @@ class Collector(Worker):
                 problem = f"garbage collection is not running: {e}"
         if not self._volumes.leads(SYSTEM_VOLUME):
             self.progress = problem or "garbage collection runs on the leader of the system volume"
-            self.report = {}
+            self.report, self._held_since = {}, inf
             self._interval = min(self._usual, FOLLOW)
             return 0
         urgent = self._urgent_left > 0
@@ -108,6 +109,7 @@ class Collector(Worker):
         self.report = report = {**report, "held_up": [*holds, *report["held_up"]]}
         self._in_vain = 0 if _may_free_space(report) else self._begun
         self._ended = self._env.clock.monotonic()
+        self._held_since = min(self._held_since, self._ended) if report["held_up"] else inf
         self._urgent_left = max(0, self._urgent_left - 1)
         self._interval = min(self._usual, NEED[report["level"]])
         if self._urgent_left:
@@ -174,6 +176,11 @@ class Collector(Worker):
             return 0, 0
         waiting, used = (self.report["totals"][k] for k in ("waiting_bytes", "chunk_bytes"))
         return self.report["reclaimable"] + waiting, used + waiting
+
+    def held_up(self) -> tuple[float, str]:
+        """Return for how many seconds every cycle has been held up, and the current reason."""
+        reasons = self.report.get("held_up")
+        return (self._ended - self._held_since, reasons[0]) if reasons else (0.0, "")
 
     def statistics(self) -> dict[str, Any]:
         """The numbers of the last cycle; empty if another node runs the GC."""

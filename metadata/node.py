@@ -25,6 +25,7 @@ from dfs.errors import DfsError, DiskFull
 from dfs.metadata.admission import Admission
 from dfs.metadata.collector import Collect, Collector, in_process
 from dfs.metadata.geo_host import GeoHost
+from dfs.metadata.health_host import HealthHost
 from dfs.metadata.intents.ring import RING_SIZE
 from dfs.metadata.intents.witness import Witness
 from dfs.metadata.journal.host import JournalHost
@@ -84,15 +85,15 @@ class MetadataNode:
         collect: Collect | None = None,
         reserve: int = 0,
         ring: int = RING_SIZE,
-        replicates: bool = False,
+        hosts_jobs: bool = False,
     ) -> None:
         """Nothing is opened before `run`.
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
-        that `replicates` starts the process for mirrors and sites; simulations run their own.
+        that `hosts_jobs` starts the processes for geo-replication and for the health log.
         """
-        self._replicates = replicates
+        self._hosts_jobs = hosts_jobs
         self._ring = ring
         self._reserve = reserve
         self._env = env
@@ -103,6 +104,7 @@ class MetadataNode:
         self._started = 0.0
         self._disk_watch = DiskWatch(DiskLimits(), env.disk.usage, env.disk.path(), credit=True)
         self.health = Health(env.clock)
+        self._health_host = HealthHost(env, number, get_map, self.is_up)
         self.store: Store
         self.journals: JournalHost
         self.homes: VolumeDispatcher
@@ -179,6 +181,7 @@ class MetadataNode:
             **witness.handlers(),
             **collector.handlers(),
             **self.geo.handlers(),
+            "health.report": self._health_host.on_report,
             **Admission(env, self._get_map).handlers(),
             **kv.handlers(),
             **sync.handlers(),
@@ -261,9 +264,10 @@ class MetadataNode:
         for worker in (*synchronising, discard, redundancy, self.collector):
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
-        if self._replicates:
-            self.workers += (self.geo,)
+        if self._hosts_jobs:
+            self.workers += (self.geo, self._health_host)
             nursery.start_soon(self.geo.run)
+            nursery.start_soon(self._health_host.run)
         nursery.start_soon(presence.run)
         serving.update(real)  # the server looks methods up in this very dict
         boot.admitted.set()
@@ -326,6 +330,10 @@ class MetadataNode:
         page.workers(self.workers)
         measure_disk_level(page, self._disk_watch.level().label)
 
+    def backlogs(self) -> dict[str, int]:
+        """Return the number of partitions that this node has yet to send to new replicas."""
+        return {} if self.life is None else {"rebalance": self.life.rebalance.left}
+
     def _redundancy(self) -> dict[str, Any]:
         return self.redundancy.report() if self.redundancy is not None else {}
 
@@ -336,11 +344,11 @@ class MetadataNode:
             names = ", ".join(store.quarantined)
             return names and f"quarantined tables: {names}"
 
-        health.add(lambda: store.failed and f"the store accepts no writes: {store.failed}")
-        health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "")
-        health.add(quarantined)
+        health.add(lambda: store.failed and f"the store accepts no writes: {store.failed}", code="DISK_FAILED")
+        health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "", code="DISK_FAILED")
+        health.add(quarantined, code="REPLICA_CORRUPT")
         watch_disk(health, self._env.disk, self._disk_watch)
-        health.add(lambda: failing_workers(self.workers))
+        health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
 
@@ -399,11 +407,13 @@ class MetadataNode:
             "version": VERSION,
             "commit": COMMIT,
             "uptime": self._env.clock.monotonic() - self._started,
-            "time_ns": self._env.clock.time_ns(),
             **self._space_fields(),
             "used": used,
             "errors": tuple(errors),
-            "unhealthy": str(self.health),
+            **self.health.fields(),
+            "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
+            "gc_held_up": self.collector.held_up(),
+            "checks_since": self._health_host.since,
             "workers": lines(self.workers),
             "metrics": self.metrics_address,
             "forks": tuple(map(tuple, self.journals.forks.open())),

@@ -170,6 +170,7 @@ async def statuses(
     """Return each daemon's `node.status` or error, by (node number, role).
 
     Slow answers mean that the cluster is busy, so timeouts are then retried with a longer limit.
+    The added field `asked` has the monotonic times of the request and the reply.
     """
     found: dict[tuple[int, str], dict[str, Any] | DfsError] = {}
     slow = False
@@ -178,8 +179,9 @@ async def statuses(
         nonlocal slow
         began = trio.current_time()
         try:
-            (answer,), _ = await rpc.call(node.address(role), "node.status", timeout=timeout)
-            found[node.number, role] = dict(answer)
+            # At this priority, an open circuit breaker does not hide a daemon that is back.
+            (answer,), _ = await rpc.call(node.address(role), "node.status", timeout=timeout, priority=Priority.HIGH)
+            found[node.number, role] = dict(answer, asked=(began, trio.current_time()))
             slow = slow or trio.current_time() - began > SLOW
         except DfsError as e:
             found[node.number, role] = e

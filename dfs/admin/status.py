@@ -21,6 +21,7 @@ from dfs.cluster.forks import Fork
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, Forbidden
+from dfs.version import describe
 
 REGISTRY_TIMEOUT = 20.0  # seconds; the registry is only read if a majority of its nodes answers
 Answers = dict[tuple[int, str], dict[str, Any] | DfsError]
@@ -29,19 +30,24 @@ Answers = dict[tuple[int, str], dict[str, Any] | DfsError]
 async def collect(file: Path) -> dict[str, Any]:
     """Ask every daemon and the registry of volumes; see `summarise` for the keys."""
     async with reach(file) as cluster:
-        node_map, answers = await _newest(cluster)
-        report = summarise(node_map, answers)
-        if not any(isinstance(answer, dict) for answer in answers.values()):
-            text = (
-                f"no node answers; showing the members of epoch {node_map.epoch} from the "
-                "local copy of the map"
-            )
-            report["errors"].append(_error("cluster", METADATA, text, 1))
-        if node_map.transition is not None:
-            report["waits_for"] = await change_blockers(cluster)
-        if not report["partitions_without_quorum"][METADATA]:
-            await _name_volumes(cluster, report)
+        *_, report = await ask_daemons(cluster)
+        await name_volumes(cluster, report)
         return report
+
+
+async def ask_daemons(cluster: Cluster) -> tuple[ClusterMap, Answers, dict[str, Any]]:
+    """Return the newest map, the status of each of its daemons, and the summary of both."""
+    node_map, answers = await _newest(cluster)
+    report = summarise(node_map, answers)
+    if not any(isinstance(answer, dict) for answer in answers.values()):
+        text = (
+            f"no node answers; showing the members of epoch {node_map.epoch} from the "
+            "local copy of the map"
+        )
+        report["errors"].append(_error("cluster", METADATA, text, 1))
+    if node_map.transition is not None:
+        report["waits_for"] = await change_blockers(cluster)
+    return node_map, answers, report
 
 
 async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
@@ -61,8 +67,10 @@ async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
     return node_map, answers
 
 
-async def _name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
+async def name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
     """Add the registry's data on all volumes, including those that no node has open."""
+    if report["partitions_without_quorum"][METADATA]:
+        return
     seen = {entry["id"]: entry for entry in report["volumes"]}
     try:
         with trio.fail_after(REGISTRY_TIMEOUT):
@@ -117,6 +125,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
                 entry.update(_numbers(answer))
                 entry["commit"], entry["release"] = answer.get("commit"), _release(answer)
                 entry["full"] = is_full(role, answer)
+                entry["full_in"] = seconds_until_full(answer)
                 asks = answer.get("lenient") is False
                 entry["open"] = not (asks or is_local(node.address(role)))
                 if answer.get("map_epoch", cluster.epoch) != cluster.epoch:
@@ -191,6 +200,19 @@ def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
         "back": named(reported.get("back", ())),
         "waits": list(reported["waits"]),
     }
+
+
+def seconds_until_full(answer: dict[str, Any]) -> float | None:
+    """Forecast when a daemon's disk is full; None unless it grows steadily."""
+    rate, _ = answer.get("disk_growth", (0, 0))
+    return answer["disk_room"] / rate if rate > 0 else None
+
+
+def version_of(role: dict[str, Any]) -> str:
+    """The version of a running daemon in a report, for display."""
+    if role.get("version") in (None, "0.1.0"):  # COMPAT(0.2): no true number, and no commit
+        return str(role["release"] or "unknown")
+    return describe(role["version"], role["commit"])
 
 
 def _release(answer: dict[str, Any]) -> str | None:

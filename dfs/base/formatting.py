@@ -21,6 +21,14 @@ def human_size(size: float) -> str:
     return f"{size:.0f} {unit}" if unit == "B" or size >= 100 else f"{size:.1f} {unit}"
 
 
+def human_duration(seconds: float) -> str:
+    """A rough duration, such as `45 s`, `12 min` or `3 days`."""
+    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{seconds:.0f} s"
+
+
 def local_time(ns: int) -> str:
     """Format nanoseconds since the epoch as local time, to the second.
 

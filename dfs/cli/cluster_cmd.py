@@ -402,18 +402,27 @@ def bootstrap(cluster_path: str | None, timeout: float) -> JsonObject:
 @_DIR
 @cluster_option
 @json_option
+@click.option(
+    "--watch",
+    "watching",
+    is_flag=True,
+    help="Refresh every 2 s until interrupted. Into a pipe or with --json, print a line whenever a "
+    "health check begins or ends.",
+)
 @click.pass_context
 def status(
-    ctx: click.Context, directory: Path | None, cluster_path: str | None, as_json: bool
+    ctx: click.Context, directory: Path | None, cluster_path: str | None, as_json: bool, watching: bool
 ) -> None:
-    """Show nodes, disks, volumes and current problems.
+    """Show the health verdict, nodes, disks, volumes and current problems.
 
     The exit status is 1 if a partition has no write quorum or a journal has forked.
     docs/reference/json.md describes the output of --json.
     """
-    from dfs.cli.status import show
+    from dfs.cli.status import show, watch
 
     file = directory / "cluster.json" if directory else cluster_file(cluster_path)
+    if watching:
+        run_async(watch, file, as_json)
     ctx.exit(0 if show(file, as_json=as_json) else 1)
 
 

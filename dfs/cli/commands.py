@@ -21,6 +21,9 @@ SECTIONS = {
         "user": ("user_cmd", "Manage users, their credentials and their access rights."),
         "config": ("config_cmd", "Check the configuration file dfs.toml, or print a template."),
     },
+    "Monitoring commands": {
+        "health": ("health_cmd", "Check the health of the cluster, or mute a check."),
+    },
     "Volume commands": {
         "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),
         "mount": ("mount_cmd", "Mount a volume on a directory."),

@@ -6,6 +6,7 @@ they ping the nodes once more.
 
 import contextlib
 import errno
+import os
 import re
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -57,11 +58,11 @@ def silent_volume(error: BaseException | None) -> bytes:
 
 @contextlib.asynccontextmanager
 async def reached(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
-    """Connect to the cluster of a cluster file. `name` identifies this client to the nodes."""
+    """Connect to the cluster of a cluster file. Nodes know the client as `name[PID]`."""
     ref = ClusterRef.load(file)
     inside = False
     try:
-        async with connect(ref, name=name) as cluster:
+        async with connect(ref, name=f"{name}[{os.getpid()}]") as cluster:
             inside = True
             yield cluster
     except (Unreachable, WrongCluster) as e:

@@ -4,7 +4,7 @@ It pages through the items of a volume and asks the chunkservers which chunks th
 some are missing does a second scan find the file names. Concurrent writes may or may not be seen.
 """
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Container, Iterator
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -20,6 +20,9 @@ from dfs.volume.check import Findings, Range
 PAGE = 4000  # items per page
 ASKED = 100_000  # chunks that are collected before the servers are queried
 SHOWN = 5  # servers named in a message
+
+ItemPage = list[tuple[bytes, bytes]]
+Links = dict[int, set[tuple[int, bytes]]]  # inode -> its (directory, name) pairs
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +76,9 @@ async def lost_files(
         gone = await _gone(cluster, session)
         if not gone:
             return []
-        links = await _links(session, gone)
+        links: Links = {}
+        async for page in _pages(session):
+            note_links(page, gone, links)
     names = Findings(links=links)
     node_map = cluster.get_map()
     found = [
@@ -103,41 +108,41 @@ async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
         uses.clear()
 
     async for page in _pages(session):
-        for key, value in page:
-            ino, kind, _ = items.split_key(key)
-            if ino == items.ADMIN_INO or kind != items.EXTENT:
-                continue
-            length, what, *chunk = items.decode_extent(value)
-            if what == 1:
-                uses.setdefault(chunk[0], []).append((ino, items.suffix_u64(key), length))
+        for chunk_id, use in chunk_uses(page):
+            uses.setdefault(chunk_id, []).append(use)
         if len(uses) >= ASKED:
             await ask()
     await ask()
     return {ino: sorted(ranges) for ino, ranges in gone.items()}
 
 
-async def _links(session: Session, wanted: Iterable[int]) -> dict[int, set[tuple[int, bytes]]]:
-    """The names of these inodes and of all directories: inode -> (directory, name)."""
-    inodes = set(wanted)
-    links: dict[int, set[tuple[int, bytes]]] = {}
-    async for page in _pages(session):
-        for key, value in page:
-            parent, kind, _ = items.split_key(key)
-            if parent == items.ADMIN_INO or kind != items.ENTRY:
-                continue
+def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
+    """Yield the chunk ID and the (inode, offset, length) of each extent that is in a chunk."""
+    for key, value in page:
+        ino, kind, _ = items.split_key(key)
+        if ino != items.ADMIN_INO and kind == items.EXTENT:
+            length, what, *chunk = items.decode_extent(value)
+            if what == 1:
+                yield chunk[0], (ino, items.suffix_u64(key), length)
+
+
+def note_links(page: ItemPage, inodes: Container[int], links: Links) -> None:
+    """Add the names of these inodes, and of all directories, to `links`."""
+    for key, value in page:
+        parent, kind, _ = items.split_key(key)
+        if parent != items.ADMIN_INO and kind == items.ENTRY:
             for name, ino, what in items.decode_entries(value):
                 if what == items.DIR or ino in inodes:
                     links.setdefault(ino, set()).add((parent, name))
-    return links
 
 
-async def _pages(session: Session) -> AsyncIterator[list[tuple[bytes, bytes]]]:
-    after = b""
-    while True:
-        start = after
-        page = await session.read(lambda _txn: list(islice(session.view.scan(start), PAGE)))  # noqa: B023 - called at once
-        if page:
-            yield page
-        if len(page) < PAGE:
-            return
-        after = page[-1][0] + b"\0"
+async def read_page(session: Session, start: bytes) -> ItemPage:
+    """Return up to `PAGE` items from the key `start` on."""
+    return await session.read(lambda _txn: list(islice(session.view.scan(start), PAGE)))
+
+
+async def _pages(session: Session) -> AsyncIterator[ItemPage]:
+    start = b""
+    while page := await read_page(session, start):
+        yield page
+        start = page[-1][0] + b"\0"

@@ -118,12 +118,13 @@ async def _ask_node(
         )
     except DfsError as e:
         return [e] * len(volumes)
-    return [from_wire(*error) if error else _decoded(*answer) for answer, error in answers]
+    return [from_wire(*error) if error else decode_usage(*answer) for answer, error in answers]
 
 
-def _decoded(
+def decode_usage(
     used: bytes | None, quota: bytes | None, copies: bytes | None, size: int, inodes: int, *_: Any
 ) -> VolumeUsage | DfsError:
+    """Decode a reply to `vol.usage`."""
     try:
         held = (0, 0) if used is None else items.decode_usage(used)
         limits = (size, inodes) if quota is None else items.decode_quota(quota)

@@ -277,6 +277,12 @@ class GossipDriver:
         """All members other than this one, by number and role."""
         return self.core.members()
 
+    def unreachable(self) -> tuple[tuple[int, str, str, float], ...]:
+        """Return (number, role, status, seconds in it) of the members that are suspect or dead."""
+        now = self._now()
+        failed = (m for m in self.members() if m.status in ("suspect", "dead"))
+        return tuple((m.number, m.role, m.status, now - m.since) for m in failed)
+
     def subscribe(self, fn: OnStatus) -> Callable[[], None]:
         """Call `fn(member, old, new)` on each status change; return a function to unsubscribe.
 

@@ -6,10 +6,12 @@ restart cures ends the process instead. The process saves the reason, and its su
 
 import logging
 from collections.abc import Callable, Iterable
+from typing import Any
 
 from dfs.base.clock import Clock
 from dfs.base.codec import pack, unpack
 from dfs.base.disk_limits import DiskLevel, DiskWatch
+from dfs.daemon.trends import Trends
 from dfs.daemon.workers import ListedWorker, Worker
 from dfs.env import Disk
 from dfs.errors import DfsError
@@ -32,31 +34,47 @@ class Health:
     def __init__(self, clock: Clock) -> None:
         """While `starting` is not empty, it is the only problem reported and no check runs."""
         self._clock = clock
-        self._checks: list[tuple[HealthCheck, float]] = []
+        self._checks: list[tuple[HealthCheck, float, str]] = []
         self._since: dict[HealthCheck, float] = {}
         self.starting = "starting: loading data from disk"
         self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
+        self.trends = Trends()
 
-    def add(self, check: HealthCheck, *, after: float = 0.0) -> None:
+    def add(self, check: HealthCheck, *, after: float = 0.0, code: str = "DAEMON_FAILING") -> None:
         """Register a cheap check that returns a description of a problem, or "".
 
-        The problem is reported only after it has lasted for `after` seconds.
+        The problem is reported only after it has lasted for `after` seconds. `code` is one of
+        `dfs.monitor.codes`.
         """
-        self._checks.append((check, after))
+        self._checks.append((check, after, code))
 
     def reasons(self) -> list[str]:
         """Descriptions of all current problems."""
+        return [text for _, text in self.problems()]
+
+    def problems(self) -> list[tuple[str, str]]:
+        """The code and the description of each current problem."""
         if self.starting:
-            return [self.starting]
+            return [("DAEMON_STARTING", self.starting)]
         now = self._clock.monotonic()
         found = []
-        for check, after in self._checks:
+        for check, after, code in self._checks:
             text = check()
             if not text:
                 self._since.pop(check, None)
             elif now >= self._since.setdefault(check, now) + after:
-                found.append(text)
+                found.append((code, text))
         return found
+
+    def fields(self) -> dict[str, Any]:
+        """The fields of `node.status` from which `dfs.monitor` computes health checks."""
+        return {
+            "time_ns": self._clock.time_ns(),
+            "unhealthy": str(self),
+            "problems": tuple(self.problems()),
+            "exit_reason": self.exit_reason,
+            **self.trends.fields(),
+        }
 
     def __str__(self) -> str:
         return "; ".join(self.reasons())
@@ -64,8 +82,8 @@ class Health:
 
 def watch_disk(health: Health, disk: Disk, room: DiskWatch) -> None:
     """Add checks for a full disk and a read-only file system."""
-    health.add(lambda: "the disk is full" if room.level() == DiskLevel.FULL else "")
-    health.add(lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "")
+    health.add(lambda: "the disk is full" if room.level() == DiskLevel.FULL else "", code="DISK_FULL")
+    health.add(lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "", code="DISK_FAILED")
 
 
 def watch_map(health: Health, keeper: MapKeeper) -> None:
@@ -78,8 +96,8 @@ def watch_map(health: Health, keeper: MapKeeper) -> None:
             f"has the cluster map of epoch {epoch} and cannot fetch epoch {keeper.behind}" * newer
         )
 
-    health.add(lambda: keeper.alarm)
-    health.add(behind, after=MAP_FETCH_GRACE)
+    health.add(lambda: keeper.alarm, code="FORKED")
+    health.add(behind, after=MAP_FETCH_GRACE, code="MAP_BEHIND")
 
 
 def failing_workers(workers: Iterable[ListedWorker]) -> str:

@@ -39,6 +39,7 @@ from dfs.daemon.datadir import (
     read_map,
     read_marker,
 )
+from dfs.daemon import trends
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.daemon.metrics import (
@@ -81,6 +82,10 @@ class DaemonService(Protocol):
         ...
 
     metrics_address: str  # HOST:PORT of our metrics, for `node.status`; set once they are served
+
+    def backlogs(self) -> dict[str, int]:
+        """Return the number of items that each kind of background work has left."""
+        ...
 
     def measure(self, page: MetricsPage) -> None:
         """Add the current values to a page of metrics."""
@@ -307,6 +312,7 @@ class _Daemon:
                     await self._look_for_address(keeper)
                 raise
             serving = True
+            nursery.start_soon(_sample_trends, service, disk, keeper)
             freeze_startup_objects()
             log.info("serving %s", bound)
             notify(READY)
@@ -323,6 +329,17 @@ async def _notify_systemd(service: DaemonService) -> None:
         else:
             notify(ALIVE)
         await trio.sleep(pause)
+
+
+async def _sample_trends(service: DaemonService, disk: RealDisk, keeper: MapKeeper) -> None:
+    while True:
+        now = trio.current_time()
+        service.health.trends.sample_work(now, keeper.current.epoch, service.backlogs())
+        try:
+            service.health.trends.sample_disk(now, disk.usage()[1], *disk.sync_time())
+        except DfsError as e:  # the store reports a failed disk
+            log.debug("cannot sample the disk: %s", e)
+        await trio.sleep(trends.INTERVAL)
 
 
 async def _recheck_certificates(keeper: MapKeeper, endpoint: RpcEndpoint) -> None:

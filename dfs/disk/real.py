@@ -274,6 +274,7 @@ class RealDisk:
         self._unproven = SYNCS  # syncs to measure before they may run inline
         self._syncs = LatencyHistogram()
         self._quick = False
+        self._syncing: list[float] = []  # the start times of the syncs in progress
         weakref.finalize(self, self._pool.close)
         if not os.path.isdir(self._root):
             try:
@@ -433,12 +434,21 @@ class RealDisk:
 
     def _timed(self, fdatasync: Callable[[], None]) -> None:
         start = perf_counter()
-        fdatasync()
+        self._syncing.append(start)
+        try:
+            fdatasync()
+        finally:
+            self._syncing.remove(start)
         took = perf_counter() - start
         self._syncs.observe(took)
         self._slow = (self._slow << 1 | (took >= QUICK_SYNC)) & _ALL_SLOW
         self._unproven = SYNCS - 1 if took > STALL else max(self._unproven - 1, 0)
         self._quick = not self._unproven and self._slow.bit_count() < SYNCS // 2
+
+    def sync_time(self) -> tuple[int, float]:
+        """The number of finished syncs, and the seconds spent in all, including unfinished ones."""
+        unfinished = sum(perf_counter() - start for start in self._syncing.copy())
+        return sum(self._syncs.counts), self._syncs.seconds + unfinished
 
     def statistics(self) -> dict[str, Any]:
         """Syncs and their latency, and numbers of the thread pool, see `ThreadPool.statistics`."""

@@ -4,6 +4,10 @@ from dataclasses import asdict, dataclass, field
 from enum import IntEnum
 from typing import Any
 
+from dfs.base.formatting import printable
+
+LOGGED = 10  # subjects in the line of an event
+
 
 class Severity(IntEnum):
     """How bad a check is. The value is the exit status of `dfs health`."""
@@ -32,11 +36,19 @@ class Check:
 
 @dataclass(frozen=True, slots=True)
 class CheckEvent:
-    """The beginning or the end of a check."""
+    """The beginning or the end of a check, for the subjects in `check.details`."""
 
     time: float  # Unix time
     began: bool
     check: Check
+
+    def __str__(self) -> str:
+        check = self.check
+        parts = [f"{name} ({text})" if self.began else name for name, text in check.details.items()]
+        more = f" and {len(parts) - LOGGED} more" if len(parts) > LOGGED else ""
+        muted = ", muted" if check.muted_until else ""
+        change = f"began ({check.severity.name}{muted})" if self.began else "ended"
+        return printable(f"{check.code} {change}: {', '.join(parts[:LOGGED])}{more}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,6 +129,19 @@ class ClusterReport:
     checks: list[Check]  # the most severe first
     movements: list[DataMovement]
     volumes: list[VolumeSummary]  # by name; without a quorum, the last known state
+    mutes: dict[tuple[str, str], float] = field(default_factory=dict)  # see `mutes.py`
+
+    def health_as_json(self) -> dict[str, Any]:
+        """The form that `dfs health --json` prints."""
+        return {
+            "verdict": self.verdict.name,
+            "checks": [check.as_json() for check in self.checks],
+            "movements": [asdict(movement) for movement in self.movements],
+            "mutes": [
+                {"code": code, "subject": subject or None, "until": until}
+                for (code, subject), until in sorted(self.mutes.items())
+            ],
+        }
 
     @property
     def verdict(self) -> Severity:

@@ -265,6 +265,10 @@ class RpcEndpoint:
         """The users that are connected, as NAME/ID."""
         return set().union(*(server.connected() for server in self._servers))
 
+    def clients(self) -> tuple[tuple[Any, ...], ...]:
+        """The traffic of each client, as `node.clients` returns it."""
+        return tuple(row for server in self._servers for row in server.traffic.rows())
+
     def plain(self) -> set[str]:
         """The remote peers that are connected without a credential."""
         return {str(session) for server in self._servers for session in server.plain}

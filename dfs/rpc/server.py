@@ -53,6 +53,7 @@ from dfs.rpc.client import FEW, first_error
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.tls import HANDSHAKE, TlsChannel
+from dfs.rpc.traffic import VOLUME_METHODS, ClientTraffic, TrafficTable
 from dfs.rpc.transport import Channel, accept, explain, peek
 from dfs.wire.arguments import CallerRole
 from dfs.wire.catalogue import CHECKS, SENDERS
@@ -118,6 +119,7 @@ class RpcServer:
         self.welcome = welcome
         self.users = users
         self.audit = audit
+        self.traffic = TrafficTable()
         self._certified: dict[_ServerConnection, PeerIdentity] = {}
         self.plain: set[_ServerConnection] = (
             set()
@@ -177,7 +179,7 @@ class _ServerConnection:
 
     __slots__ = (
         "_channel", "_charge", "_closed", "_drained", "_grants", "_identity", "_nursery", "_peer",
-        "_revoked", "_senders", "_server", "_share", "_tasks",
+        "_revoked", "_senders", "_server", "_share", "_tasks", "_traffic",
     )  # fmt: skip
 
     def __init__(
@@ -194,6 +196,7 @@ class _ServerConnection:
         self._share = ConnectionShare(CONNECTION_LIMIT)
         self._charge = 0  # bytes taken from the budget for the frame that is being received
         self._tasks = 0
+        self._traffic = ClientTraffic()  # replaced once the peer has given its name
         self._closed = False
         self._drained: trio.Event | None = None
 
@@ -215,7 +218,9 @@ class _ServerConnection:
                     while channel.connection.state is ConnectionState.GREETING:
                         events = await channel.receive()
                 peer = channel.connection.peer
-                self._peer = f"{peer.name if peer else '?'}@{self._peer}"
+                name = peer.name if peer else "?"
+                self._traffic = stack.enter_context(server.traffic.connected(name, self._peer))
+                self._peer = f"{name}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)
                     await self._serve_requests(events[1:])  # what came right behind HELLO
@@ -383,7 +388,7 @@ class _ServerConnection:
         server = self._server
         handlers, counts, methods = server.handlers, server.counts, server.methods
         senders, grants, audit = self._senders, self._grants, server.audit
-        now = server.clock.monotonic()
+        now, traffic = server.clock.monotonic(), self._traffic
         charge, self._charge = self._charge, 0  # a large frame is the only one in its batch
         for kind, stream, priority, epoch, milliseconds, value, data in events:
             counts["requests"] += 1
@@ -419,6 +424,10 @@ class _ServerConnection:
                     self._permit(grants, method, args)
                 if audit is not None and method in audit.methods:
                     audit.note(self._identity, self._peer, method, args)
+                traffic.requests += 1
+                traffic.received += len(data)
+                if method in VOLUME_METHODS and args:
+                    traffic.note_volume(args[0])
                 outcome = handler(context, args, data)
             except Exception as e:  # `_refuse` logs an unexpected error
                 self._refuse(wants_reply, stream, priority, method, e)
@@ -515,7 +524,10 @@ class _ServerConnection:
                 frame = channel.connection.head(REPLY, stream, meta, 0, priority, 0, 0)
                 channel.send_now(priority, frame)
             else:
+                queued = channel.connection.queue.size
                 channel.connection.send(REPLY, stream, meta, data, priority=priority)
+                if data:
+                    self._traffic.sent += channel.connection.queue.size - queued
         except (TypeError, ValueError, LocalProtocolError) as e:
             self._refuse(True, stream, priority, method, e)
 

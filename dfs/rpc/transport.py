@@ -29,6 +29,7 @@ _BULK_LOWAT = 4 << 20
 _USER_TIMEOUT = 20_000  # ms without an acknowledged byte after which the kernel gives up
 _ABORT = struct.pack("ii", 1, 0)  # linger: on, 0 s
 _TCP_INFO = struct.Struct("=24xI28xI")  # tcpi_unacked, tcpi_last_ack_recv (ms); linux/tcp.h
+REFUSED = "refused"  # a detail of `Unreachable`: connecting failed, instead of timing out
 SMALL_RECEIVE = 16 << 10
 _LARGE = 64 << 10  # bytes still to come of one frame from which the kernel gathers them
 _GATHER = 512 << 10  # bytes it gathers before it wakes us
@@ -83,7 +84,7 @@ async def connect(address: str, *, bulk: bool) -> socket.socket:
                 failure = e
         raise failure or OSError(errno.EADDRNOTAVAIL, "the name has no address")
     except OSError as e:
-        raise Unreachable(f"cannot reach {address}: {explain(e)}") from e
+        raise Unreachable(f"cannot reach {address}: {explain(e)}", REFUSED) from e
 
 
 async def _connect_one(family: int, target: Any, *, bulk: bool) -> socket.socket:

@@ -108,6 +108,10 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "General fields: uptime (seconds), version, commit, metrics (HOST:PORT), unhealthy (why the daemon cannot "
             "work), errors ((text, count), ...) for the operator, and workers ((name, state, progress, last error), "
             "...).\n"
+            "Fields for health checks: time_ns, problems ((code, text), ...), exit_reason, unreachable ((number, role, "
+            "gossip status, seconds), ...), and those of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, "
+            "reason) and checks_since ({code: Unix time}). Chunkservers add lost_ids, corrupt (replicas that await "
+            "repair) and unavailable (chunks, the unresponsive servers that may have them).\n"
             'Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level ("ok", "near", '
             '"backfill" or "full"; see `dfs.base.disk_limits`).\n'
             "Metadata nodes add volumes ((volume, seq, owner), ...), forks ((volume, node, node), ...) and "
@@ -148,6 +152,18 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("worker", text()), ("action", one_of("run", "pause", "resume"))),
             "({name: value},)",
             "Runs, pauses or resumes a worker, and returns its new state. Errors: NotFound.",
+        ),
+        "node.clients": RpcMethod(
+            OPERATOR,
+            (),
+            "(((name, host, requests, bytes received, bytes sent, ((volume, requests), ...)), ...),)",
+            "Returns the totals of each connected or recently disconnected client.",
+        ),
+        "health.report": RpcMethod(
+            NODE,
+            (("since", OPTIONS),),
+            "()",
+            "The process that logs the health checks tells its node the Unix time at which each raised check began.",
         ),
         "node.members": RpcMethod(
             ANYBODY,
@@ -591,6 +607,21 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUMES,),
             "(((answer or None, error or None), ...),)",
             "Runs `vol.usage` for each volume, in order. An error is (code, message, details).",
+        ),
+        "vol.summaries": RpcMethod(
+            OPERATOR,
+            (_VOLUMES,),
+            "(((usage or None, (session, ...), error or None), ...),)",
+            "Describes volumes from this node's replicas, without a session or an election, so the reply may be out of "
+            "date. `usage` is as of `vol.usage`. Only a leader lists sessions, each as (sid, name, mode, is of an older "
+            "release, seconds since its last request or None, holds a write lease, transactions).",
+        ),
+        "vol.peek": RpcMethod(
+            OPERATOR,
+            (_VOLUME, ("have", COUNT)),
+            "(seq, covered, root, ((seq, entry), ...))",
+            "Returns the newest checkpoint of this node's replica, and the oldest entries after both `covered` and "
+            "`have`. Like `vol.summaries`, it changes nothing and may be out of date. Errors: NotHome.",
         ),
         "vol.delete": RpcMethod(
             OPERATOR,

@@ -187,6 +187,7 @@ class LeaderCore:
                 session.no = no
                 session.seq = seq
                 session.results = results
+                session.commits += len(results)
                 if len(writers) < WRITERS:
                     writers[sid] = session.name
             record(seq, effects)

@@ -271,12 +271,16 @@ class VolumeReplica:
             )
         return core, tail
 
+    async def local_core(self) -> LeaderCore:
+        """The state after the locally chosen entries. Raises `DfsError` if they cannot be read."""
+        return self.term.core if self.term is not None else (await self._read())[0]
+
     async def is_deleted(self) -> bool:
         """Whether the locally chosen entries show that the volume is deleted and has no sessions.
 
         Both facts are final. Raises `DfsError` if the local journal cannot tell.
         """
-        core = self.term.core if self.term is not None else (await self._read())[0]
+        core = await self.local_core()
         if core.deletion is None or client_sessions(core.sessions.values()):
             return False
         await self.journal.trim(core.covered + 1)  # no client needs these entries any more

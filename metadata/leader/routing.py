@@ -47,6 +47,7 @@ from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.metadata.leader.replay import rpc_sealer
+from dfs.metadata.leader.inspection import VolumeInspector
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import VolumeService
@@ -200,6 +201,7 @@ class VolumeDispatcher:
             "vol.rollback": self._rollback,
             "vol.ended": self._ended,
             "vol.closed": self._close_to_users,
+            **VolumeInspector(self.find, self._usage_reader, self._env.clock).handlers(),
         }
 
     def status(self) -> list[tuple[bytes, int, int]]:

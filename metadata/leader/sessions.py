@@ -36,6 +36,7 @@ class SessionRecord:
     seq: int = 0  # the entry that contains it
     results: tuple[bool, ...] = ()  # its commit results
     predecessors: dict[bytes, Outcome] = field(default_factory=dict)  # by nonce, oldest first
+    commits: int = 0  # transactions that this leader has seen; only for monitoring
 
     @property
     def writes(self) -> bool:

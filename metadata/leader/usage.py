@@ -9,9 +9,10 @@ from weakref import WeakKeyDictionary
 
 import trio
 
+from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.deletion import deleted
 from dfs.metadata.leader.replica import READ_BYTES, VolumeReplica
-from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
+from dfs.metadata.leader.term import OwnershipLost
 from dfs.rpc.blobs import BlobClient
 from dfs.volume import effects, entries, items, tree
 from dfs.volume.node import Missing
@@ -47,12 +48,12 @@ class _Items:
 
 
 class UsageReader:
-    """Answers `vol.usage` for the volumes that this node leads."""
+    """Answers `vol.usage` for the volumes that have a replica on this node."""
 
     def __init__(self, blobs: BlobClient) -> None:
         self._blobs = blobs
         self._nodes = NodeCache(CACHE_BYTES, pack=False)
-        self._known: WeakKeyDictionary[LeaderTerm, _Items] = WeakKeyDictionary()
+        self._known: WeakKeyDictionary[LeaderCore, _Items] = WeakKeyDictionary()
 
     async def read(self, replica: VolumeReplica) -> tuple[Any, ...]:
         """Return the reply, which reflects all commits before the call.
@@ -64,14 +65,24 @@ class UsageReader:
         if core.leases.writers:
             await trio.sleep(WRITE_BACK)
         await term.confirm_leadership()
+        found = await self._read(replica, core)
+        if term.ended:
+            raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
+        return found
+
+    async def read_local(self, replica: VolumeReplica) -> tuple[Any, ...]:
+        """Like `read`, but as of the locally chosen entries. It needs no leader."""
+        return await self._read(replica, await replica.local_core())
+
+    async def _read(self, replica: VolumeReplica, core: LeaderCore) -> tuple[Any, ...]:
         wanted = core.seq
-        while not term.ended:
-            if core.deletion is not None:
-                raise deleted(core.params, core.deletion)
-            known = self._known.get(term)
+        while core.deletion is None:
+            known = self._known.get(core)
             if known is None or known.checkpoint != (core.covered, core.root):
-                await self._begin(term)
+                await self._begin(core)
             elif known.seq < wanted:
+                if known.seq < replica.journal.base:  # `core` no longer follows the journal
+                    raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
                 for seq, entry in replica.journal.entries(known.seq, READ_BYTES):
                     effects.apply(known, effects.of_entry(entries.decode(entry)))
                     known.seq = seq
@@ -79,14 +90,13 @@ class UsageReader:
             else:
                 first = (core.params.get(name, 0) for name in ("quota_bytes", "quota_inodes"))
                 return *known.values.values(), *first
-        raise OwnershipLost(f"volume {replica.volume.hex()} has another leader")
+        raise deleted(core.params, core.deletion)
 
-    async def _begin(self, term: LeaderTerm) -> None:
+    async def _begin(self, core: LeaderCore) -> None:
         """Read the items from the newest tree, or fetch the next missing tree node."""
-        core = term.core
         try:
             values = [tree.get(self._nodes.get, core.root, key) for key in KEYS]
         except Missing as e:
             self._nodes.add(await self._blobs.get_many(e.hashes[:1], timeout=TIMEOUT))
         else:
-            self._known[term] = _Items((core.covered, core.root), values)
+            self._known[core] = _Items((core.covered, core.root), values)

@@ -118,7 +118,10 @@ def test_programs_that_know_no_rounds_read_a_mark_as_the_end_of_nobody():
 def test_a_state_is_kept_without_a_round():
     j = Journal(1)
     j.run(Mark(4))
+    marked = j.core.seq
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
+    assert not j.core.needs_mark(Mark(0))  # The first mark has no tree yet.
+    j.run(Checkpoint(marked, b"q" * 32, 1, j.core.gc_cycle))
     assert j.run(Mark(0)) == 4
     assert (j.core.gc_cycle, j.core.marked) == (4, len(j.log))
     j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))

@@ -1,0 +1,102 @@
+"""Finds the files that use lost chunks.
+
+No index leads from a chunk to its files, so the search scans every volume. It advances page by
+page, and continues at the next poll where it was cancelled.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.losses import PAGE, Links, chunk_uses, note_links, read_page
+from dfs.client.session.fixed import FixedSession
+from dfs.errors import DfsError
+from dfs.monitor.replicas import ReplicaPosition, peek
+from dfs.volume.check import Findings
+
+REST = 10  # a changed volume is scanned again after this many times the duration of its scan
+REST_IF_INTACT = 600.0  # seconds, at least; only a restore can bring a lost chunk back into use
+
+
+class _ScanResult(NamedTuple):
+    seq: int
+    chunks: frozenset[bytes]
+    rest_until: float
+    files: dict[str, int]  # path -> lost bytes
+
+
+class _VolumeScan:
+    """Two passes over a volume: one for the damaged inodes, and one for their names."""
+
+    def __init__(self, session: FixedSession, chunks: frozenset[bytes]) -> None:
+        self._session = session
+        self._chunks = chunks
+        self._began = trio.current_time()
+        self._start = b""
+        self._lost: Counter[int] = Counter()
+        self._links: Links | None = None  # in the second pass
+
+    async def run(self) -> _ScanResult:
+        while True:
+            await trio.lowlevel.checkpoint()
+            page = await read_page(self._session, self._start)
+            if self._links is not None:
+                note_links(page, self._lost, self._links)
+            else:
+                for chunk_id, (ino, _, length) in chunk_uses(page):
+                    if chunk_id in self._chunks:
+                        self._lost[ino] += length
+            if len(page) == PAGE:
+                self._start = page[-1][0] + b"\0"
+            elif self._lost and self._links is None:
+                self._start, self._links = b"", {}
+            else:
+                return self._result(self._links or {})
+
+    def _result(self, links: Links) -> _ScanResult:
+        names, now = Findings(links=links), trio.current_time()
+        files = {names.path(ino): size for ino, size in self._lost.items() if ino in links}
+        rest = max(REST * (now - self._began), 0 if files else REST_IF_INTACT)
+        return _ScanResult(self._session.view.seq, self._chunks, now + rest, files)
+
+
+class LostFileSearch:
+    """The state of the search across polls."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._results: dict[bytes, _ScanResult] = {}
+        self._current: tuple[bytes, _VolumeScan] | None = None
+
+    async def advance(
+        self, chunks: frozenset[bytes], volumes: Mapping[bytes, ReplicaPosition]
+    ) -> dict[bytes, DfsError]:
+        """Scan the volumes that have no current result, and return the errors by volume."""
+        interrupted = self._current[0] if self._current else None
+        failures = {}
+        for key in sorted(volumes, key=lambda key: (key != interrupted, key in self._results)):
+            known = self._results.get(key)
+            if known and known.chunks == chunks:
+                unchanged = known.seq >= volumes[key].seq
+                if unchanged or trio.current_time() < known.rest_until:
+                    continue
+            try:
+                if self._current is None or self._current[0] != key:
+                    session = await peek(self._cluster, key, volumes[key])
+                    self._current = key, _VolumeScan(session, chunks)
+                self._results[key] = await self._current[1].run()
+            except DfsError as e:
+                failures[key] = e
+            self._current = None
+        return failures
+
+    def found(
+        self, chunks: frozenset[bytes], names: Mapping[bytes, str]
+    ) -> tuple[dict[str, int], bool]:
+        """Return the lost bytes by VOLUME:/PATH, and whether all named volumes were searched."""
+        results = {names[key]: result for key, result in self._results.items() if key in names}
+        files = {f"{name}:{path}": n for name, r in results.items() for path, n in r.files.items()}
+        return files, sum(result.chunks >= chunks for result in results.values()) == len(names)

@@ -1,0 +1,129 @@
+"""`ClusterMonitor`, which polls a cluster, evaluates its health checks and logs their changes."""
+
+import logging
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+
+import trio
+
+from dfs.admin.backups.policies import read_policies
+from dfs.admin.status import ask_daemons
+from dfs.client.connect import Cluster
+from dfs.client.registry import CREATED
+from dfs.cluster.map import METADATA
+from dfs.errors import DeadlineExceeded, DfsError, Forbidden
+from dfs.monitor.checks import evaluate, movements
+from dfs.monitor.lost_files import LostFileSearch
+from dfs.monitor.mutes import Mutes, read_mutes
+from dfs.monitor.observation import ClusterObservation
+from dfs.monitor.replicas import TIMEOUT, best_replicas
+from dfs.monitor.report import BackupSummary, Check, CheckEvent, ClusterReport
+from dfs.monitor.volumes import VolumeTracker
+
+log = logging.getLogger(__name__)
+
+READ_TIMEOUT = 15.0  # seconds for each part of a poll
+FIRST_SEARCH, SEARCH = 10.0, 2.0  # seconds that a poll spends searching for the names of lost files
+MAX_EVENTS = 500
+
+
+class ClusterMonitor:
+    """Observes one cluster. Calls of `poll` must not overlap."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.events: deque[CheckEvent] = deque(maxlen=MAX_EVENTS)  # oldest first
+        self._cluster = cluster
+        self._volumes = VolumeTracker(cluster)
+        self._backups: list[BackupSummary] = []
+        self._mutes: Mutes = {}
+        self._search: LostFileSearch | None = None
+        self._raised: dict[str, Check] | None = None  # by the previous poll
+
+    async def poll(self) -> ClusterReport:
+        """Return the current report. It opens no session and writes nothing.
+
+        Failures become checks instead of exceptions. What cannot be read keeps its last value.
+        """
+        node_map, answers, status = await ask_daemons(self._cluster)
+        now = self._cluster.clock.time_ns() / 1e9
+        seen = ClusterObservation(now, trio.current_time(), node_map, answers, status)
+        has_quorum = not status["partitions_without_quorum"][METADATA]
+        if has_quorum:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_attempt, seen, "volumes", self._read_volumes)
+                nursery.start_soon(_attempt, seen, "backups", self._read_backups)
+                nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
+        seen.volumes = self._volumes.summaries()
+        seen.backups, seen.mutes = self._backups, self._mutes
+        policies = defaultdict(list)
+        for backup in seen.backups:
+            policies[backup.volume].append(backup)
+        for volume in seen.volumes:
+            volume.backups = policies[volume.name]
+        if has_quorum and "volumes" not in seen.failures:
+            await self._name_lost_files(seen)
+        checks = self._track(evaluate(seen), now)
+        return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes)
+
+    async def _read_volumes(self, seen: ClusterObservation) -> None:
+        if not any("volumes" in daemon.status for daemon in seen.daemons()):
+            raise Forbidden("only operators may list the volumes of nodes")
+        seen.failures.update(await self._volumes.update(best_replicas(seen)))
+
+    async def _read_backups(self, _seen: ClusterObservation) -> None:
+        self._backups = [
+            BackupSummary(p.name, p.volume, p.target, p.last_success, p.late_at, p.error)
+            for p in await read_policies(self._cluster, timeout=TIMEOUT)
+        ]
+
+    async def _read_mutes(self, _seen: ClusterObservation) -> None:
+        self._mutes = await read_mutes(self._cluster, timeout=TIMEOUT)
+
+    async def _name_lost_files(self, seen: ClusterObservation) -> None:
+        chunks, _ = seen.lost_chunks()
+        if not chunks:
+            self._search = None
+            return
+        seconds = FIRST_SEARCH if self._search is None else SEARCH
+        self._search = search = self._search or LostFileSearch(self._cluster)
+        names = {bytes.fromhex(v.id): v.name for v in seen.volumes if v.state == CREATED}
+        replicas = {key: at for key, at in best_replicas(seen).items() if key in names}
+        with trio.move_on_after(seconds):
+            failures = await search.advance(chunks, replicas)
+            seen.failures.update((names[key], error) for key, error in failures.items())
+        seen.lost_files, searched_all = search.found(chunks, names)
+        seen.lost_files_complete = searched_all and all(
+            d.status.get("lost", 0) == len(d.status.get("lost_ids", ())) for d in seen.daemons()
+        )
+
+    def _track(self, checks: list[Check], now: float) -> list[Check]:
+        """Record which subjects of each check are new or gone, and fill in `since`."""
+        before, after = self._raised or {}, {}
+        for check in checks:
+            if check.code in before:
+                since = before[check.code].since or check.since
+            else:
+                since = check.since if self._raised is None else now
+            after[check.code] = replace(check, since=since)
+        for began, these, others in ((False, before, after), (True, after, before)):
+            for code, check in these.items():
+                same = others[code].details if code in others else {}
+                if details := {k: v for k, v in check.details.items() if k not in same}:
+                    event = CheckEvent(now, began, replace(check, details=details))
+                    self.events.append(event)
+                    log.log(logging.WARNING if began else logging.INFO, "health check %s", event)
+        self._raised = after
+        return [*after.values()]
+
+
+async def _attempt(
+    seen: ClusterObservation, what: str, read: Callable[[ClusterObservation], Awaitable[None]]
+) -> None:
+    try:
+        with trio.fail_after(READ_TIMEOUT):
+            await read(seen)
+    except trio.TooSlowError:
+        seen.failures[what] = DeadlineExceeded(f"not read within {READ_TIMEOUT:g} s")
+    except DfsError as e:
+        seen.failures[what] = e

@@ -1,0 +1,68 @@
+"""Reads volumes from their most advanced replicas, without opening a session at a leader."""
+
+from typing import NamedTuple
+
+from dfs.client.connect import Cluster
+from dfs.client.session.fixed import FixedSession
+from dfs.cluster.map import METADATA
+from dfs.monitor.observation import ClusterObservation
+from dfs.volume.node import Missing
+
+TIMEOUT = 8.0  # seconds for one request
+
+
+class ReplicaPosition(NamedTuple):
+    """A replica of a volume's journal. The best one to read from is the greatest."""
+
+    has_rpcs: bool  # false for a daemon of an older release
+    is_leader: bool
+    seq: int
+    node: str
+    address: str
+
+
+def best_replicas(seen: ClusterObservation) -> dict[bytes, ReplicaPosition]:
+    """Choose a replica for each volume: its leader, or else the one with the most entries.
+
+    A deposed leader may not know it yet, so the most advanced replica says which node leads.
+    """
+    newest: dict[bytes, tuple[int, bool, int]] = {}
+    for daemon in seen.daemons():
+        for volume, seq, leader in daemon.status.get("volumes", ()):
+            claim = seq, leader == daemon.number, leader
+            newest[volume] = max(claim, newest.get(volume, claim))
+    best: dict[bytes, ReplicaPosition] = {}
+    for daemon in seen.daemons():
+        address, current = seen.map.node(daemon.number).metadata_addr, "problems" in daemon.status
+        for volume, seq, _ in daemon.status.get("volumes", ()):
+            leads = newest[volume][2] == daemon.number
+            position = ReplicaPosition(current, leads, seq, daemon.node, address)
+            best[volume] = max(position, best.get(volume, position))
+    return best
+
+
+async def peek(
+    cluster: Cluster, volume: bytes, replica: ReplicaPosition, known: FixedSession | None = None
+) -> FixedSession:
+    """Return a view of the volume that is at least as new as `replica`, by advancing `known`.
+
+    The view can be scanned, but lacks the salt for looking up file names. Raises `DfsError`.
+    """
+    session = known or FixedSession(cluster, volume, {"salt": b""}, b"", 0, deadline=TIMEOUT)
+    view, wanted = session.view, replica.seq
+    while view.seq < wanted:
+        (newest, covered, root, entries), _ = await cluster.rpc.call(
+            replica.address, "vol.peek", (volume, view.seq), timeout=TIMEOUT
+        )
+        wanted = min(wanted, newest)
+        if covered >= view.seq:
+            view.reset(root, covered)
+        else:  # The tree of an earlier checkpoint may have been collected.
+            view.rebase(root, covered)
+        for seq, entry in entries:
+            while view.seq < seq:
+                try:
+                    view.apply_entry(seq, entry)
+                except Missing as e:
+                    await session.fetch(e.hashes)
+    return session

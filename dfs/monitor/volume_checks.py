@@ -1,0 +1,87 @@
+"""The health checks of volumes, their data and their backups."""
+
+from collections.abc import Iterator
+
+from dfs.base.formatting import count, human_duration, human_size
+from dfs.cluster.map import CHUNK
+from dfs.errors import DfsError
+from dfs.monitor.observation import ClusterObservation, Finding
+from dfs.monitor.report import VolumeSummary
+
+NEAR, REACHED = 0.9, 0.99  # of a quota
+LARGEST_WRITE = 1 << 20  # bytes; a refused write leaves up to this much of the quota unused
+MAX_LAG = 60.0  # seconds
+
+
+def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
+    """Yield the findings about stored data."""
+    for rule in (_lost, _unavailable, _backups):
+        yield from rule(seen)
+    for volume in seen.volumes:
+        for code, text in (*_quota(volume), *_replication(volume)):
+            yield code, volume.name, text
+        for client in volume.clients:
+            if client.release:
+                yield "CLIENT_OLD", volume.name, f"{client.name} runs release {client.release}"
+
+
+def _lost(seen: ClusterObservation) -> Iterator[Finding]:
+    _, lost = seen.lost_chunks()
+    if not lost:
+        return
+    for path, size in sorted(seen.lost_files.items()):
+        yield "DATA_LOST", path, f"{human_size(size)} lost"
+    chunks = f"{count(lost, 'chunk')} lost"
+    if not seen.lost_files_complete:
+        yield "DATA_LOST", "cluster", f"{chunks}; not all affected files are known yet"
+    elif not seen.lost_files:
+        yield "HISTORY_DAMAGED", "cluster", chunks
+
+
+def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
+    down = {
+        number: seen.map.name_of(number)
+        for (number, role), answer in sorted(seen.answers.items())
+        if role == CHUNK and isinstance(answer, DfsError)
+    }
+    for daemon in seen.daemons():
+        _, holders = daemon.status.get("unavailable", (0, ()))
+        for number in down.keys() & holders:
+            yield "DATA_UNAVAILABLE", down[number], "may have the last intact replica of some chunks"
+    for volume in seen.volumes:
+        if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.n - 1):
+            text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
+            yield "DATA_UNAVAILABLE", volume.name, text
+
+
+def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
+    size, inodes = volume.bytes or 0, volume.inodes or 0
+    for used, quota, slack, text in (
+        (size, volume.quota_bytes, LARGEST_WRITE, f"{human_size(size)} of {human_size(volume.quota_bytes)}"),
+        (inodes, volume.quota_inodes, 0, f"{inodes} of {volume.quota_inodes} files"),
+    ):
+        if quota and used >= NEAR * quota:
+            reached = used >= REACHED * quota or quota - used < slack
+            yield "QUOTA_REACHED" if reached else "QUOTA_NEAR", text
+
+
+def _replication(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
+    for peer in volume.peers:
+        lag = "unknown" if peer.lag is None else human_duration(peer.lag)
+        link = f"{peer.role} {peer.name}, lag {lag}"
+        if peer.error and not volume.paused:
+            yield "REPLICATION_FAILED", f"{link}: {peer.error}"
+        elif peer.lag is None or peer.lag > MAX_LAG:
+            yield "REPLICATION_LAG", f"{link}, paused" if volume.paused else link
+    if volume.conflicts:
+        yield "SITE_CONFLICTS", count(volume.conflicts, "conflict")
+
+
+def _backups(seen: ClusterObservation) -> Iterator[Finding]:
+    for backup in seen.backups:
+        if backup.error:
+            yield "BACKUP_FAILED", backup.policy, backup.error
+        if backup.late_at and seen.time > backup.late_at:
+            last = backup.last_success
+            when = "never" if last is None else f"{human_duration(seen.time - last)} ago"
+            yield "BACKUP_LATE", backup.policy, f"last backup of volume {backup.volume}: {when}"

@@ -1,0 +1,139 @@
+"""Keeps a summary of every volume up to date, and asks only about volumes that are in use."""
+
+from collections import defaultdict
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client import states
+from dfs.client.connect import Cluster
+from dfs.client.geo.reports import ReportReader
+from dfs.client.links import VolumeLinks
+from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
+from dfs.client.session.fixed import FixedSession
+from dfs.client.usage import BATCH, VolumeUsage, decode_usage
+from dfs.cluster.eras import era_of
+from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
+from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
+from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
+from dfs.wire.geo_report import MIRROR, SOURCE, GeoReport
+
+SESSION_TIMEOUT = 15.0  # seconds of silence after which a client counts as gone
+PARALLEL = 16  # requests for replication reports
+
+
+class VolumeTracker:
+    """The last known state of all volumes. A cancelled update keeps what it has read."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._registry: FixedSession | None = None
+        self._listed = (-1, -1)  # the era and the registry's seq, as of `_volumes`
+        self._volumes: dict[bytes, VolumeSummary] = {}
+        self._links: dict[bytes, tuple[VolumeLinks, ReportReader]] = {}
+        self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
+
+    def summaries(self) -> list[VolumeSummary]:
+        """Return copies of the summaries, by name."""
+        return [replace(volume) for volume in self._volumes.values()]
+
+    async def update(self, replicas: dict[bytes, ReplicaPosition]) -> dict[str, DfsError]:
+        """Read what has changed, and return errors by volume name. Raises those of the registry."""
+        if SYSTEM_VOLUME not in replicas:
+            raise VolumeNotFound("the cluster has no system volume: run `dfs cluster bootstrap`")
+        await self._list(replicas[SYSTEM_VOLUME])
+        wanted: dict[str, list[bytes]] = defaultdict(list)
+        for key, volume in self._volumes.items():
+            if volume.state == CREATED and key in replicas and self._idle.get(key) != replicas[key]:
+                wanted[replicas[key].address].append(key)
+        failures: dict[str, DfsError] = {}
+        limit = trio.CapacityLimiter(PARALLEL)
+        async with trio.open_nursery() as nursery:
+            for address, keys in wanted.items():
+                nursery.start_soon(self._read_usage, address, keys, replicas, failures)
+            for key in self._links:
+                nursery.start_soon(self._read_links, key, limit)
+        return failures
+
+    async def _list(self, replica: ReplicaPosition) -> None:
+        era = era_of(self._cluster.get_map().epoch)
+        if self._listed == (era, replica.seq):
+            return
+        # A forced recovery may have replaced the end of the journal.
+        known = self._registry if era == self._listed[0] else None
+        self._registry = session = await peek(self._cluster, SYSTEM_VOLUME, replica, known)
+        volumes, links = {}, {}
+        for info in await Registry(self._cluster, session).list():
+            key = info.volume_id
+            volume = volumes[key] = self._volumes.get(key) or VolumeSummary(info.name, key.hex())
+            volume.name, volume.state = info.name, info.state
+            volume.encrypted = bool(info.params.get(SEALED_KEY))
+            snapshots = await session.read(partial(states.snapshots, volume_id=key))
+            volume.snapshots = sum(states.until(snapshot.name) is None for snapshot in snapshots)
+            if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):
+                links[key] = settings, ReportReader(self._cluster, key)
+            else:
+                volume.peers, volume.paused, volume.conflicts = [], False, 0
+        self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
+        self._idle = {key: position for key, position in self._idle.items() if key in volumes}
+
+    async def _read_usage(
+        self,
+        address: str,
+        keys: list[bytes],
+        replicas: dict[bytes, ReplicaPosition],
+        failures: dict[str, DfsError],
+    ) -> None:
+        for start in range(0, len(keys), BATCH):
+            batch = tuple(keys[start : start + BATCH])
+            try:
+                (rows,), _ = await self._cluster.rpc.call(
+                    address, "vol.summaries", (batch,), timeout=TIMEOUT
+                )
+            except DfsError as e:
+                failures[replicas[batch[0]].node] = e
+                return
+            for key, (values, sessions, error) in zip(batch, rows, strict=True):
+                volume, position = self._volumes[key], replicas[key]
+                usage = from_wire(*error) if error else decode_usage(*values)
+                if isinstance(usage, VolumeUsage):
+                    volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
+                    volume.copies = usage.copies or self._cluster.get_map().n
+                    volume.seq = position.seq
+                    volume.leader = position.node if position.is_leader else ""
+                    volume.clients = _clients(sessions)
+                    if not sessions:
+                        self._idle[key] = position
+                elif not isinstance(usage, VolumeDeleted | NotHome):  # it is just leaving the node
+                    failures[volume.name] = usage
+
+    async def _read_links(self, key: bytes, limit: trio.CapacityLimiter) -> None:
+        volume, (links, reader) = self._volumes[key], self._links[key]
+        try:
+            async with limit:
+                report = await reader.read()
+        except DfsError as e:
+            report = GeoReport(links.site, conflicts=volume.conflicts, errors={links.site: str(e)})
+        now = self._cluster.clock.elapsed_ns()
+        volume.paused, volume.conflicts = links.paused, report.conflicts
+        volume.peers = [
+            _peer(report, name, role, now) for name, (role, _) in sorted(links.peers.items())
+        ]
+
+
+def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:
+    return [
+        ClientActivity(sid, name, mode, "0.2 or older" if old else "", silent, has_lease, commits)
+        for sid, name, mode, old, silent, has_lease, commits in sessions
+        if silent is not None and silent <= SESSION_TIMEOUT
+    ]
+
+
+def _peer(report: GeoReport, name: str, role: str, now: int) -> PeerState:
+    incoming = 0.0 if role == MIRROR else report.lag(name, report.site, now)
+    outgoing = 0.0 if role == SOURCE else report.lag(report.site, name, now)
+    lag = None if incoming is None or outgoing is None else max(incoming, outgoing)
+    return PeerState(name, role, lag, report.errors.get(name) or report.errors.get(report.site, ""))

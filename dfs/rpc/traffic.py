@@ -1,0 +1,62 @@
+"""Counts the requests and bytes of each client of a server, for `dfs top`."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+from dfs.wire.catalogue import SENDERS
+
+VOLUME_METHODS = frozenset(name for name in SENDERS if name.startswith(("vol.", "intent.")))
+MAX_DEPARTED = 256  # disconnected clients that are remembered, so that short commands show up
+MAX_VOLUMES = 64  # for each client
+MAX_NAME = 200  # characters
+
+
+@dataclass(slots=True)
+class ClientTraffic:
+    """The totals of one client. Bytes are those of chunks and tree nodes."""
+
+    requests: int = 0
+    received: int = 0
+    sent: int = 0
+    volumes: dict[bytes, int] = field(default_factory=dict)  # volume ID -> requests
+    connections: int = 0
+
+    def note_volume(self, volume: Any) -> None:
+        """Count a request whose first argument is `volume`."""
+        volumes = self.volumes
+        if type(volume) is bytes and (volume in volumes or len(volumes) < MAX_VOLUMES):
+            volumes[volume] = volumes.get(volume, 0) + 1
+
+
+class TrafficTable:
+    """The totals by (client name, host). A client's connections share one entry."""
+
+    def __init__(self) -> None:
+        self._clients: dict[tuple[str, str], ClientTraffic] = {}
+        self._departed: dict[tuple[str, str], None] = {}  # oldest first
+
+    @contextmanager
+    def connected(self, name: str, address: str) -> Iterator[ClientTraffic]:
+        """Yield the counters for a connection from `address`, which is HOST:PORT."""
+        key = name[:MAX_NAME], address.rpartition(":")[0]
+        self._departed.pop(key, None)
+        traffic = self._clients.setdefault(key, ClientTraffic())
+        traffic.connections += 1
+        try:
+            yield traffic
+        finally:
+            traffic.connections -= 1
+            if not traffic.connections:
+                self._departed[key] = None
+            if len(self._departed) > MAX_DEPARTED:
+                oldest = next(iter(self._departed))
+                del self._departed[oldest], self._clients[oldest]
+
+    def rows(self) -> list[tuple[Any, ...]]:
+        """The rows of `node.clients`."""
+        return [
+            (*key, traffic.requests, traffic.received, traffic.sent, tuple(traffic.volumes.items()))
+            for key, traffic in self._clients.items()
+        ]

@@ -1,0 +1,71 @@
+"""The `health` worker, which makes sure that health checks are logged while nobody watches.
+
+It runs `health_job.py` on the live metadata node with the lowest number. That choice needs no
+quorum, so a lost quorum is logged too, and each side of a network partition keeps its own log.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import trio
+
+from dfs.cluster.map import ClusterMap
+from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.workers import PAUSED, Worker
+from dfs.env import Env, Reply, RequestContext
+from dfs.errors import DfsError
+
+JOB = "dfs.metadata.health_job:watch"
+FIRST = 60.0  # seconds in which the other daemons of a starting cluster can come up
+CHECK = 5.0  # seconds between checks whether this node must run the process
+
+
+class HealthHost(Worker):
+    """One round lasts as long as the process runs."""
+
+    name = "health"
+
+    def __init__(
+        self, env: Env, number: int, get_map: Callable[[], ClusterMap], is_up: Callable[[int], bool]
+    ) -> None:
+        super().__init__(env, CHECK, first=FIRST)
+        self._number = number
+        self._get_map = get_map
+        self._is_up = is_up
+        self.since: dict[str, float] = {}  # the Unix time at which each raised check began
+
+    async def run_once(self) -> int:
+        """Run the process if this node is responsible, until that changes."""
+        if not self._is_responsible():
+            return 0
+        failure = None
+        # The pool is its own, because checkpoints need all slots of the shared one.
+        async with WorkerProcesses(1) as processes, trio.open_nursery() as nursery:
+            nursery.start_soon(self._cancel_when_relieved, nursery.cancel_scope)
+            try:
+                await processes.run(JOB, self._get_map().encode(), self._number)
+            except DfsError as e:
+                failure = e
+            nursery.cancel_scope.cancel()
+        self.since = {}
+        if failure is not None:
+            raise failure
+        return 0
+
+    def _is_responsible(self) -> bool:
+        current = self._get_map()
+        live = (n.number for n in current.nodes if n.metadata_addr and self._is_up(n.number))
+        first = min(live, default=self._number)
+        self.progress = f"health checks are logged by {current.name_of(first)}"
+        return first == self._number
+
+    async def _cancel_when_relieved(self, scope: trio.CancelScope) -> None:
+        while True:
+            await trio.sleep(CHECK)
+            if self.state == PAUSED or not self._is_responsible():
+                scope.cancel()
+
+    def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Serve `health.report`."""
+        self.since, self.failures = args[0], 0
+        return (), b""

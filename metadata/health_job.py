@@ -1,0 +1,33 @@
+"""The entry point of the process that logs the health checks to its metadata daemon's log."""
+
+import logging
+
+import trio
+
+from dfs.client.connect import ClusterRef, connect
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.errors import DfsError
+from dfs.monitor.poller import ClusterMonitor
+from dfs.system.logs import start_logging
+
+log = logging.getLogger(__name__)
+
+INTERVAL = 10.0  # seconds between polls
+
+
+async def watch(map_bytes: bytes, number: int) -> None:
+    """Poll the cluster for the metadata node `number` until the process is killed."""
+    start_logging("error")
+    logging.getLogger("dfs.monitor").setLevel(logging.INFO)
+    known = ClusterMap.decode(map_bytes)
+    address = known.address(METADATA, number)
+    async with connect(ClusterRef((address,), known.cluster_id), name="health") as cluster:
+        monitor = ClusterMonitor(cluster)
+        while True:
+            report = await monitor.poll()
+            since = {check.code: check.since or report.time for check in report.checks}
+            try:
+                await cluster.rpc.call(address, "health.report", (since,), timeout=INTERVAL)
+            except DfsError as e:
+                log.info("cannot report to the node: %s", e)
+            await trio.sleep(INTERVAL)
