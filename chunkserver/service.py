@@ -193,7 +193,9 @@ class ChunkNode:
 
     def _watch_health(self) -> None:
         store, health = self.store, self.health
-        health.add(lambda: store.failed and f"writes are refused: {store.failed}", code="DISK_FAILED")
+        health.add(
+            lambda: store.failed and f"writes are refused: {store.failed}", code="DISK_FAILED"
+        )
         watch_disk(health, self._env.disk, store.disk_watch)
         health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         watch_map(health, self._keeper)

@@ -344,8 +344,14 @@ class MetadataNode:
             names = ", ".join(store.quarantined)
             return names and f"quarantined tables: {names}"
 
-        health.add(lambda: store.failed and f"the store accepts no writes: {store.failed}", code="DISK_FAILED")
-        health.add(lambda: f"the journals stopped: {e}" if (e := journals.failed) else "", code="DISK_FAILED")
+        health.add(
+            lambda: store.failed and f"the store accepts no writes: {store.failed}",
+            code="DISK_FAILED",
+        )
+        health.add(
+            lambda: f"the journals stopped: {e}" if (e := journals.failed) else "",
+            code="DISK_FAILED",
+        )
         health.add(quarantined, code="REPLICA_CORRUPT")
         watch_disk(health, self._env.disk, self._disk_watch)
         health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")

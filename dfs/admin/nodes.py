@@ -180,7 +180,9 @@ async def statuses(
         began = trio.current_time()
         try:
             # At this priority, an open circuit breaker does not hide a daemon that is back.
-            (answer,), _ = await rpc.call(node.address(role), "node.status", timeout=timeout, priority=Priority.HIGH)
+            (answer,), _ = await rpc.call(
+                node.address(role), "node.status", timeout=timeout, priority=Priority.HIGH
+            )
             found[node.number, role] = dict(answer, asked=(began, trio.current_time()))
             slow = slow or trio.current_time() - began > SLOW
         except DfsError as e:

@@ -39,7 +39,7 @@ async def registry(cluster: Cluster, *, mode: str = "rw") -> AsyncIterator[Regis
 @contextlib.asynccontextmanager
 async def connect_registry(file: Path, *, mode: str = "rw") -> AsyncIterator[Registry]:
     """Connect to the cluster of a cluster file, and open its volume registry."""
-    async with reached(file) as cluster, registry(cluster, mode=mode) as volumes:
+    async with reached(file, name=_command()) as cluster, registry(cluster, mode=mode) as volumes:
         yield volumes
 
 

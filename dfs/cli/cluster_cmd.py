@@ -411,7 +411,11 @@ def bootstrap(cluster_path: str | None, timeout: float) -> JsonObject:
 )
 @click.pass_context
 def status(
-    ctx: click.Context, directory: Path | None, cluster_path: str | None, as_json: bool, watching: bool
+    ctx: click.Context,
+    directory: Path | None,
+    cluster_path: str | None,
+    as_json: bool,
+    watching: bool,
 ) -> None:
     """Show the health verdict, nodes, disks, volumes and current problems.
 

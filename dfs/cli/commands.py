@@ -23,6 +23,7 @@ SECTIONS = {
     },
     "Monitoring commands": {
         "health": ("health_cmd", "Check the health of the cluster, or mute a check."),
+        "top": ("top_cmd", "Show which volumes and clients cause the load."),
     },
     "Volume commands": {
         "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),

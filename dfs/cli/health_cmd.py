@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.base.formatting import local_time, printable
-from dfs.cli.context import (cluster_file, cluster_option, echo_json, explain as explain_error, json_option, quorum_timeout, run_async, warn)
+from dfs.cli.context import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    run_async,
+)
 from dfs.cli.units import duration
 from dfs.errors import DfsError
 
@@ -83,10 +90,20 @@ def explain(code: str | None, as_json: bool) -> None:
 @health.command()
 @click.argument("code")
 @click.argument("subjects", nargs=-1, metavar="[SUBJECT]...")
-@click.option("--for", "seconds", type=duration, default="1h", show_default=True, metavar="DURATION", help="How long the mute lasts, such as 30m or 7d.")
+@click.option(
+    "--for",
+    "seconds",
+    type=duration,
+    default="1h",
+    show_default=True,
+    metavar="DURATION",
+    help="How long the mute lasts, such as 30m or 7d.",
+)
 @cluster_option
 @json_option
-def mute(code: str, subjects: tuple[str, ...], seconds: float, cluster_path: str | None, as_json: bool) -> None:
+def mute(
+    code: str, subjects: tuple[str, ...], seconds: float, cluster_path: str | None, as_json: bool
+) -> None:
     """Keep a check out of the verdict and the alerts for a while.
 
     A SUBJECT is a name that the check lists, such as a node or a volume. With subjects, the check
@@ -108,7 +125,7 @@ def mute(code: str, subjects: tuple[str, ...], seconds: float, cluster_path: str
 
     until = run_async(work)
     if as_json:
-        echo_json({"code": code, "subjects": subjects, "until": until})
+        echo_json({"code": code, "subjects": subjects, "until": int(until * 1e9)})
     else:
         click.echo(_mute_line(code, ", ".join(subjects), until))
 

@@ -16,5 +16,5 @@ def refreshed_screen() -> Iterator[Callable[[Iterable[str]], None]]:
     from rich.live import Live
     from rich.text import Text
 
-    with Live(auto_refresh=False) as live:
+    with Live(auto_refresh=False, redirect_stdout=False) as live:
         yield lambda lines: live.update(Text.from_ansi("\n".join(lines)), refresh=True)

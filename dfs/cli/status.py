@@ -18,7 +18,7 @@ from dfs.cli.screen import refreshed_screen
 from dfs.cli.volumelist import copies_in_words
 from dfs.daemon.datadir import PROGRAMS
 from dfs.monitor.poller import ClusterMonitor
-from dfs.monitor.report import ClusterReport, Severity
+from dfs.monitor.report import ClusterReport, Severity, as_ns
 
 WAITS = 5  # reasons shown
 WATCH_INTERVAL = 2.0  # seconds between polls
@@ -54,7 +54,11 @@ async def watch(file: Path, as_json: bool) -> None:
     """Poll until cancelled. A terminal shows the status, and other outputs get each change."""
     async with reach(file) as cluster:
         monitor = ClusterMonitor(cluster)
-        await (_print_events(monitor, as_json) if as_json or not sys.stdout.isatty() else _redraw(monitor))
+        await (
+            _print_events(monitor, as_json)
+            if as_json or not sys.stdout.isatty()
+            else _redraw(monitor)
+        )
 
 
 async def _redraw(monitor: ClusterMonitor) -> None:
@@ -62,14 +66,14 @@ async def _redraw(monitor: ClusterMonitor) -> None:
         while True:
             report = await monitor.poll()
             details = *movement_lines(report.movements), *check_lines(report.checks)
-            draw([*_overview_lines(report), *details, "", local_time(int(report.time * 1e9))])
+            draw([*_overview_lines(report), *details, "", local_time(as_ns(report.time))])
             await trio.sleep(WATCH_INTERVAL)
 
 
 async def _print_events(monitor: ClusterMonitor, as_json: bool) -> None:
     def emit(text: str, **fields: Any) -> None:
-        record = {"time": report.time, "verdict": report.verdict.name, **fields}
-        click.echo(json.dumps(record) if as_json else f"{local_time(int(report.time * 1e9))} {text}")
+        record = {"time": as_ns(report.time), "verdict": report.verdict.name, **fields}
+        click.echo(json.dumps(record) if as_json else f"{local_time(as_ns(report.time))} {text}")
 
     verdict = None
     while True:

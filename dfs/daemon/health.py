@@ -82,8 +82,13 @@ class Health:
 
 def watch_disk(health: Health, disk: Disk, room: DiskWatch) -> None:
     """Add checks for a full disk and a read-only file system."""
-    health.add(lambda: "the disk is full" if room.level() == DiskLevel.FULL else "", code="DISK_FULL")
-    health.add(lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "", code="DISK_FAILED")
+    health.add(
+        lambda: "the disk is full" if room.level() == DiskLevel.FULL else "", code="DISK_FULL"
+    )
+    health.add(
+        lambda: f"the file system of {disk.path()} is read-only" if disk.read_only() else "",
+        code="DISK_FAILED",
+    )
 
 
 def watch_map(health: Health, keeper: MapKeeper) -> None:

@@ -30,6 +30,7 @@ from dfs.base.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.daemon import trends
 from dfs.daemon.arguments import parse_arguments
 from dfs.daemon.datadir import (
     MARKER,
@@ -39,7 +40,6 @@ from dfs.daemon.datadir import (
     read_map,
     read_marker,
 )
-from dfs.daemon import trends
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.daemon.metrics import (
@@ -294,6 +294,7 @@ class _Daemon:
             measure_rpc(page, endpoint.statistics())
 
         endpoint.add_handler("node.metrics", metrics_handler(measure, env.clock))
+        endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up
                 server = MetricsServer(measure, lambda: str(service.health))

@@ -23,166 +23,346 @@ class CheckType(NamedTuple):
 
 
 _TYPES = (
-    CheckType("CLUSTER_UNREACHABLE", ERROR, "The cluster cannot be checked",
+    CheckType(
+        "CLUSTER_UNREACHABLE",
+        ERROR,
+        "The cluster cannot be checked",
         "The cluster file is missing or unusable, the credential is refused, or no node answers"
-" and this machine has no copy of the cluster map.",
-        "Run `dfs doctor` on this machine, and `dfs health` on a node."),
-    CheckType("NO_QUORUM", ERROR, "Too few nodes answer, so operations fail",
+        " and this machine has no copy of the cluster map.",
+        "Run `dfs doctor` on this machine, and `dfs health` on a node.",
+    ),
+    CheckType(
+        "NO_QUORUM",
+        ERROR,
+        "Too few nodes answer, so operations fail",
         "Some partitions have too few reachable replicas for a write. Operations on them wait,"
-" and then fail with EIO. If metadata is affected, the checks of volumes and backups"
-" cannot be updated.",
+        " and then fail with EIO. If metadata is affected, the checks of volumes and backups"
+        " cannot be updated.",
         "Start the nodes or repair the network. If they are lost for good, see `dfs cluster"
-" recover`.", "disaster-recovery.md"),
-    CheckType("FORKED", ERROR, "Nodes hold conflicting acknowledged changes",
+        " recover`.",
+        "disaster-recovery.md",
+    ),
+    CheckType(
+        "FORKED",
+        ERROR,
+        "Nodes hold conflicting acknowledged changes",
         "Two sets of nodes have continued a journal or the cluster map independently (split"
-" brain).",
-        "Stop the writers, and choose one side as docs/disaster-recovery.md describes.", "disaster-recovery.md#a-forked-journal"),
-    CheckType("DATA_LOST", ERROR, "File data has no intact replica",
+        " brain).",
+        "Stop the writers, and choose one side as docs/disaster-recovery.md describes.",
+        "disaster-recovery.md#a-forked-journal",
+    ),
+    CheckType(
+        "DATA_LOST",
+        ERROR,
+        "File data has no intact replica",
         "No chunkserver has an intact replica of a chunk, so reads of that part of a file fail"
-" with EIO. Chunkservers learn of a loss when they start, scrub or serve a read. The check"
-" names the files, which takes a scan of the volumes' metadata. `dfs fsck --lost` also"
-" finds losses that no server has noticed.",
+        " with EIO. Chunkservers learn of a loss when they start, scrub or serve a read. The check"
+        " names the files, which takes a scan of the volumes' metadata. `dfs fsck --lost` also"
+        " finds losses that no server has noticed.",
         "Restore the files from a backup, or delete them. `dfs fsck --lost` lists the damaged"
-" ranges.", "operations.md#checking-and-repairing-a-volume"),
-    CheckType("DATA_UNAVAILABLE", ERROR, "Some data is only on nodes that do not answer",
+        " ranges.",
+        "operations.md#checking-and-repairing-a-volume",
+    ),
+    CheckType(
+        "DATA_UNAVAILABLE",
+        ERROR,
+        "Some data is only on nodes that do not answer",
         "At least as many chunkservers are down as a volume has replicas, or the remaining"
-" replicas of a chunk are corrupt. Reads of such data fail until a server returns.",
-        "Start those chunkservers, and do not remove them from the cluster."),
-    CheckType("DISK_FULL", ERROR, "A disk is full",
+        " replicas of a chunk are corrupt. Reads of such data fail until a server returns.",
+        "Start those chunkservers, and do not remove them from the cluster.",
+    ),
+    CheckType(
+        "DISK_FULL",
+        ERROR,
+        "A disk is full",
         "By default, a disk is full at 95 %. New data goes to other nodes if there are any, and"
-" otherwise writes fail with ENOSPC.",
-        "These daemons accept only writes that free space: delete data or add capacity.", "operations.md#disk-space"),
-    CheckType("DISK_FAILED", ERROR, "A daemon cannot write to its disk",
+        " otherwise writes fail with ENOSPC.",
+        "These daemons accept only writes that free space: delete data or add capacity.",
+        "operations.md#disk-space",
+    ),
+    CheckType(
+        "DISK_FAILED",
+        ERROR,
+        "A daemon cannot write to its disk",
         "A write or sync has failed, or the file system has become read-only. A chunkserver keeps"
-" serving reads, and exits to restart once its disk accepts writes again.",
-        "Read the kernel log of that machine, and repair or replace the disk.", "operations.md#replacing-a-failed-disk"),
-    CheckType("NODE_DOWN", WARNING, "A daemon is not running",
+        " serving reads, and exits to restart once its disk accepts writes again.",
+        "Read the kernel log of that machine, and repair or replace the disk.",
+        "operations.md#replacing-a-failed-disk",
+    ),
+    CheckType(
+        "NODE_DOWN",
+        WARNING,
+        "A daemon is not running",
         "Connections to a daemon are refused, or there is no route to its machine. The details"
-" say whether and when other nodes will re-create its replicas. With three nodes and three"
-" replicas, they cannot.",
+        " say whether and when other nodes will re-create its replicas. With three nodes and three"
+        " replicas, they cannot.",
         "Read its log, and start it with `systemctl` or `dfs cluster up`. Replace a machine that"
-" is lost.", "operations.md#replacing-a-machine"),
-    CheckType("NODE_UNRESPONSIVE", WARNING, "A daemon does not answer in time",
+        " is lost.",
+        "operations.md#replacing-a-machine",
+    ),
+    CheckType(
+        "NODE_UNRESPONSIVE",
+        WARNING,
+        "A daemon does not answer in time",
         "A daemon has not answered within 2 s, or within 10 s if the others are slow too. It"
-" hangs or is overloaded, its machine is off, or the network drops the packets.",
-        "Check the machine, its load and the network. Restart the daemon if it hangs."),
-    CheckType("NODE_OUT", WARNING, "Other nodes have taken over the data of a node",
+        " hangs or is overloaded, its machine is off, or the network drops the packets.",
+        "Check the machine, its load and the network. Restart the daemon if it hangs.",
+    ),
+    CheckType(
+        "NODE_OUT",
+        WARNING,
+        "Other nodes have taken over the data of a node",
         "A node was down for longer than `dfs cluster set --out-after`. The cluster marks it in"
-" again once it has stayed up for a while.",
-        "Start the node. If it will not return, run `dfs cluster node remove NAME`.", "operations.md"),
-    CheckType("NETWORK_PARTITION", WARNING, "Running daemons cannot reach each other",
+        " again once it has stayed up for a while.",
+        "Start the node. If it will not return, run `dfs cluster node remove NAME`.",
+        "operations.md",
+    ),
+    CheckType(
+        "NETWORK_PARTITION",
+        WARNING,
+        "Running daemons cannot reach each other",
         "Two daemons both answer the health check, but one has had no contact with the other for"
-" 10 s, not even through third nodes. From inside one side of a partition, the other side"
-" appears as NODE_UNRESPONSIVE instead.",
-        "Check the routes and firewalls between these machines.", "install.md#ports"),
-    CheckType("DAEMON_STARTING", WARNING, "A daemon does not serve yet",
+        " 10 s, not even through third nodes. From inside one side of a partition, the other side"
+        " appears as NODE_UNRESPONSIVE instead.",
+        "Check the routes and firewalls between these machines.",
+        "install.md#ports",
+    ),
+    CheckType(
+        "DAEMON_STARTING",
+        WARNING,
+        "A daemon does not serve yet",
         "A metadata daemon recovers its data, and waits until a majority of the nodes has"
-" recorded its start.",
-        "Wait, and start the other metadata daemons if they are down."),
-    CheckType("DAEMON_RESTARTED", WARNING, "A daemon was restarted after a storage fault",
+        " recorded its start.",
+        "Wait, and start the other metadata daemons if they are down.",
+    ),
+    CheckType(
+        "DAEMON_RESTARTED",
+        WARNING,
+        "A daemon was restarted after a storage fault",
         "A daemon exited because its store had failed. The check ends once the daemon has run for"
-" an hour.",
-        "Read its log and the kernel log, and replace the disk if the fault recurs."),
-    CheckType("DAEMON_FAILING", WARNING, "A daemon runs but cannot do its work",
+        " an hour.",
+        "Read its log and the kernel log, and replace the disk if the fault recurs.",
+    ),
+    CheckType(
+        "DAEMON_FAILING",
+        WARNING,
+        "A daemon runs but cannot do its work",
         "A daemon of another release reports a problem for which this release has no code.",
-        "Check its disk and its log."),
-    CheckType("DISK_NEAR_FULL", WARNING, "A disk is nearly full",
-        "By default, this begins at 85 %. From 90 % on, the disk accepts no data from other"
-" nodes.",
-        "Delete data or add capacity.", "operations.md#disk-space"),
-    CheckType("DISK_FILLING", WARNING, "A disk will be full soon",
+        "Check its disk and its log.",
+    ),
+    CheckType(
+        "DISK_NEAR_FULL",
+        WARNING,
+        "A disk is nearly full",
+        "By default, this begins at 85 %. From 90 % on, the disk accepts no data from other nodes.",
+        "Delete data or add capacity.",
+        "operations.md#disk-space",
+    ),
+    CheckType(
+        "DISK_FILLING",
+        WARNING,
+        "A disk will be full soon",
         "Each daemon samples its free space for up to six hours. The check begins if a disk has"
-" grown steadily for at least ten minutes, and would be full within twelve times the"
-" observed period. A single burst of writes does not count.",
-        "Find the writer with `dfs top`. Set a quota, delete data or add capacity.", "operations.md#disk-space"),
-    CheckType("DISK_SLOW", WARNING, "A disk is much slower than the others",
+        " grown steadily for at least ten minutes, and would be full within twelve times the"
+        " observed period. A single burst of writes does not count.",
+        "Find the writer with `dfs top`. Set a quota, delete data or add capacity.",
+        "operations.md#disk-space",
+    ),
+    CheckType(
+        "DISK_SLOW",
+        WARNING,
+        "A disk is much slower than the others",
         "In the last 15 s, a daemon's syncs took at least 0.25 s on average, and ten times the"
-" median of the other nodes. Without others to compare with, the limit is 5 s. An idle"
-" disk is not measured.",
-        "Check its SMART data and what else uses it. Replace it if it stays slow.", "operations.md#replacing-a-failed-disk"),
-    CheckType("REPLICA_CORRUPT", WARNING, "A node has corrupt replicas",
+        " median of the other nodes. Without others to compare with, the limit is 5 s. An idle"
+        " disk is not measured.",
+        "Check its SMART data and what else uses it. Replace it if it stays slow.",
+        "operations.md#replacing-a-failed-disk",
+    ),
+    CheckType(
+        "REPLICA_CORRUPT",
+        WARNING,
+        "A node has corrupt replicas",
         "A checksum did not match. The node has quarantined the replica, and repairs it from"
-" other nodes.",
-        "Wait for the repair. Replace the disk if this happens again."),
-    CheckType("HISTORY_DAMAGED", WARNING, "Data that no current file uses is lost",
+        " other nodes.",
+        "Wait for the repair. Replace the disk if this happens again.",
+    ),
+    CheckType(
+        "HISTORY_DAMAGED",
+        WARNING,
+        "Data that no current file uses is lost",
         "The lost chunks belong to snapshots, history or deleted files. The check ends when"
-" garbage collection has removed them.",
+        " garbage collection has removed them.",
         "Let the history expire or run `dfs history purge`, and delete the snapshots of the"
-" damaged files.", "snapshots.md"),
-    CheckType("RECOVERING", WARNING, "A chunkserver lacks replicas and is fetching them",
+        " damaged files.",
+        "snapshots.md",
+    ),
+    CheckType(
+        "RECOVERING",
+        WARNING,
+        "A chunkserver lacks replicas and is fetching them",
         "A chunkserver has been catching up for over a minute, usually after downtime or on a new"
-" disk. Until it is done, some data has fewer replicas.",
-        "Stop no other node until this ends. `dfs node workers` shows errors."),
-    CheckType("REDUNDANCY_REDUCED", WARNING, "The cluster's layout protects less than it should",
+        " disk. Until it is done, some data has fewer replicas.",
+        "Stop no other node until this ends. `dfs node workers` shows errors.",
+    ),
+    CheckType(
+        "REDUNDANCY_REDUCED",
+        WARNING,
+        "The cluster's layout protects less than it should",
         "A forced recovery has left fewer replicas than configured, or replicas share a host"
-" although they need not.",
-        "Add nodes with `dfs cluster node add`, or correct their zones.", "operations.md"),
-    CheckType("CHANGE_STUCK", WARNING, "A change of the cluster makes no progress",
+        " although they need not.",
+        "Add nodes with `dfs cluster node add`, or correct their zones.",
+        "operations.md",
+    ),
+    CheckType(
+        "CHANGE_STUCK",
+        WARNING,
+        "A change of the cluster makes no progress",
         "A change has stayed in the same phase for ten minutes, and no data has moved in the last"
-" two.",
-        "Start or remove the node that it waits for, or free space there.", "operations.md"),
-    CheckType("MAP_BEHIND", WARNING, "A daemon has an outdated cluster map",
+        " two.",
+        "Start or remove the node that it waits for, or free space there.",
+        "operations.md",
+    ),
+    CheckType(
+        "MAP_BEHIND",
+        WARNING,
+        "A daemon has an outdated cluster map",
         "A daemon has known of a newer map for 30 s and cannot fetch it.",
-        "Check its connections to the metadata nodes."),
-    CheckType("WORKER_FAILED", WARNING, "A background task keeps failing",
+        "Check its connections to the metadata nodes.",
+    ),
+    CheckType(
+        "WORKER_FAILED",
+        WARNING,
+        "A background task keeps failing",
         "A task such as repair or compaction has failed ten times in a row for a local reason.",
-        "Run `dfs node workers`, and read the daemon's log."),
-    CheckType("WORKER_PAUSED", WARNING, "A background task is paused",
+        "Run `dfs node workers`, and read the daemon's log.",
+    ),
+    CheckType(
+        "WORKER_PAUSED",
+        WARNING,
+        "A background task is paused",
         "An operator has paused a task. It stays paused until it is resumed or the daemon"
-" restarts.",
-        "Run `dfs node workers NODE --resume TASK`."),
-    CheckType("GC_HELD_UP", WARNING, "Garbage collection is held up",
+        " restarts.",
+        "Run `dfs node workers NODE --resume TASK`.",
+    ),
+    CheckType(
+        "GC_HELD_UP",
+        WARNING,
+        "Garbage collection is held up",
         "For an hour, every cycle has had to skip some of its work, so deleted data may keep"
-" using space.",
-        "Run `dfs gc status`, and remove the cause that it names."),
-    CheckType("CLOCK_SKEW", WARNING, "A node's clock is wrong",
+        " using space.",
+        "Run `dfs gc status`, and remove the cause that it names.",
+    ),
+    CheckType(
+        "CLOCK_SKEW",
+        WARNING,
+        "A node's clock is wrong",
         "A node's clock differs by more than 5 s from the median of all nodes and the checking"
-" machine. Consistency does not depend on clocks, but timestamps, expiry and retention do.",
-        "Run NTP on that machine.", "install.md#clocks"),
-    CheckType("AUTHENTICATION_OFF", WARNING, "Any client on the network has full access",
+        " machine. Consistency does not depend on clocks, but timestamps, expiry and retention do.",
+        "Run NTP on that machine.",
+        "install.md#clocks",
+    ),
+    CheckType(
+        "AUTHENTICATION_OFF",
+        WARNING,
+        "Any client on the network has full access",
         "A daemon listens on a network address and accepts connections without a credential.",
-        "Run `dfs cluster secure`, then again with --finish.", "security.md"),
-    CheckType("VERSION_MIXED", WARNING, "Daemons run different versions",
+        "Run `dfs cluster secure`, then again with --finish.",
+        "security.md",
+    ),
+    CheckType(
+        "VERSION_MIXED",
+        WARNING,
+        "Daemons run different versions",
         "This is expected during a rolling upgrade. Daemons of release 0.2 and older report too"
-" little for several other checks.",
-        "Finish the upgrade.", "upgrading.md"),
-    CheckType("CLIENT_OLD", WARNING, "A client runs an older release",
+        " little for several other checks.",
+        "Finish the upgrade.",
+        "upgrading.md",
+    ),
+    CheckType(
+        "CLIENT_OLD",
+        WARNING,
+        "A client runs an older release",
         "A client of release 0.2 or older keeps the volume's other mounts from getting write"
-" leases. A writer of release 0.1 also blocks garbage collection.",
-        "Upgrade dfs on that machine, and mount the volume again.", "upgrading.md"),
-    CheckType("QUOTA_REACHED", WARNING, "A volume has reached its quota",
+        " leases. A writer of release 0.1 also blocks garbage collection.",
+        "Upgrade dfs on that machine, and mount the volume again.",
+        "upgrading.md",
+    ),
+    CheckType(
+        "QUOTA_REACHED",
+        WARNING,
+        "A volume has reached its quota",
         "A volume uses 99 % of its quota of bytes or files, or over 90 % with less than 1 MiB"
-" left. Writes that do not fit fail with EDQUOT.",
-        "Delete files, or raise the quota with `dfs volume set`.", "volumes.md"),
-    CheckType("QUOTA_NEAR", WARNING, "A volume is close to its quota",
+        " left. Writes that do not fit fail with EDQUOT.",
+        "Delete files, or raise the quota with `dfs volume set`.",
+        "volumes.md",
+    ),
+    CheckType(
+        "QUOTA_NEAR",
+        WARNING,
+        "A volume is close to its quota",
         "A volume uses 90 % of its quota of bytes or files.",
-        "Delete files, or raise the quota with `dfs volume set`.", "volumes.md"),
-    CheckType("REPLICATION_FAILED", WARNING, "Replication with a mirror or site fails",
+        "Delete files, or raise the quota with `dfs volume set`.",
+        "volumes.md",
+    ),
+    CheckType(
+        "REPLICATION_FAILED",
+        WARNING,
+        "Replication with a mirror or site fails",
         "A link reports an error. Replication continues by itself once the cause is gone.",
-        "Run `dfs mirror status` or `dfs site status`, and check the other cluster.", "sites.md#failures"),
-    CheckType("REPLICATION_LAG", WARNING, "A mirror or site is behind",
+        "Run `dfs mirror status` or `dfs site status`, and check the other cluster.",
+        "sites.md#failures",
+    ),
+    CheckType(
+        "REPLICATION_LAG",
+        WARNING,
+        "A mirror or site is behind",
         "One side of a link may lack changes that are over 60 s old. This includes the first copy"
-" of a volume, and a paused link.",
+        " of a volume, and a paused link.",
         "Resume the link if it is paused. Otherwise compare the write rate with the network's"
-" bandwidth.", "sites.md#failures"),
-    CheckType("SITE_CONFLICTS", WARNING, "Sites have changed files concurrently",
+        " bandwidth.",
+        "sites.md#failures",
+    ),
+    CheckType(
+        "SITE_CONFLICTS",
+        WARNING,
+        "Sites have changed files concurrently",
         "The volume keeps both versions of these files until you choose one.",
-        "List and resolve them with `dfs conflicts VOLUME`.", "sites.md"),
-    CheckType("BACKUP_FAILED", WARNING, "The last run of a backup policy failed",
+        "List and resolve them with `dfs conflicts VOLUME`.",
+        "sites.md",
+    ),
+    CheckType(
+        "BACKUP_FAILED",
+        WARNING,
+        "The last run of a backup policy failed",
         "The details have the error. Every `dfs backup run` tries again, and the check ends with"
-" the first success.",
-        "Remove the cause, and run `dfs backup run`.", "backup.md"),
-    CheckType("BACKUP_LATE", WARNING, "A scheduled backup is overdue",
+        " the first success.",
+        "Remove the cause, and run `dfs backup run`.",
+        "backup.md",
+    ),
+    CheckType(
+        "BACKUP_LATE",
+        WARNING,
+        "A scheduled backup is overdue",
         "A backup has been due for longer than the policy's grace period. No daemon makes"
-" backups, so a timer must start them.",
-        "Check the timer or CronJob that calls `dfs backup run`.", "backup.md"),
-    CheckType("CHECK_INCOMPLETE", WARNING, "Some health checks could not run",
+        " backups, so a timer must start them.",
+        "Check the timer or CronJob that calls `dfs backup run`.",
+        "backup.md",
+    ),
+    CheckType(
+        "CHECK_INCOMPLETE",
+        WARNING,
+        "Some health checks could not run",
         "A request for the state of volumes, backups or mutes has failed, and no failed node"
-" explains it.",
-        "Try again. If it persists, read the logs of the metadata daemons."),
-    CheckType("CHECK_LIMITED", OK, "Only the basic checks of nodes and disks have run",
+        " explains it.",
+        "Try again. If it persists, read the logs of the metadata daemons.",
+    ),
+    CheckType(
+        "CHECK_LIMITED",
+        OK,
+        "Only the basic checks of nodes and disks have run",
         "The other checks need operator access, and daemons of release 0.3 or later.",
-        "Use an operator's cluster file, and upgrade older daemons."),
+        "Use an operator's cluster file, and upgrade older daemons.",
+    ),
 )
 CODES = {entry.code: entry for entry in _TYPES}
 

@@ -10,7 +10,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
-from dfs.errors import Corrupt, NotFound, RemoteProtocolError
+from dfs.errors import Corrupt, RemoteProtocolError
 from dfs.monitor.codes import find_code
 
 KEY = b"health/mutes"
@@ -48,7 +48,12 @@ async def read_mutes(cluster: Cluster, *, timeout: float = TIMEOUT) -> Mutes:
 
 
 async def mute(
-    cluster: Cluster, code: str, seconds: float, subjects: Sequence[str] = (), *, timeout: float = TIMEOUT
+    cluster: Cluster,
+    code: str,
+    seconds: float,
+    subjects: Sequence[str] = (),
+    *,
+    timeout: float = TIMEOUT,
 ) -> float:
     """Mute a code, or only its `subjects`, and return the Unix time at which that ends."""
     code, kv = find_code(code).code, KV(cluster, space=CLUSTER_SPACE, timeout=timeout)

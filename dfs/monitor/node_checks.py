@@ -147,7 +147,9 @@ def _setup(seen: ClusterObservation) -> Iterator[Finding]:
         yield "REDUNDANCY_REDUCED", "cluster", f"it keeps {kept} since a forced recovery"
     if warning := sharing_warning(status["partitions_sharing_a_host"]):
         yield "REDUNDANCY_REDUCED", "cluster", warning
-    running = [(n["name"], role) for n in status["nodes"] for role in n["roles"].values() if role["up"]]
+    running = [
+        (n["name"], role) for n in status["nodes"] for role in n["roles"].values() if role["up"]
+    ]
     mixed = len({version_of(role) for _, role in running}) > 1
     for node, role in running:
         if role["open"]:
@@ -187,7 +189,9 @@ def _is_full(daemon: RunningDaemon) -> bool:
 
 def _own_problems(daemon: RunningDaemon) -> Iterator[tuple[str, str]]:
     status = daemon.status
-    older = [("DAEMON_FAILING", status["unhealthy"])] if status.get("unhealthy") else []  # COMPAT(0.2)
+    older = (
+        [("DAEMON_FAILING", status["unhealthy"])] if status.get("unhealthy") else []
+    )  # COMPAT(0.2)
     consequences = ("DISK_FULL", "DISK_FAILED", "DAEMON_FAILING") if _is_full(daemon) else ()
     for code, text in status.get("problems", older):
         if code not in consequences:

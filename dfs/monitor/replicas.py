@@ -4,7 +4,6 @@ from typing import NamedTuple
 
 from dfs.client.connect import Cluster
 from dfs.client.session.fixed import FixedSession
-from dfs.cluster.map import METADATA
 from dfs.monitor.observation import ClusterObservation
 from dfs.volume.node import Missing
 

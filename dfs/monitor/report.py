@@ -9,6 +9,11 @@ from dfs.base.formatting import printable
 LOGGED = 10  # subjects in the line of an event
 
 
+def as_ns(time: float) -> int:
+    """Convert a Unix time to nanoseconds, the unit of all timestamps in JSON output."""
+    return int(time * 1e9)
+
+
 class Severity(IntEnum):
     """How bad a check is. The value is the exit status of `dfs health`."""
 
@@ -31,7 +36,12 @@ class Check:
 
     def as_json(self) -> dict[str, Any]:
         """The form that `--json` prints."""
-        return asdict(self) | {"severity": self.severity.name, "subjects": [*self.details]}
+        return asdict(self) | {
+            "severity": self.severity.name,
+            "subjects": [*self.details],
+            "since": self.since and as_ns(self.since),
+            "muted_until": self.muted_until and as_ns(self.muted_until),
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +148,7 @@ class ClusterReport:
             "checks": [check.as_json() for check in self.checks],
             "movements": [asdict(movement) for movement in self.movements],
             "mutes": [
-                {"code": code, "subject": subject or None, "until": until}
+                {"code": code, "subject": subject or None, "until": as_ns(until)}
                 for (code, subject), until in sorted(self.mutes.items())
             ],
         }

@@ -47,7 +47,11 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
     for daemon in seen.daemons():
         _, holders = daemon.status.get("unavailable", (0, ()))
         for number in down.keys() & holders:
-            yield "DATA_UNAVAILABLE", down[number], "may have the last intact replica of some chunks"
+            yield (
+                "DATA_UNAVAILABLE",
+                down[number],
+                "may have the last intact replica of some chunks",
+            )
     for volume in seen.volumes:
         if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.n - 1):
             text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
@@ -57,7 +61,12 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
     size, inodes = volume.bytes or 0, volume.inodes or 0
     for used, quota, slack, text in (
-        (size, volume.quota_bytes, LARGEST_WRITE, f"{human_size(size)} of {human_size(volume.quota_bytes)}"),
+        (
+            size,
+            volume.quota_bytes,
+            LARGEST_WRITE,
+            f"{human_size(size)} of {human_size(volume.quota_bytes)}",
+        ),
         (inodes, volume.quota_inodes, 0, f"{inodes} of {volume.quota_inodes} files"),
     ):
         if quota and used >= NEAR * quota:

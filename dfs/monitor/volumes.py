@@ -3,7 +3,7 @@
 from collections import defaultdict
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import trio
 
@@ -12,14 +12,16 @@ from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.geo.reports import ReportReader
 from dfs.client.links import VolumeLinks
-from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
-from dfs.client.session.fixed import FixedSession
+from dfs.client.registry import CREATED, SEALED_KEY, Registry
 from dfs.client.usage import BATCH, VolumeUsage, decode_usage
 from dfs.cluster.eras import era_of
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
 from dfs.wire.geo_report import MIRROR, SOURCE, GeoReport
+
+if TYPE_CHECKING:
+    from dfs.client.session.fixed import FixedSession
 
 SESSION_TIMEOUT = 15.0  # seconds of silence after which a client counts as gone
 PARALLEL = 16  # requests for replication reports

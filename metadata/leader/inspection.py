@@ -15,7 +15,6 @@ from dfs.errors import DfsError, NotHome, to_wire
 from dfs.metadata.leader.deletion import client_sessions
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.usage import UsageReader
-from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 
 
 class VolumeInspector:

@@ -46,8 +46,8 @@ from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.foreign import UnusedSessionIds
-from dfs.metadata.leader.replay import rpc_sealer
 from dfs.metadata.leader.inspection import VolumeInspector
+from dfs.metadata.leader.replay import rpc_sealer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import VolumeService

@@ -34,7 +34,7 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
 
         c.kill("node4")
         assert not whole()
-        wait_until(lambda: shown("out: node4"), MOVED, "others take over")
+        wait_until(lambda: shown("node4: still down"), MOVED, "others take over")
         wait_until(  # of both roles: one may be missed a little later
             lambda: all(4 not in row for table in c.map().tables for row in table),
             MOVED,
@@ -49,6 +49,6 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
         wait_until(lambda: c.map().tables == before.tables, MOVED, "the node is in again")
         wait_until(lambda: c.map().transition is None, MOVED, "the change ends")
         wait_until(whole, MOVED, "every chunk has all its copies at its old homes")
-        assert not shown("out:")
+        assert not shown("NODE_OUT")
     finally:
         c.destroy()

@@ -293,7 +293,7 @@ def test_without_quorum_and_back(tmp_path):
         assert time.monotonic() - began < 20
         status = c.dfs("cluster", "status", check=False)
         assert status.returncode == 1
-        assert "no quorum: 4096 of 4096 partitions of role metadata" in status.stdout
+        assert "metadata: 4096 of 4096 partitions have no quorum" in status.stdout
         assert max(map(len, status.stdout.splitlines()[:7])) < 80
 
         c.kill("node1")
@@ -434,7 +434,7 @@ def test_full_disks(tmp_path):
         report = c.status(check=True)
         full = [node["roles"]["chunkserver"]["full"] for node in report["nodes"]]
         assert full[2]
-        assert "disk full: " in c.dfs("cluster", "status").stdout
+        assert "DISK_FULL" in c.dfs("cluster", "status").stdout
 
         other = os.urandom(16 << 20)
         told = c.dfs("put", "-", "v:/two", input=other, text=False, check=False)

@@ -34,7 +34,7 @@ def test_an_old_cluster_is_secured_while_it_is_used(released, tmp_path):
             net.beside = "node1"
             for node in net.nodes:
                 net.exchange(node, None)
-            assert "authentication is off on 6 daemons" in status(net)
+            assert status(net).count("authentication is off") == 6
             net.dfs("cluster", "secure")
             before = len(writer.written)
             net.dfs("cluster", "secure")  # harmless to repeat

@@ -7,7 +7,7 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parents[1])
 
 from manual.pages import ROOT
-from manual.reference import commands, configuration, metrics, python_api
+from manual.reference import commands, configuration, health_checks, metrics, python_api
 
 NOTICE = "<!-- Generated from the code. Do not edit; run: python tests/manual/generate.py -->"
 GENERATORS = {
@@ -15,12 +15,18 @@ GENERATORS = {
     "docs/reference/configuration.md": configuration.sections,
     "docs/reference/metrics.md": metrics.sections,
     "docs/reference/python-api.md": python_api.sections,
+    "docs/troubleshooting.md": health_checks.sections,
 }
 
 
 def generate(page):
-    """The text that a page should have."""
-    return "\n\n".join(part.strip("\n") for part in (NOTICE, *GENERATORS[page]()) if part) + "\n"
+    """The text that a page should have. What precedes the notice is written by hand."""
+    before = (ROOT / page).read_text().rpartition(NOTICE)[0]
+    return (
+        before
+        + "\n\n".join(part.strip("\n") for part in (NOTICE, *GENERATORS[page]()) if part)
+        + "\n"
+    )
 
 
 if __name__ == "__main__":

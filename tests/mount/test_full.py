@@ -167,7 +167,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     # Before anything is deleted: then the collector makes room, at a time of its own.
     status = small.cluster.dfs("cluster", "status", check=False).stdout
     for node in small.cluster.nodes:
-        assert f"{node} chunkserver {small.disks[node, 'chunks']}" in status, status
+        assert f"chunkserver: {small.disks[node, 'chunks']}" in status, status
     assert "delete data or add capacity" in status
     assert write_synced(where / "small", b"needs no chunkserver") == 0
     os.mkdir(where / "d")
@@ -230,7 +230,7 @@ def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
     def status():
         return small.cluster.dfs("cluster", "status").stdout
 
-    wait_until(lambda: "disk full: node2" in status(), what=status)
+    wait_until(lambda: re.search("DISK_FULL: .*\n  node2:", status()), what=status)
     for i in range(10):
         assert write_synced(where / f"f{i}", b"x" * MIB) == 0
     assert os.statvfs(where).f_bavail > 0
@@ -263,7 +263,7 @@ def test_metadata_disks_reach_their_limit(small, mounted):
     assert os.statvfs(where).f_ffree == 0
     assert time.monotonic() - began < 45
     status = small.cluster.dfs("cluster", "status", check=False).stdout
-    assert f"node1 metadata {small.disks['node1', 'metadata']}" in status
+    assert f"metadata: {small.disks['node1', 'metadata']}" in status
 
     remount(small, name, where)
     assert intact(accepted)

@@ -45,9 +45,12 @@ async def test_waiting_callers_build_no_backlog(number):
             machine.crash()
             await machine.start()
         volume = await make_volume(world, "busy")
-        async with world.filesystem(world.connect("writer"), "busy") as fs, trio.open_nursery() as writing:
-                writing.start_soon(write, fs)
-                async with trio.open_nursery() as callers:
-                    callers.start_soon(force_repeatedly, "mirror")
-                    callers.start_soon(force_repeatedly, "backup")
-                writing.cancel_scope.cancel()
+        async with (
+            world.filesystem(world.connect("writer"), "busy") as fs,
+            trio.open_nursery() as writing,
+        ):
+            writing.start_soon(write, fs)
+            async with trio.open_nursery() as callers:
+                callers.start_soon(force_repeatedly, "mirror")
+                callers.start_soon(force_repeatedly, "backup")
+            writing.cancel_scope.cancel()

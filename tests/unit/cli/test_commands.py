@@ -20,11 +20,8 @@ from dfs.cli import check_cmd, context
 from dfs.cli.commands import COMMANDS, cli
 from dfs.cli.plan import words
 from dfs.cli.runner import run as run_to_end
-from dfs.cli.status import _print_versions as print_versions
-from dfs.cli.status import _redundancy as redundancy_lines
 from dfs.client import opening
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
-from dfs.cluster.mark_out import with_out
 from dfs.cluster.placement import TOLERANCE, Placer, balance
 from dfs.cluster.tables import candidates
 from dfs.errors import ConfigError, NoQuorum, Unreachable
@@ -279,38 +276,6 @@ def test_status_without_quorum():
     assert 0 < lost[METADATA] < 4096
 
 
-def test_status_tells_what_becomes_of_missing_copies():
-    four = ClusterMap.create(bytes(16), local_nodes(4, 3, 7400))
-    out = ClusterMap.decode(with_out(four.encode(), (4,), (4,)))
-    told = {(4, role): Unreachable("refused") for role in (METADATA, CHUNK)} | answers()
-
-    def lines(m, **redundancy):
-        told[2, METADATA]["redundancy"] = redundancy
-        return redundancy_lines(summarise(m, told))
-
-    away = ((4, METADATA, 300.0), (4, CHUNK, 290.0))
-    assert lines(four) == []
-    assert lines(four, out_after=900.0, away=away, waits=()) == [
-        "re-replication of the data on node4 starts in 600 s"
-    ]
-    assert "--out-after" in lines(four, out_after=0.0, away=away, waits=())[0]
-    assert lines(four, out_after=9.0, away=away, waits=("no room",)) == [
-        "missing copies are not replaced: no room"
-    ]
-    (line,) = lines(out, out_after=9.0, away=away, waits=())
-    assert line.startswith("out: node4; other nodes hold its data until shortly after it returns")
-    assert line.endswith("`dfs cluster node remove node4`")
-    back = ((4, METADATA, 40.0), (4, CHUNK, 50.0))
-    told |= {(4, role): dict(told[3, role]) for role in (METADATA, CHUNK)}
-    assert lines(four, out_after=9.0, away=away, waits=("outdated: node4 answers",)) == []
-    assert lines(out, out_after=9.0, away=(), back=back, waits=())[0] == (
-        "out: node4; up again, but other nodes hold its data until it has stayed up for a while"
-    )
-    assert lines(out, out_after=9.0, away=(), back=back, waits=())[1] == (
-        "back: node4; will be marked in if still up in 50 s"
-    )
-
-
 def test_a_node_with_another_map_is_reported():
     told = answers()
     told[2, CHUNK]["map_epoch"] = 3
@@ -384,14 +349,11 @@ def test_commands_outlast_a_client_that_was_killed():
     assert min(context.DEFAULT_TIMEOUT, opening.TIMEOUT) > SESSION_TIMEOUT + 3
 
 
-def test_status_follows_a_rolling_upgrade(capsys):
+def test_status_follows_a_rolling_upgrade():
     def shown():
         nodes = summarise(CLUSTER, told)["nodes"]
-        print_versions(nodes)
         roles = [node["roles"]["metadata"] for node in nodes]
-        return [(r["release"], r["commit"]) for r in roles], capsys.readouterr().out.split("\n")[
-            1:-1
-        ]
+        return [(r["release"], r["commit"]) for r in roles], [*version_lines(nodes)][1:]
 
     told, commit = answers({(3, CHUNK)}), "ab" * 20
     up = [answer for answer in told.values() if isinstance(answer, dict)]
