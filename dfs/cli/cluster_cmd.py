@@ -417,7 +417,7 @@ def status(
     as_json: bool,
     watching: bool,
 ) -> None:
-    """Show the health verdict, nodes, disks, volumes and current problems.
+    """Show the health, nodes, disks and volumes.
 
     The exit status is 1 if a partition has no write quorum or a journal has forked.
     docs/reference/json.md describes the output of --json.

@@ -20,6 +20,7 @@ from dfs.cli import check_cmd, context
 from dfs.cli.commands import COMMANDS, cli
 from dfs.cli.plan import words
 from dfs.cli.runner import run as run_to_end
+from dfs.cli.status import _version_lines as version_lines
 from dfs.client import opening
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance

@@ -1,0 +1,133 @@
+"""The monitor on simulated clusters: its cost, its view after faults, and the names of lost files."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+import trio
+from tiers import tiered
+
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.client import losses
+from dfs.client.registry import open_registry
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.monitor import lost_files, poller
+from dfs.monitor.poller import ClusterMonitor
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.network import SimEndpoint
+from tests.sim.test_volume_usage import make_volume
+from tests.unit.client.support import write_file
+
+
+def subjects(report):
+    """Simulated daemons have no credentials."""
+    return {c.code: [*c.details] for c in report.checks if c.code != "AUTHENTICATION_OFF"}
+
+
+@pytest.mark.parametrize("count", tiered([10, 1000]))
+async def test_a_poll_opens_no_session_and_adds_no_journal_entry(count, monkeypatch):
+    sent, send = Counter(), SimEndpoint._send
+
+    def counting(self, to, method, *args, **options):
+        if self.name == "monitor":
+            sent[method] += 1
+        return send(self, to, method, *args, **options)
+
+    def journals():
+        return [node.homes.status() for node in world.nodes(METADATA)]
+
+    monkeypatch.setattr(SimEndpoint, "_send", counting)
+    async with make_whole_cluster(Random(1)) as world:
+        async with open_registry(world.connect("operator")) as registry:
+            for n in range(count):
+                await registry.create(f"v{n}", {"quota_inodes": 1 if n == 7 else 100})
+        await trio.sleep(10)
+        before, monitor = journals(), ClusterMonitor(world.connect("monitor"))
+        first = await monitor.poll()
+        assert [volume.inodes for volume in first.volumes] == [1] * count
+        assert subjects(first) == {"QUOTA_REACHED": ["v7"]}
+        assert {method for method in sent if "vol." in method} == {"vol.peek", "vol.summaries"}
+        assert sent["vol.summaries"] <= 3 + count // 100
+        sent.clear()
+        assert (await monitor.poll()).volumes == first.volumes
+        assert sent.keys() == {"node.status", "kv.get", "kv.scan"}
+        await trio.sleep(1)
+        assert journals() == before
+
+
+@pytest.mark.parametrize("seed", tiered(range(40), 1, 4))
+async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
+    random, sizes, ids = Random(seed), {}, [SYSTEM_VOLUME]
+
+    async def change(step):
+        if (name := f"v{random.randrange(4)}") not in sizes:
+            ids.append(await make_volume(world, name))
+        async with world.filesystem(world.connect("writer"), name) as fs:
+            await write_file(fs, ROOT_INO, b"%d" % step, bytes(step))
+        sizes[name] = sizes.get(name, 0) + step
+        await force_checkpoint(world.connect("operator"), random.choice(ids))
+
+    async def poll_until_cancelled():
+        while True:
+            await monitor.poll()
+            await trio.sleep(random.random())
+
+    async with make_whole_cluster(random) as world:
+        monitor = ClusterMonitor(world.connect("monitor"))
+        for step in range(1, 9):
+            victim = random.choice([None, *world.machines])
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(poll_until_cancelled)
+                if victim:
+                    victim.crash()
+                await change(step)
+                nursery.cancel_scope.cancel()
+            await trio.sleep(2)
+            report = await monitor.poll()
+            assert {volume.name: volume.bytes for volume in report.volumes} == sizes
+            down = [[world.map.name_of(victim.number)]] if victim else []
+            assert [*subjects(report).values()] == down
+            if victim:
+                await victim.start()
+                await trio.sleep(10)
+        assert subjects(await monitor.poll()) == {}
+        events = Counter(e.began for e in monitor.events if e.check.code.startswith("NODE_"))
+        assert events[True] == events[False] > 0
+
+
+async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
+    async def slow_page(*args):
+        await trio.sleep(0.75 * poller.SEARCH)
+        return await losses.read_page(*args)
+
+    for module in (losses, lost_files):
+        monkeypatch.setattr(module, "PAGE", 5)
+    monkeypatch.setattr(lost_files, "read_page", slow_page)
+
+    async def poll_until(wanted):
+        for polls in range(50):
+            if (found := subjects(await monitor.poll())) == wanted:
+                return polls
+            assert found.keys() == {"DATA_LOST"}
+            await trio.sleep(poller.SEARCH)
+        raise AssertionError(found)
+
+    monkeypatch.setattr(lost_files, "REST", 0)
+    async with make_whole_cluster(Random(1)) as world:
+        await world.create_volume("v")
+        async with world.filesystem(world.connect("writer"), "v") as fs:
+            for n in range(10):
+                await write_file(fs, ROOT_INO, b"small%d" % n, b"intact")
+            await write_file(fs, ROOT_INO, b"large", Random(1).randbytes(100_000))
+        await trio.sleep(1)
+        for server in world.nodes(CHUNK):
+            ((chunk_id, _),) = server.store.index.after(b"", 10)
+            await server.store.drop([chunk_id])
+        server.repair.add(chunk_id, "a reader did not find it")
+        await trio.sleep(1)
+        monitor = ClusterMonitor(world.connect("monitor"))
+        assert await poll_until({"DATA_LOST": ["v:/large"]}) > 2
+        async with world.filesystem(world.connect("writer"), "v") as fs:
+            await fs.unlink(ROOT_INO, b"large")
+        await poll_until({"HISTORY_DAMAGED": ["cluster"]})

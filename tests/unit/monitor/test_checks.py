@@ -1,0 +1,203 @@
+"""Every health check, from made-up observations."""
+
+import pytest
+
+from dfs.admin.spec import local_nodes
+from dfs.admin.status import summarise
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.mark_out import with_out
+from dfs.errors import Busy, Corrupt, DeadlineExceeded, Forbidden, UnknownMethod, Unreachable
+from dfs.monitor import mutes
+from dfs.monitor.checks import evaluate, movements, unreachable_report
+from dfs.monitor.codes import CODES
+from dfs.monitor.observation import ClusterObservation
+from dfs.monitor.report import (
+    BackupSummary,
+    CheckEvent,
+    ClientActivity,
+    ClusterReport,
+    DataMovement,
+    PeerState,
+    Severity,
+    VolumeSummary,
+)
+from dfs.rpc.transport import REFUSED
+
+MAP = ClusterMap.create(bytes(16), local_nodes(4, 4, 7400))
+OUT = ClusterMap.decode(with_out(MAP.encode(), (4,), (4,)))
+NOW, GIB = 1_800_000_000, 1 << 30
+DOWN, HUNG = Unreachable("refused", REFUSED), DeadlineExceeded("slow")
+HEALTHY = {
+    "version": "0.3.0", "map_epoch": MAP.epoch, "uptime": 100, "time_ns": NOW * 10**9,
+    "asked": (6.9, 7.0), "disk_total": 100 * GIB, "disk_free": 50 * GIB, "disk_room": 45 * GIB,
+    "disk_level": "ok", "disk_path": "/d", "recent_syncs": (100, 0.2),
+}  # fmt: skip
+
+
+def observe(node_map=MAP, status=None, volume=None, **changes):
+    """`m2` and `c2` are the daemons of node2. The other arguments are fields of the observation."""
+    answers = {}
+    for number in range(1, 5):
+        for role in ROLES:
+            change = changes.pop(f"{role[0]}{number}", {})
+            answers[number, role] = HEALTHY | change if isinstance(change, dict) else change
+    summary = summarise(node_map, answers) | (status or {})
+    volumes = [VolumeSummary("v", "00", **{"bytes": GIB, "copies": 3} | (volume or {}))]
+    return ClusterObservation(NOW, 7.0, node_map, answers, summary, volumes, **changes)
+
+
+def raised(**changes):
+    return "; ".join(" ".join((c.code, *c.details)) for c in evaluate(observe(**changes)))
+
+
+def backup(late_at=NOW + 1, error=""):
+    return {"backups": [BackupSummary("daily", "v", "/b", None, late_at, error)]}
+
+
+def peer(lag, error="", **fields):
+    return {"volume": {"peers": [PeerState("far", "site", lag, error)], **fields}}
+
+
+LOST = {"c1": {"lost": 1, "lost_ids": (b"x",)}}
+STUCK = {"status": {"transition": "moving chunks"}, "m1": {"map_age": 601}}
+OWN = ("DISK_FAILED", "DAEMON_STARTING", "MAP_BEHIND", "WORKER_FAILED", "FORKED")
+CASES = [
+    ("", {}),
+    ("NODE_DOWN node4", {"m4": DOWN, "c4": DOWN, "m1": {"unreachable": ((4, CHUNK, "dead", 9),)}}),
+    ("NODE_UNRESPONSIVE node4", {"m4": HUNG, "c4": Unreachable("no handshake")}),
+    ("NO_QUORUM metadata; NODE_DOWN node3 node4", {"m3": DOWN, "m4": DOWN}),
+    ("NODE_OUT node4", {"node_map": OUT}),
+    ("NETWORK_PARTITION node1", {"m1": {"unreachable": ((4, CHUNK, "suspect", 11),)}}),
+    ("", {"m1": {"unreachable": ((4, CHUNK, "suspect", 3),)}}),
+    ("", {"m1": {"unreachable": ((4, CHUNK, "dead", 99),)}, "c4": {"uptime": 1}}),
+    *((f"{code} node2", {"m2": {"problems": ((code, "why"),)}}) for code in OWN),
+    ("DAEMON_FAILING node2", {"m2": {"unhealthy": "of an older release"}}),
+    ("DAEMON_FAILING node2", {"m2": {"problems": (("OF_A_LATER_RELEASE", "why"),)}}),
+    ("DAEMON_RESTARTED node2", {"c2": {"exit_reason": "EIO"}}),
+    ("", {"c2": {"exit_reason": "EIO", "uptime": 4000, "errors": (("long ago", 1),)}}),
+    ("DISK_FULL node2", {"m2": {"disk_level": "full", "problems": (("DISK_FAILED", "ENOSPC"),)}}),
+    ("DISK_NEAR_FULL node2", {"c2": {"disk_level": "backfill"}}),
+    ("DISK_FILLING node2", {"c2": {"disk_growth": (2 << 20, 3600)}}),
+    ("", {"c2": {"disk_growth": (2 << 20, 600)}}),
+    ("DISK_SLOW node2", {"c2": {"recent_syncs": (20, 10)}}),
+    ("DISK_SLOW node2", {"c2": {"recent_syncs": (0, 15)}}),  # a sync that never returns
+    ("", {"c2": {"recent_syncs": (1, 1)}}),
+    ("", {f"c{n}": {"recent_syncs": (20, 10)} for n in range(1, 5)}),
+    ("CLOCK_SKEW node2", {"m2": {"time_ns": (NOW - 6) * 10**9}}),
+    ("", {"m2": {"time_ns": (NOW - 6) * 10**9, "asked": (0, 7)}}),  # a slow reply
+    ("", {f"m{n}": {"time_ns": 0} for n in range(1, 5)}),  # the observer's clock is wrong
+    ("REPLICA_CORRUPT node2", {"c2": {"corrupt": 2}}),
+    ("RECOVERING node2", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 61)}}}),
+    ("", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 6)}}}),
+    ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
+    ("CHANGE_STUCK cluster", STUCK),
+    ("", STUCK | {"c2": {"backlogs": {"hand-over": (5, 5, 1, 700)}}}),
+    ("WORKER_PAUSED node2", {"c2": {"workers": (("scrub", "paused", "", ""),)}}),
+    ("GC_HELD_UP node2", {"m2": {"gc_held_up": (3601, "why")}}),
+    ("VERSION_MIXED node1 node2 node3 node4", {"c2": {"version": "0.1.0"}}),
+    ("DATA_LOST cluster", LOST),
+    ("DATA_LOST v:/a", LOST | {"lost_files": {"v:/a": 5}, "lost_files_complete": True}),
+    ("HISTORY_DAMAGED cluster", LOST | {"lost_files_complete": True}),
+    ("DATA_UNAVAILABLE v; NODE_DOWN node4", {"c4": DOWN, "volume": {"copies": 1}}),
+    ("DATA_UNAVAILABLE node4; NODE_DOWN node4", {"c4": DOWN, "c1": {"unavailable": (1, (4,))}}),
+    ("", {"volume": {"quota_bytes": 2 * GIB}}),
+    ("", {"volume": {"quota_bytes": 1000, "bytes": 0}}),
+    ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
+    ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
+    ("CLIENT_OLD v", {"volume": {"clients": [ClientActivity(1, "m", "rw", "0.2", 0, False, 0)]}}),
+    ("", peer(5)),
+    ("REPLICATION_LAG v", peer(61)),
+    ("REPLICATION_LAG v", peer(None)),
+    ("REPLICATION_FAILED v", peer(61, "unreachable")),
+    ("SITE_CONFLICTS v", peer(5, conflicts=2)),
+    ("", backup()),
+    ("BACKUP_FAILED daily", backup(error="gone")),
+    ("BACKUP_LATE daily", backup(late_at=NOW - 1)),
+    ("CHECK_INCOMPLETE backups", {"failures": {"backups": Busy("why")}}),
+    ("NODE_UNRESPONSIVE node4", {"m4": HUNG, "failures": {"backups": HUNG}}),
+    ("CHECK_LIMITED cluster", {"failures": {"a": Forbidden(), "b": UnknownMethod()}}),
+]
+
+
+@pytest.mark.parametrize(("expected", "changes"), CASES)
+def test_an_observation_raises_exactly_its_codes(expected, changes):
+    assert raised(**changes) == expected
+
+
+def test_every_code_is_raised_and_the_most_severe_come_first():
+    seen = observe()
+    seen.status["nodes"][0]["roles"]["metadata"]["open"] = True
+    others = [check.code for check in evaluate(seen) + unreachable_report(DOWN).checks]
+    assert {*others, *(expected.split()[0] for expected, _ in CASES if expected)} == CODES.keys()
+    severities = [kind.severity for kind in CODES.values()]
+    assert severities == sorted(severities, reverse=True)
+
+
+@pytest.mark.parametrize(
+    ("node_map", "plan", "ending"),
+    [
+        (MAP, {}, "re-replication starts in 10 min"),
+        (MAP, {"out_after": 0}, "`dfs cluster set --out-after` is never"),
+        (MAP, {"waits": ("no room",)}, "missing copies are not replaced: no room"),
+        (OUT, {}, "metadata: refused"),
+    ],
+)
+def test_a_dead_node_has_an_outlook(node_map, plan, ending):
+    plan = {"out_after": 900, "away": ((4, METADATA, 300), (4, CHUNK, 290)), "waits": ()} | plan
+    checks = evaluate(observe(node_map, m4=DOWN, c4=DOWN, m2={"redundancy": plan}))
+    assert checks[0].details["node4"].endswith(ending)
+    assert raised(m2={"redundancy": plan}) == ""  # The plan predates the node's return.
+
+
+def test_a_returned_node_says_when_it_is_marked_in():
+    plan = {"out_after": 9, "away": (), "back": ((4, METADATA, 40), (4, CHUNK, 50)), "waits": ()}
+    (check,) = evaluate(observe(OUT, m2={"redundancy": plan}))
+    assert check.details == {"node4": "up again, and marked in if still up in 50 s"}
+
+
+def test_a_filling_disk_has_a_forecast():
+    (check,) = evaluate(observe(c2={"disk_growth": (9 * GIB / 3600, 3600)}))
+    assert check.details["node2"].endswith("will be full in about 5 h")
+
+
+def test_the_slowest_daemon_determines_the_eta():
+    seen = observe(
+        c1={"backlogs": {"catch-up": (10, 90, 9, 1), "repair": (0, 1, 0, 1)}},
+        c2={"backlogs": {"catch-up": (20, 30, 1, 1)}},
+    )
+    assert movements(seen) == [
+        DataMovement("Repairing replicas", 0, 1, "chunks", None),
+        DataMovement("Fetching missing replicas", 30, 150, "chunks", 30),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("muted", "verdict"),
+    [
+        ({"": 1}, Severity.OK),
+        ({"": -1}, Severity.WARNING),
+        ({"node1": 1}, Severity.WARNING),
+        ({"node1": 1, "node2": 1}, Severity.OK),
+    ],
+)
+def test_a_mute_must_cover_all_subjects(muted, verdict):
+    until = {("NODE_DOWN", subject): NOW + left for subject, left in muted.items()}
+    checks = evaluate(observe(m1=DOWN, c2=DOWN, mutes=until))
+    assert ClusterReport(NOW, {}, checks, [], []).verdict == verdict
+
+
+def test_the_stored_form_of_mutes():
+    stored = b"\x92\x01\x91\x93\xa9NODE_DOWN\xa5node3\x64"
+    assert mutes.encode({("NODE_DOWN", "node3"): 100}) == stored
+    sibling = mutes.encode({("DISK_SLOW", ""): 200, ("QUOTA_NEAR", ""): 5})
+    assert mutes.decode([stored, sibling], 50) == {
+        ("NODE_DOWN", "node3"): 100,
+        ("DISK_SLOW", ""): 200,
+    }
+    with pytest.raises(Corrupt, match="format 2"):
+        mutes.decode([b"\x92\x02\x90"], 0)
+
+
+def test_a_file_name_cannot_forge_a_log_line():
+    (check,) = evaluate(observe(**LOST, lost_files={"v:/a\nb": 1}, lost_files_complete=True))
+    assert str(CheckEvent(NOW, True, check)) == r"DATA_LOST began (ERROR): v:/a\nb (1 B lost)"
