@@ -5,6 +5,8 @@ touches the machine's network.  Packets are dropped where they leave or arrive, 
 node's namespace.  Needs root, iproute2 and iptables.
 """
 
+import contextlib
+import ctypes
 import itertools
 import os
 import signal
@@ -31,6 +33,19 @@ def within(netns):
     moment stays mounted: a FUSE mount of another test would not end with its `umount`.
     """
     return ("nsenter", f"--net=/run/netns/{netns}")
+
+
+@contextlib.contextmanager
+def entered(netns):
+    """Move this thread, and the processes that it starts, into a network namespace."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    with open("/proc/thread-self/ns/net") as here, open(f"/run/netns/{netns}") as there:
+        if libc.setns(there.fileno(), 0):
+            raise OSError(ctypes.get_errno(), f"cannot enter {netns}")
+        try:
+            yield
+        finally:
+            libc.setns(here.fileno(), 0)
 
 
 class Network:

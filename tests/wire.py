@@ -17,7 +17,7 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from netcluster import Network, run
+from netcluster import Network, entered, run
 
 TUNSETIFF, TUN, PLAIN = 0x400454CA, 0x0001, 0x1000  # linux/if_tun.h
 PR_SET_TIMERSLACK = 29
@@ -52,21 +52,12 @@ class Distant(Network):
 
 def device(netns, address):
     """The other end of a new network device of a namespace."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    here = os.open("/proc/self/ns/net", os.O_RDONLY)
-    there = os.open(f"/run/netns/{netns}", os.O_RDONLY)
-    try:
-        if libc.setns(there, 0):
-            raise OSError(ctypes.get_errno(), f"cannot enter {netns}")
+    with entered(netns):
         end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH22x", b"eth0", TUN | PLAIN))
         run("ip", "address", "add", f"{address}/24", "dev", "eth0")
         run("ip", "link", "set", "eth0", "up", "mtu", "9000", "txqueuelen", "5000")
         run("ip", "link", "set", "lo", "up")
-    finally:
-        libc.setns(here, 0)
-        os.close(here)
-        os.close(there)
     return end
 
 
