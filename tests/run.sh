@@ -24,9 +24,10 @@ esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
 tools=(git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
-# Docker and PostgreSQL are installed only where a policy keeps their packages from starting daemons.
+# Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
 [ ! -x /usr/sbin/policy-rc.d ] ||
     tools+=(dockerd:docker.io /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)
+[ ! -x /usr/sbin/policy-rc.d ] || tools+=(prometheus)
 [[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
 (setup test "${tools[@]}") || exit 1
 require_fuse

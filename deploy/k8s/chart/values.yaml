@@ -3,6 +3,7 @@
 # storageClass: null selects the cluster's default storage class
 # monitoringNamespace: the namespace from which Prometheus may scrape the metrics
 # snapshots: enable if the cluster supports VolumeSnapshots, see ../snapshots
+# prometheusOperator: adds a PodMonitor and the alert rules, see docs/prometheus.md
 image: dfs:0.3
 chunkserver:
   replicas: 3
@@ -26,3 +27,4 @@ metadata:
   storageClass: null
 monitoringNamespace: monitoring
 snapshots: false
+prometheusOperator: false

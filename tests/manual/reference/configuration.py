@@ -47,7 +47,7 @@ DAEMONS = """
 ## Daemon options
 
 These options belong in `[daemon]`, `[metadata]` or `[chunkserver]`. The flags `--data DIR` and `--map FILE`, which
-identify a daemon, exist only on its command line. See also [Security](../security.md) and [Monitoring](../monitoring.md).
+identify a daemon, exist only on its command line. See also [Security](../security.md) and [Prometheus](../prometheus.md).
 """
 MOUNTS = """
 ## Mount options

@@ -21,7 +21,8 @@ INTRODUCTION = """
 # Metrics
 
 Daemons and mounts serve these Prometheus metrics at `/metrics` if their [`metrics` option](configuration.md) is set.
-[Monitoring](../monitoring.md) describes the setup and suggests alerts.
+The dashboard serves those about health checks, volumes and backups. [Prometheus and Grafana](../prometheus.md)
+describes the setup and the alerts.
 
 Counters start at zero when the process starts. A summary has the two series `_count` and `_sum`, and no quantiles. A
 histogram adds `_bucket`, with bounds from 25 µs to 30 s. A metric is absent while the component that it describes is

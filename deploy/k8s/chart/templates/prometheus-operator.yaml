@@ -1,0 +1,3 @@
+{{- if .Values.prometheusOperator }}
+{{ .Files.Get "prometheus-operator.yaml" }}
+{{- end }}

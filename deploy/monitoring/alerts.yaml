@@ -1,0 +1,76 @@
+# Prometheus alert rules for dfs; see docs/prometheus.md. They expect the job names and the `cluster` label of
+# prometheus.yml. After a change, run `promtool test rules alerts.test.yaml` and `python ../k8s/chart.py`.
+groups:
+  # The dashboard exports the checks of `dfs health`. Each code becomes an alert of its own, so new codes need no rule.
+  - name: dfs-health
+    rules:
+      - alert: DfsHealthError
+        expr: max by (cluster, code) (dfs_health_check{severity="error", muted="false"})
+        for: 1m
+        labels: {severity: critical}
+        annotations: &check
+          summary: "{{ $labels.code }} is raised. Run `dfs health` for the details and the remedy."
+          runbook: "docs/troubleshooting.md#{{ $labels.code | toLower }}"
+      - alert: DfsHealthWarning
+        expr: max by (cluster, code) (dfs_health_check{severity="warning", muted="false"})
+        for: 2m
+        labels: {severity: warning}
+        annotations: *check
+      - alert: DfsDashboardAbsent
+        # A dashboard whose report is out of date fails the scrape, so this rule covers that too.
+        expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) dfs_health_status) or absent(up{job=~"dfs-.+"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: No dashboard is being scraped, so health checks raise no alerts.
+          runbook: docs/prometheus.md#setting-up-prometheus
+
+  # These rules need no dashboard, and `dfs health mute` does not affect them.
+  - name: dfs-processes
+    rules:
+      - alert: DfsTargetDown
+        expr: up{job=~"dfs-daemons|dfs-mounts"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus cannot scrape {{ $labels.instance }}.
+          runbook: docs/troubleshooting.md#logs
+      - alert: DfsDataLost
+        # Every replica reports the same lost chunk, so a sum would count it several times.
+        expr: max by (cluster) (dfs_chunks_lost) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Chunks without an intact replica: at least {{ $value }}. Run `dfs fsck --lost` to list the files."
+          runbook: docs/troubleshooting.md#data_lost
+      - alert: DfsDiskFull
+        expr: max by (cluster, instance) (dfs_disk_level{level="full"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is full and refuses writes.
+          runbook: docs/operations.md#disk-space
+      - alert: DfsDiskNearFull
+        expr: max by (cluster, instance) (dfs_disk_level{level=~"near|backfill"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.instance }} is nearly full.
+          runbook: docs/operations.md#disk-space
+      - alert: DfsDiskFillingUp
+        # Writes fail when 5 % are left. The second condition ignores an import into a mostly empty disk.
+        expr: >-
+          predict_linear(dfs_disk_free_bytes[6h], 24 * 3600) < 0.05 * dfs_disk_total_bytes
+          and dfs_disk_free_bytes < 0.5 * dfs_disk_total_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: At the rate of the last 6 hours, the disk of {{ $labels.instance }} will be full within a day.
+          runbook: docs/operations.md#disk-space
+      - alert: DfsMountSessionLost
+        # A remount resets the counter to 1, which `increase` alone would count.
+        expr: increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1
+        labels: {severity: warning}
+        annotations:
+          summary: The mount {{ $labels.instance }} lost its session, so unsynced writes may be lost.
+          runbook: docs/troubleshooting.md#inputoutput-error-eio
