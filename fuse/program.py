@@ -19,7 +19,7 @@ from dfs.client.opening import open_volume
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
-from dfs.fuse.mount import MountOptions, check_system, serve
+from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
@@ -28,6 +28,7 @@ from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
+from dfs.system.fuse_support import check_system
 from dfs.system.interrupt import is_interrupt
 from dfs.system.logs import start_logging
 from dfs.system.poller import current_poller

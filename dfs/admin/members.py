@@ -196,3 +196,36 @@ async def history(cluster: Cluster, newest: ClusterMap) -> Any:
         else:
             return entries
     raise Unreachable(f"no voter returned the history of the cluster map: {grouped(failures)}")
+
+
+def history_as_json(entries: Any) -> list[dict[str, Any]]:
+    """Return the JSON form of the result of `history`."""
+    return [{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries]
+
+
+def map_as_json(found: ClusterMap) -> dict[str, Any]:
+    """Return the JSON form of a map."""
+    return {
+        "epoch": found.epoch,
+        "digest": found.digest,
+        "cluster_id": found.cluster_id,
+        "voters": [found.node(n).name for n in found.voters],
+        "transition": describe_transition(found),
+        "nodes": [_node_as_json(found, node) for node in found.nodes],
+        "banned": [number for number, _ in found.removed],
+    }
+
+
+def _node_as_json(found: ClusterMap, node: ClusterNode) -> dict[str, Any]:
+    return {
+        "number": node.number,
+        "name": node.name,
+        "zone": node.zone,
+        "rack": node.rack,
+        "host": node.host,
+        "out": [role for role in ROLES if node.number in found.out(role)],
+        "addresses": {role: node.address(role) for role in ROLES if node.address(role)},
+        "partitions": {
+            role: sum(node.number in row for row in found.tables[i]) for i, role in enumerate(ROLES)
+        },
+    }

@@ -62,6 +62,8 @@ SECTIONS = {
         "kv": ("kv_cmd", "Read and write the cluster's key-value store."),
     },
     "Maintenance commands": {
+        "doctor": ("doctor_cmd", "Check this machine and the cluster, and suggest remedies."),
+        "bench": ("bench_cmd", "Measure throughput and latency from this machine."),
         "fsck": ("check_cmd", "Check the consistency of a volume, or repair it."),
         "gc": ("gc_cmd", "Inspect and control garbage collection."),
         "hints": ("hints_cmd", "List or drop the writes stored for unreachable nodes."),

@@ -80,29 +80,32 @@ def print_result(work: Callable[[], object], *, as_json: bool) -> None:
         echo_json(result)
 
 
-def cluster_file(choice: str | None) -> Path:
-    """The cluster file that was chosen, or the first default that exists; raises `ConfigError`.
+def chosen_cluster_file(choice: str | None) -> Path | None:
+    """The cluster file that was chosen, even if it is missing, or the first default that exists.
 
     A command's own `--cluster` wins over that of `dfs`, which wins over DFS_CLUSTER.
     """
     choice = choice or click.get_current_context().find_root().params.get("cluster_path")
-    if choice:
-        path = Path(choice)
-        if path.is_dir():
-            path /= "cluster.json"
-        if not path.exists():
-            raise ConfigError(
-                f"there is no cluster file {path}: create a cluster with `dfs cluster init`, or "
-                "choose another file with --cluster or DFS_CLUSTER"
-            )
-        return path
-    for path in DEFAULTS:
-        if path.exists():
-            return path
-    raise ConfigError(
-        "no cluster is chosen: give --cluster FILE, set DFS_CLUSTER, or make a cluster here "
-        "with `dfs cluster init`"
-    )
+    if not choice:
+        return next((path for path in DEFAULTS if path.exists()), None)
+    is_directory = os.path.isdir(choice)  # noqa: PTH112 - `Path.is_dir` raises without permission
+    return Path(choice, "cluster.json") if is_directory else Path(choice)
+
+
+def cluster_file(choice: str | None) -> Path:
+    """Like `chosen_cluster_file`, but raises `ConfigError` unless the file exists."""
+    path = chosen_cluster_file(choice)
+    if path is None:
+        raise ConfigError(
+            "no cluster is chosen: give --cluster FILE, set DFS_CLUSTER, or make a cluster here "
+            "with `dfs cluster init`"
+        )
+    if not path.exists():
+        raise ConfigError(
+            f"there is no cluster file {path}: create a cluster with `dfs cluster init`, or "
+            "choose another file with --cluster or DFS_CLUSTER"
+        )
+    return path
 
 
 def metadata_addresses(cluster: "ClusterMap", name: str | None) -> dict[str, str]:

@@ -9,7 +9,7 @@ from typing import Any
 import click
 import trio
 
-from dfs.admin.members import describe_transition, membership, usage
+from dfs.admin.members import describe_transition, history_as_json, map_as_json, membership, usage
 from dfs.admin.members import history as ask_history
 from dfs.admin.sharedfile import replace_file
 from dfs.base.formatting import human_size, local_time
@@ -18,7 +18,7 @@ from dfs.cli.context import JsonObject, echo_json, quorum_timeout
 from dfs.cluster.change_plan import ChangePlan
 from dfs.cluster.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
-from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.cluster.map import ROLES, ClusterMap
 from dfs.errors import ConfigError, NoQuorum
 
 
@@ -178,7 +178,7 @@ def _is_special(path: Path) -> bool:
 def _print_history(entries: Any, *, as_json: bool) -> None:
 
     if as_json:
-        echo_json([{"epoch": e, "digest": d, "time_ns": t, "note": n} for e, d, t, n in entries])
+        echo_json(history_as_json(entries))
         return
     for epoch, map_digest, stamp, note in entries:
         when = local_time(stamp) if stamp else "-"
@@ -187,17 +187,7 @@ def _print_history(entries: Any, *, as_json: bool) -> None:
 
 def _print_map(found: ClusterMap, *, as_json: bool) -> None:
     if as_json:
-        echo_json(
-            {
-                "epoch": found.epoch,
-                "digest": found.digest,
-                "cluster_id": found.cluster_id,
-                "voters": [found.node(n).name for n in found.voters],
-                "transition": describe_transition(found),
-                "nodes": [_node_as_json(found, node) for node in found.nodes],
-                "banned": [number for number, _ in found.removed],
-            }
-        )
+        echo_json(map_as_json(found))
         return
     click.echo(f"epoch {found.epoch}, digest {found.digest.hex()[:16]}")
     click.echo(f"voters: {', '.join(found.node(n).name for n in found.voters)}")
@@ -215,18 +205,3 @@ def _print_map(found: ClusterMap, *, as_json: bool) -> None:
         click.echo(
             f"removed permanently: {', '.join((str(number) for number, _ in found.removed))}"
         )
-
-
-def _node_as_json(found: ClusterMap, node: ClusterNode) -> dict[str, Any]:
-    return {
-        "number": node.number,
-        "name": node.name,
-        "zone": node.zone,
-        "rack": node.rack,
-        "host": node.host,
-        "out": [role for role in ROLES if node.number in found.out(role)],
-        "addresses": {role: node.address(role) for role in ROLES if node.address(role)},
-        "partitions": {
-            role: sum(node.number in row for row in found.tables[i]) for i, role in enumerate(ROLES)
-        },
-    }

@@ -119,15 +119,20 @@ def find(beside: Path | None, named: str | None = None) -> ConfigFile | None:
 
     Returns None if there is no file.  Raises `ConfigError` if its tables are invalid.
     """
+    if (path := locate(beside, named)) is None:
+        return None
+    file = read(path)
+    raise_problems(file.table_problems())
+    return file
+
+
+def locate(beside: Path | None, named: str | None = None) -> Path | None:
+    """Return the path of the file that `find` reads, or None."""
     chosen = os.environ.get(VARIABLE) if named is None else named
     if chosen is not None:
-        file = read(Path(chosen)) if chosen else None
-    else:
-        path = None if beside is None else beside.parent / FILE
-        file = read(path) if path is not None and path.exists() else None
-    if file is not None:
-        raise_problems(file.table_problems())
-    return file
+        return Path(chosen) if chosen else None
+    path = None if beside is None else beside.parent / FILE
+    return path if path is not None and path.exists() else None
 
 
 def raise_problems(problems: list[str]) -> None:

@@ -26,9 +26,10 @@ from dfs.fuse.ids.mapped import MappedOperations
 from dfs.fuse.ids.squashed import SquashedOperations
 from dfs.fuse.kernel import replies
 from dfs.fuse.kernel.requests import _Fields
-from dfs.fuse.mount import MountOptions, check_system
+from dfs.fuse.mount import MountOptions
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.program import ReadyNotifier, main
+from dfs.system.fuse_support import check_system
 from tests.unit.client.support import filesystem, new_home, write_file
 
 
