@@ -17,6 +17,7 @@ from dfs.client.volume import File
 from dfs.diagnostics import benchmark, local_checks
 from dfs.errors import NoQuorum
 from dfs.system.mountinfo import mounts
+from dfs.client.chunks.client import ChunkClient
 
 TINY = "--size", "5MiB", "--files", "5"
 
@@ -80,14 +81,16 @@ def test_bench_stores_all_its_data_and_leaves_no_volume(cluster, dfs):
 
 
 @pytest.mark.full
-def test_bench_reads_from_the_servers(cluster, dfs, monkeypatch):
-    async def refuse(*_args, **_kw):
-        raise NoQuorum("the chunkservers were asked")
+def test_bench_reads_from_the_servers(dfs, monkeypatch):
+    fetched = []
 
-    monkeypatch.setattr("dfs.client.chunks.client.ChunkClient.get", refuse)
-    status, error = dfs("--timeout", 10, "bench", *TINY)
-    assert status == 1
-    assert "the chunkservers were asked" in error
+    async def counting(self, *args, read=ChunkClient.read):
+        fetched.append(await read(self, *args))
+        return fetched[-1]
+
+    monkeypatch.setattr(ChunkClient, "read", counting)
+    assert dfs("bench", *TINY)[0] == 0
+    assert sum(map(len, fetched)) >= 5 << 20
 
 
 @pytest.mark.full

@@ -115,6 +115,7 @@ def main_job(cluster):
         cluster.umount(mount)
         cluster.dfs("get", "v:/written", "copy")
         assert (base / "copy").read_bytes() == data[::-1]
+        assert "fsync" in cluster.dfs("bench", "--size", "1MiB", "--files", 2).stdout
         cluster.down()
         for log in (cluster.dir / "log").iterdir():
             assert "Traceback" not in log.read_text(), log.read_text()
