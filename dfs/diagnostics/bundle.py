@@ -109,7 +109,7 @@ async def _add_answers(bundle: BundleWriter, cluster: Cluster, topic: str) -> No
         answer, _ = await cluster.rpc.call(node.address(role), f"node.{topic}", timeout=TIMEOUT)
         return dict(zip(REQUESTS[topic], answer, strict=False))
 
-    for name, answer in (await all_answers(daemons, ask)).items():
+    for name, answer in (await all_answers(daemons, ask, enough=len(daemons))).items():
         member = f"{topic}/{quote(name, safe='')}.json"
         if isinstance(answer, DfsError):
             bundle.missing[member] = str(answer)

@@ -14,7 +14,7 @@ from dfs.monitor.node_checks import MAX_CLOCK_SKEW
 from dfs.monitor.report import Severity
 from dfs.rpc.hedging import all_answers
 
-TIMEOUT = 5.0  # seconds for a daemon to answer
+TIMEOUT = 10.0  # seconds for a daemon to answer; the answer of a slow one matters most
 
 
 def daemons_of(members: ClusterMap) -> dict[str, tuple[ClusterNode, str]]:
@@ -41,7 +41,7 @@ async def check_connections(cluster: Cluster) -> list[LocalCheck]:
             skews.append(least_skew(sent, theirs, cluster.clock.time_ns()))
 
     failures = []
-    for name, answer in (await all_answers(daemons, ask)).items():
+    for name, answer in (await all_answers(daemons, ask, enough=len(daemons))).items():
         if isinstance(answer, DfsError):
             node, role = daemons[name]
             failures.append(f"{name} at {node.address(role)}: {reason(answer, node.address(role))}")

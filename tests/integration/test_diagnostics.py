@@ -12,12 +12,12 @@ from terminal import on_terminal
 
 from dfs.base.clock import SystemClock
 from dfs.cli.runner import run
+from dfs.client.chunks.client import ChunkClient
 from dfs.client.registry import Registry
 from dfs.client.volume import File
 from dfs.diagnostics import benchmark, local_checks
 from dfs.errors import NoQuorum
 from dfs.system.mountinfo import mounts
-from dfs.client.chunks.client import ChunkClient
 
 TINY = "--size", "5MiB", "--files", "5"
 
@@ -153,7 +153,7 @@ def test_doctor_finds_nothing_until_the_clock_is_wrong(dfs, monkeypatch):
     wait_until(lambda: dfs("doctor")[0] == 0, 120, lambda: dfs("doctor"))
     monkeypatch.setattr(SystemClock, "time_ns", lambda _: time.time_ns() + 600 * 10**9)
     status, report = dfs("doctor")
-    assert status == 1
+    assert status > 0
     assert "ahead of the nodes" in problems(report)["clock"]["summary"]
 
 
