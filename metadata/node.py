@@ -50,6 +50,7 @@ from dfs.metadata.sync.synchronise import Synchroniser
 from dfs.metadata.sync.workers import workers as sync_workers
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
+from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.system.git_commit import COMMIT
 from dfs.version import VERSION
@@ -395,7 +396,7 @@ class MetadataNode:
         return (status_for(ctx.grants, self._space_fields()),), b""
 
     def _status(self, ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        node_map = self._get_map()
+        node_map, rpc = self._get_map(), self._env.rpc
         errors = [(self.health.exit_reason, 1)] if self.health.exit_reason else []
         errors += [(f"table {name} is quarantined", 1) for name in self.store.quarantined]
         errors += [(text, 1) for text in (*self.store.errors, *self.blobs.errors)]
@@ -418,6 +419,7 @@ class MetadataNode:
             "errors": tuple(errors),
             **self.health.fields(),
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
+            "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),
             "checks_since": self._health_host.since,
             "workers": lines(self.workers),

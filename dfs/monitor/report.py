@@ -79,7 +79,6 @@ class ClientActivity:
     session: int
     name: str  # chosen by the client; by default its program, process ID and host
     mode: str  # "ro", "rw" or "rwx" (exclusive)
-    release: str  # "" unless the client is older than the leader
     silent: float  # seconds since its last request
     has_lease: bool
     commits: int

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from dfs.base.formatting import count, human_duration, human_size
-from dfs.cluster.map import CHUNK
+from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
@@ -15,14 +15,22 @@ MAX_LAG = 60.0  # seconds
 
 def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
-    for rule in (_lost, _unavailable, _backups):
+    for rule in (_lost, _unavailable, _backups, _old_clients):
         yield from rule(seen)
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
             yield code, volume.name, text
-        for client in volume.clients:
-            if client.release:
-                yield "CLIENT_OLD", volume.name, f"{client.name} runs release {client.release}"
+
+
+def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:
+    names = {bytes.fromhex(volume.id): volume.name for volume in seen.volumes}
+    own = {"collector", *(f"{node.name}/{METADATA}" for node in seen.map.nodes)}  # VERSION_MIXED
+    for daemon in seen.daemons():
+        for client, host, volumes in daemon.status.get("old_clients", ()):
+            if client not in own:
+                yield from (
+                    ("CLIENT_OLD", names[v], f"{client} at {host}") for v in volumes if v in names
+                )
 
 
 def _lost(seen: ClusterObservation) -> Iterator[Finding]:

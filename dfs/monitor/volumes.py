@@ -128,8 +128,8 @@ class VolumeTracker:
 
 def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:
     return [
-        ClientActivity(sid, name, mode, "0.2 or older" if old else "", silent, has_lease, commits)
-        for sid, name, mode, old, silent, has_lease, commits in sessions
+        ClientActivity(sid, name, mode, silent, has_lease, commits)
+        for sid, name, mode, silent, has_lease, commits in sessions
         if silent is not None and silent <= SESSION_TIMEOUT
     ]
 

@@ -22,6 +22,7 @@ from dfs.rpc.pool import LinkPool
 from dfs.rpc.server import RpcServer
 from dfs.rpc.timers import Timers
 from dfs.rpc.transport import listening
+from dfs.version import VERSION
 from dfs.wire.connection import Connection, ConnectionRole, encode_value
 from dfs.wire.frame import gather
 
@@ -113,7 +114,7 @@ class RpcEndpoint:
             self._closed = True  # also when the run was cancelled before it began
 
     def _connection(self, role: ConnectionRole) -> Connection:
-        return Connection(role, self.cluster_id, self.name, self._secret)
+        return Connection(role, self.cluster_id, self.name, self._secret, VERSION)
 
     def statistics(self) -> dict[str, Any]:
         """Counters and the state of every link, for status pages."""
@@ -268,6 +269,10 @@ class RpcEndpoint:
     def clients(self) -> tuple[tuple[Any, ...], ...]:
         """The traffic of each client, as `node.clients` returns it."""
         return tuple(row for server in self._servers for row in server.traffic.rows())
+
+    def older_clients(self) -> tuple[tuple[Any, ...], ...]:
+        """The connected peers of an older release; see `TrafficTable.older`."""
+        return tuple(row for server in self._servers for row in server.traffic.older())
 
     def plain(self) -> set[str]:
         """The remote peers that are connected without a credential."""

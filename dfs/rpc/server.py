@@ -220,6 +220,7 @@ class _ServerConnection:
                 peer = channel.connection.peer
                 name = peer.name if peer else "?"
                 self._traffic = stack.enter_context(server.traffic.connected(name, self._peer))
+                self._traffic.release = peer.release if peer else ""
                 self._peer = f"{name}@{self._peer}"
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(channel.send_loop)

@@ -22,6 +22,7 @@ class ClientTraffic:
     sent: int = 0
     volumes: dict[bytes, int] = field(default_factory=dict)  # volume ID -> requests
     connections: int = 0
+    release: str = ""  # empty up to release 0.2
 
     def note_volume(self, volume: Any) -> None:
         """Count a request whose first argument is `volume`."""
@@ -53,6 +54,14 @@ class TrafficTable:
             if len(self._departed) > MAX_DEPARTED:
                 oldest = next(iter(self._departed))
                 del self._departed[oldest], self._clients[oldest]
+
+    def older(self) -> list[tuple[str, str, tuple[bytes, ...]]]:
+        """Return (name, host, volumes) of the connected clients of release 0.2 or older."""
+        return [
+            (*key, tuple(traffic.volumes))
+            for key, traffic in self._clients.items()
+            if traffic.connections and not traffic.release
+        ]
 
     def rows(self) -> list[tuple[Any, ...]]:
         """The rows of `node.clients`."""

@@ -110,7 +110,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "...).\n"
             "Fields for health checks: time_ns, problems ((code, text), ...), exit_reason, unreachable ((number, role, "
             "gossip status, seconds), ...), and those of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, "
-            "reason) and checks_since ({code: Unix time}). Chunkservers add lost_ids, corrupt (replicas that await "
+            "reason), old_clients ((name, host, volumes), ...) and checks_since ({code: Unix time}). Chunkservers add lost_ids, corrupt (replicas that await "
             "repair) and unavailable (chunks, the unresponsive servers that may have them).\n"
             'Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level ("ok", "near", '
             '"backfill" or "full"; see `dfs.base.disk_limits`).\n'
@@ -613,8 +613,8 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (_VOLUMES,),
             "(((usage or None, (session, ...), error or None), ...),)",
             "Describes volumes from this node's replicas, without a session or an election, so the reply may be out of "
-            "date. `usage` is as of `vol.usage`. Only a leader lists sessions, each as (sid, name, mode, is of an older "
-            "release, seconds since its last request or None, holds a write lease, transactions).",
+            "date. `usage` is as of `vol.usage`. Only a leader lists sessions, each as (sid, name, mode, "
+            "seconds since its last request or None, holds a write lease, transactions).",
         ),
         "vol.peek": RpcMethod(
             OPERATOR,

@@ -5,8 +5,9 @@ cluster, version or secret. If the server's owner has set `refusal`, the GOODBYE
 error. The client then sends REQUEST and CAST frames. The server answers each request with REPLY or
 ERROR, in any order, under the request's stream number.
 
-The meta of HELLO is `(protocol version, cluster id, name, secret)`, and may be extended by
-appending. The secret is sent in plain text, so it does not protect against an eavesdropper.
+The meta of HELLO is `(protocol version, cluster id, name, secret, release)`, and may be extended by
+appending. Releases up to 0.2 omit the last field. The secret is sent in plain text, so it does not
+protect against an eavesdropper.
 
 A violation by the peer raises `RemoteProtocolError`, and one by this side `LocalProtocolError`.
 After either error, the owner closes the socket.
@@ -90,6 +91,7 @@ class Greeting(NamedTuple):
     cluster_id: bytes
     name: str
     secret: bytes = b""
+    release: str = ""  # such as "0.3.0"; only for monitoring
 
 
 class Connection:
@@ -109,7 +111,12 @@ class Connection:
     )
 
     def __init__(
-        self, role: ConnectionRole, cluster_id: bytes, name: str, secret: bytes = b""
+        self,
+        role: ConnectionRole,
+        cluster_id: bytes,
+        name: str,
+        secret: bytes = b"",
+        release: str = "",
     ) -> None:
         """Start greeting; a client's HELLO is queued at once."""
         self.role = role
@@ -117,7 +124,7 @@ class Connection:
         self.refusal: DfsError | None = None  # if set, the reply to the peer's HELLO
         self.queue = SendQueue()
         self._decoder = frame.FrameDecoder(max_meta=_GREETING_LIMIT, max_data=0, single=True)
-        self._me = Greeting(PROTOCOL, cluster_id, name, secret)
+        self._me = Greeting(PROTOCOL, cluster_id, name, secret, release)
         self._error: DfsError | None = None
         self._enter(ConnectionState.GREETING)
         if role is ConnectionRole.CLIENT:
@@ -129,7 +136,8 @@ class Connection:
         self._sendable = _SEND.get((self.role, state), frozenset())
 
     def _greet(self) -> None:
-        self.queue.put(0, frame.encode(HELLO, 0, pack(tuple(self._me))), (), 0)
+        fields = tuple(self._me) if self._me.release else self._me[:4]
+        self.queue.put(0, frame.encode(HELLO, 0, pack(fields)), (), 0)
 
     # ----------------------------------------------------------------------------------- sending
 
@@ -286,7 +294,8 @@ class Connection:
             raise RemoteProtocolError("HELLO does not say (protocol, cluster id, name, secret)")
         if self.refusal is not None:
             raise self.refusal
-        peer, me = Greeting(*value[:4]), self._me
+        known = 5 if len(value) > 4 and isinstance(value[4], str) else 4
+        peer, me = Greeting(*value[:known]), self._me
         if peer.protocol != PROTOCOL:
             raise WrongVersion(
                 f"{peer.name!r} speaks protocol {peer.protocol}, {me.name!r} speaks {PROTOCOL}; "

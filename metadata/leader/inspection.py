@@ -71,7 +71,6 @@ class VolumeInspector:
                 session.sid,
                 session.name,
                 session.mode,
-                not session.reports_orphans,
                 term.recall.timers.last_seen_ago(session.sid, now),
                 session.sid in core.leases.writers,
                 session.commits,

@@ -14,7 +14,6 @@ from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.report import (
     BackupSummary,
     CheckEvent,
-    ClientActivity,
     ClusterReport,
     DataMovement,
     PeerState,
@@ -104,7 +103,8 @@ CASES = [
     ("", {"volume": {"quota_bytes": 1000, "bytes": 0}}),
     ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
     ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
-    ("CLIENT_OLD v", {"volume": {"clients": [ClientActivity(1, "m", "rw", "0.2", 0, False, 0)]}}),
+    ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
+    ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("", peer(5)),
     ("REPLICATION_LAG v", peer(61)),
     ("REPLICATION_LAG v", peer(None)),
