@@ -13,7 +13,7 @@ import trio
 from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.job_pool import run_dedicated
 from dfs.daemon.metrics import MetricsPage
 from dfs.daemon.workers import PAUSED, Worker
 from dfs.env import Env, Handler, Reply, RequestContext
@@ -47,20 +47,15 @@ class GeoHost(Worker):
         """Run the process if this node is responsible, until that changes."""
         if not await self._is_responsible():
             return 0
-        began, failure = self._env.clock.monotonic(), None
-        # The pool is its own, because checkpoints need all slots of the shared one.
-        async with WorkerProcesses(1) as processes, trio.open_nursery() as nursery:
-            nursery.start_soon(self._cancel_when_relieved, nursery.cancel_scope)
-            try:
-                await processes.run(JOB, self._get_map().encode(), self._number)
-            except DfsError as e:
-                failure = e
-            nursery.cancel_scope.cancel()
-        self._reports = {}
-        if self._env.clock.monotonic() > began + REPORT_LIFETIME:
-            self.failures = 0
-        if failure is not None:
-            raise failure
+        began = self._env.clock.monotonic()
+        try:
+            await run_dedicated(
+                self._wait_until_relieved, JOB, self._get_map().encode(), self._number
+            )
+        finally:
+            self._reports = {}
+            if self._env.clock.monotonic() > began + REPORT_LIFETIME:
+                self.failures = 0
         return 0
 
     async def _is_responsible(self) -> bool:
@@ -83,12 +78,11 @@ class GeoHost(Worker):
         self.progress = f"replicating {count(len(self._reports), 'volume')}"
         return True
 
-    async def _cancel_when_relieved(self, scope: trio.CancelScope) -> None:
+    async def _wait_until_relieved(self) -> None:
         doubts = 0
         while doubts < DOUBTS and self.state != PAUSED:
             await trio.sleep(CHECK)
             doubts = 0 if await self._is_responsible() else doubts + 1
-        scope.cancel()
 
     def handlers(self) -> dict[str, Handler]:
         """`geo.report`, `geo.status` and `geo.wake`."""

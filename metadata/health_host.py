@@ -10,10 +10,9 @@ from typing import Any
 import trio
 
 from dfs.cluster.map import ClusterMap
-from dfs.daemon.job_pool import WorkerProcesses
+from dfs.daemon.job_pool import run_dedicated
 from dfs.daemon.workers import PAUSED, Worker
 from dfs.env import Env, Reply, RequestContext
-from dfs.errors import DfsError
 
 JOB = "dfs.metadata.health_job:watch"
 FIRST = 60.0  # seconds in which the other daemons of a starting cluster can come up
@@ -38,18 +37,12 @@ class HealthHost(Worker):
         """Run the process if this node is responsible, until that changes."""
         if not self._is_responsible():
             return 0
-        failure = None
-        # The pool is its own, because checkpoints need all slots of the shared one.
-        async with WorkerProcesses(1) as processes, trio.open_nursery() as nursery:
-            nursery.start_soon(self._cancel_when_relieved, nursery.cancel_scope)
-            try:
-                await processes.run(JOB, self._get_map().encode(), self._number)
-            except DfsError as e:
-                failure = e
-            nursery.cancel_scope.cancel()
-        self.since = {}
-        if failure is not None:
-            raise failure
+        try:
+            await run_dedicated(
+                self._wait_until_relieved, JOB, self._get_map().encode(), self._number
+            )
+        finally:
+            self.since = {}
         return 0
 
     def _is_responsible(self) -> bool:
@@ -59,11 +52,11 @@ class HealthHost(Worker):
         self.progress = f"health checks are logged by {current.name_of(first)}"
         return first == self._number
 
-    async def _cancel_when_relieved(self, scope: trio.CancelScope) -> None:
+    async def _wait_until_relieved(self) -> None:
         while True:
             await trio.sleep(CHECK)
             if self.state == PAUSED or not self._is_responsible():
-                scope.cancel()
+                return
 
     def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Serve `health.report`."""

@@ -67,6 +67,7 @@ _USER_STATUS_FIELDS = frozenset(
         "forks",
         "version",
         "commit",
+        "time_ns",
         "used",
         "reclaimable",
         "gives_back",

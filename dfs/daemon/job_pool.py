@@ -12,6 +12,7 @@ event loop. They use the parent's `sys.path`, whatever the working directory is.
 import os
 import subprocess
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,28 @@ class WorkerProcesses:
     def statistics(self) -> dict[str, int]:
         """Jobs run, children started, children that wait for work."""
         return {"jobs": self._jobs, "started": self._started, "idle": len(self._idle)}
+
+
+async def run_dedicated(until: Callable[[], Awaitable[None]], function: str, *args: Any) -> None:
+    """Run a long-lived job until it ends or `until` returns. Raises the job's `DfsError`.
+
+    The job gets a process of its own, because checkpoints need all slots of the shared pool.
+    """
+
+    async def stop_when_due() -> None:
+        await until()
+        nursery.cancel_scope.cancel()
+
+    failure = None
+    async with WorkerProcesses(1) as processes, trio.open_nursery() as nursery:
+        nursery.start_soon(stop_when_due)
+        try:
+            await processes.run(function, *args)
+        except DfsError as e:
+            failure = e
+        nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
 
 
 class _Child:
