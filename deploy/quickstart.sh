@@ -129,6 +129,7 @@ up() {
 The cluster is running, and the volume "$VOLUME" is mounted on $MNT. Try:
 
     export PATH=$VENV/bin:\$PATH DFS_CLUSTER=$DFS_CLUSTER
+    dfs dashboard &                          # prints a link to open in your browser
     dfs cluster status
     ls -l $MNT
     kill -9 \$(cat $DEMO/run/node2-*.pid)     # kill a node; the mount keeps working

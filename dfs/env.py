@@ -181,6 +181,7 @@ class RequestContext:
     deadline: float  # monotonic seconds
     priority: int
     grants: Grants | None = None  # set if the caller is a user with restricted access
+    identity: str = ""  # of the caller, if known: `str` of a `PeerIdentity`, or "uid N"
 
 
 Reply = tuple[Any, Buffers]  # (result, bulk data); `call` always hands the data back as one buffer

@@ -13,6 +13,7 @@ import trio
 
 from dfs.auth.authority import FILE, CertificateAuthority
 from dfs.auth.credentials import NODE, OPERATOR, USER, PeerIdentity
+from dfs.auth.tickets import LoginTickets
 from dfs.cluster.map import ClusterMap
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
@@ -31,6 +32,7 @@ class Admission:
         self._env = env
         self._get_map = get_map
         self._invited: dict[bytes, tuple[bytes, float]] = {}  # token -> node id, until when
+        self._tickets = LoginTickets(env.clock)
 
     def _read(self) -> bytes:
         """The file of the certificate authority, or b"" if the cluster has none."""
@@ -118,6 +120,12 @@ class Admission:
         async def join(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
             return await self.join(*args), b""
 
+        def ticket(ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+            return (self._tickets.issue(ctx.identity),), b""
+
+        def redeem(_ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+            return (self._tickets.redeem(*args),), b""
+
         return {
             "auth.authority": authority,
             "auth.invite": invite,
@@ -125,6 +133,8 @@ class Admission:
             "auth.certify": certify,
             "auth.operator": operator,
             "auth.volumes": volumes,
+            "auth.ticket": ticket,
+            "auth.redeem": redeem,
         }
 
 

@@ -24,6 +24,7 @@ esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
 tools=(git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
+tools+=(chromium) # for the tests of the dashboard
 # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
 [ ! -x /usr/sbin/policy-rc.d ] ||
     tools+=(dockerd:docker.io /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)

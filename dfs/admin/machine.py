@@ -72,7 +72,7 @@ async def prepare(*, renew: bool = False) -> None:
         UNITS / f"dfs-{unit}.service": template(f"dfs-{unit}.service")
         .replace(str(PROGRAMS), str(ours))
         .encode()
-        for unit in ("metadata@", "chunkserver@", "mount@", "mounts")
+        for unit in ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard")
     }
     stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
     if stale:

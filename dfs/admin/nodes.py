@@ -16,7 +16,7 @@ from dfs.auth.local_trust import LocalTrust
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import digest_parts
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.client.connect import Cluster, load_map
+from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.diagnosis import grouped, ping_all, reached, reason
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
@@ -33,7 +33,6 @@ from dfs.errors import (
     Unreachable,
     WrongCluster,
 )
-from dfs.rpc.blobs import BlobClient
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.latency import LONGEST, SLOW
 from dfs.volume.entries import GENESIS, encode
@@ -83,17 +82,13 @@ async def reach(file: Path) -> AsyncIterator[Cluster]:
         yield client
 
 
-@contextlib.asynccontextmanager
-async def _from_map(known: ClusterMap, directory: ClusterDir) -> AsyncIterator[Cluster]:
-    """Connect with a known map, or with a newer one if one of its members has it."""
-    async with endpoint(known, directory) as rpc:
-        newest = known
-        addresses = tuple(node.metadata_addr for node in known.nodes if node.metadata_addr)
-        with contextlib.suppress(Unreachable, WrongCluster):  # the caller reports the failures
-            newest = max(known, await load_map(rpc, addresses), key=lambda m: m.epoch)
-        clock = SystemClock()
-        blobs = BlobClient(rpc, lambda: newest, clock)
-        yield Cluster(rpc, lambda: newest, blobs, clock, SystemRandom())
+def _from_map(
+    known: ClusterMap, directory: ClusterDir
+) -> contextlib.AbstractAsyncContextManager[Cluster]:
+    """Connect with a known map, and adopt newer ones when its members answer."""
+    seeds = tuple(node.metadata_addr for node in known.nodes if node.metadata_addr)
+    owner, credential = directory.path.stat().st_uid, Credential.beside(directory.file)
+    return connect(ClusterRef(seeds, known.cluster_id, owner, credential), name="dfs", known=known)
 
 
 async def ping(rpc: Rpc, node: ClusterNode, role: str, *, timeout: float = PING_TIMEOUT) -> None:

@@ -28,6 +28,7 @@ _UNRESTRICTED = frozenset(
         "node.space",
         "gc.wanted",
         "auth.volumes",
+        "auth.ticket",
         "blob.get",
         "chunk.door",  # every reader asks; the reply to a user names no socket
         "chunk.get",

@@ -20,6 +20,7 @@ SECTIONS = {
         "node": ("node_cmd", "Set up a node on this machine, and inspect running nodes."),
         "user": ("user_cmd", "Manage users, their credentials and their access rights."),
         "config": ("config_cmd", "Check the configuration file dfs.toml, or print a template."),
+        "dashboard": ("dashboard_cmd", "Serve the web dashboard, or get a link to log in to it."),
     },
     "Monitoring commands": {
         "health": ("health_cmd", "Check the health of the cluster, or mute a check."),

@@ -199,6 +199,18 @@ async def load_map(
     return found[1]
 
 
+async def _first_map(
+    rpc: Rpc, seeds: tuple[str, ...], silence: UnresponsiveNodes, known: ClusterMap | None
+) -> ClusterMap:
+    try:
+        loaded = await load_map(rpc, seeds, silence)
+    except (Unreachable, WrongCluster):
+        if known is None:
+            raise
+        return known
+    return loaded if known is None or loaded.epoch >= known.epoch else known
+
+
 @contextlib.asynccontextmanager
 async def connect(
     ref: ClusterRef,
@@ -206,11 +218,13 @@ async def connect(
     name: str = "client",
     clock: Clock | None = None,
     random: Random | None = None,
+    known: ClusterMap | None = None,
 ) -> AsyncIterator[Cluster]:
     """Connect to a cluster for the length of the block.
 
     Raises `Unreachable` when all seeds are dead, `WrongCluster` when they belong to another
     cluster.  An error raised inside the block leaves it as it is, not wrapped in a group.
+    With a `known` map, the connection succeeds in both cases and starts with that map.
     """
     clock = clock or SystemClock()
     random = random or SystemRandom()
@@ -229,7 +243,7 @@ async def connect(
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
         try:
-            first = await load_map(rpc, ref.seeds, unresponsive_nodes_of(rpc, clock))
+            first = await _first_map(rpc, ref.seeds, unresponsive_nodes_of(rpc, clock), known)
             keeper = MapKeeper(first, rpc=rpc, clock=clock, random=random, seeds=ref.seeds)
             keepers.append(keeper)
             rpc.review()  # the seeds were reached before any revocation was known

@@ -413,7 +413,7 @@ class _ServerConnection:
                 served = methods[method] = [0, 0, 0.0]
             served[0] += 1
             deadline = now + milliseconds / 1000 if milliseconds else float("inf")
-            context = RequestContext(self._peer, epoch, deadline, priority, grants)
+            context = RequestContext(self._peer, epoch, deadline, priority, grants, self._identity)
             if senders is not CallerRole.ANYBODY and not SENDERS[method] & senders:
                 self._refuse(wants_reply, stream, priority, method, self._forbidden(method))
                 continue

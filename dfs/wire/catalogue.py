@@ -283,6 +283,19 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "(((name, volume, writes), ...) or None,)",
             "Returns the grants of the calling user. None means unrestricted access.",
         ),
+        "auth.ticket": RpcMethod(
+            ANYBODY,
+            (),
+            "(token,)",
+            "Returns a token that proves the caller's identity to a dashboard. It is valid once, at this metadata "
+            "node only, for ten minutes or until the daemon restarts.",
+        ),
+        "auth.redeem": RpcMethod(
+            OPERATOR,
+            (("token", BYTES),),
+            "(identity,)",
+            "Uses up a token of `auth.ticket` and returns its holder, such as `user NAME/ID`. Raises `NotFound`.",
+        ),
         "auth.join": RpcMethod(
             ANYBODY | STRANGER,
             (("token", BYTES), ("public_key", BYTES)),

@@ -92,6 +92,7 @@ VARIABLES = """
 | `DFS_FUSE_TRANSPORT` | `kernel` | The FUSE transport of a mount without a `transport` option. |
 | `NODE_NAME` | the host name | The name of this machine. Clients use it to find nearby replicas, and `dfs csi` reports it. |
 | `NO_COLOR` | not set | Disables colored output. |
+| `DFS_DASHBOARD_URL` | `http://127.0.0.1:8480` | The address of the dashboard, like `--url` of `dfs dashboard` and `dfs dashboard login`. |
 | `XDG_RUNTIME_DIR` | `~/.cache` | Its subdirectory `dfs` holds the PID files and logs of mounts if the cluster directory is not writable. |
 
 ### Variables of the systemd units
@@ -100,6 +101,7 @@ VARIABLES = """
 |---|---|---|
 | `DFS_DAEMON_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for both daemons. |
 | `DFS_METADATA_OPTIONS`, `DFS_CHUNKSERVER_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for one daemon. |
+| `DFS_DASHBOARD_OPTIONS` | `/etc/dfs/dfs.env` | Additional flags for `dfs dashboard`. |
 | `DFS_MOUNT_OPTIONS` | `/etc/dfs/mount-VOLUME.env` | Additional flags for `dfs mount`. |
 | `DFS_MOUNT_FOLDER` | `/etc/dfs/mount-VOLUME.env` | The directory of the volume to mount, instead of its root. |
 

@@ -66,7 +66,7 @@ def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():
         if may(Grants(b"k1"), name, *([b"?"] * len(method.takes)))
     }
     assert free == {
-        "ping", "map.get", "node.status", "node.space", "gc.wanted", "auth.volumes",
+        "ping", "map.get", "node.status", "node.space", "gc.wanted", "auth.volumes", "auth.ticket",
         "blob.get", "chunk.door", "chunk.get", "chunk.report",
     }  # fmt: skip
     status = {"disk_room": 1, "volumes": ((READ, 1, 1),), "errors": (("table of volume x", 1),)}

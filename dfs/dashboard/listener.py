@@ -1,0 +1,61 @@
+"""Accepts HTTP connections and passes each to Hypercorn.
+
+Hypercorn's own `serve` ends when one connection raises an exception, which a malformed request can
+cause. It also cannot be cancelled while a client does not read its response.
+"""
+
+import logging
+import socket
+import ssl
+from typing import Any
+
+import trio
+from hypercorn.app_wrappers import ASGIWrapper
+from hypercorn.config import Config
+from hypercorn.trio.tcp_server import TCPServer
+from hypercorn.trio.worker_context import WorkerContext
+from hypercorn.typing import ConnectionState
+
+from dfs.errors import ConfigError, leaves
+
+log = logging.getLogger(__name__)
+
+STALL_TIMEOUT = 300  # seconds for which a client may leave a response unread
+
+
+async def listen(host: str, port: int) -> list[trio.SocketListener]:
+    """Open the listening sockets. Raises `ConfigError`."""
+    try:
+        return await trio.open_tcp_listeners(port, host=host.strip("[]"))
+    except OSError as e:
+        raise ConfigError(
+            f"the dashboard cannot listen on {host}:{port} ({e.strerror}): choose another"
+            " address with --listen, or run `dfs dashboard login` if a dashboard is running there"
+        ) from e
+
+
+async def serve(app: Any, listeners: list[trio.SocketListener], tls: ssl.SSLContext | None) -> None:
+    """Serve an ASGI application until cancelled."""
+    config, context = Config(), WorkerContext(None)
+    config.errorlog = log
+    config.include_server_header = False
+
+    async def connection(plain: trio.SocketStream) -> None:
+        stream: Any = plain
+        if tls is not None:
+            stream = trio.SSLStream(plain, tls, server_side=True, https_compatible=True)
+        try:
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALL_TIMEOUT * 1000)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_close_when_cancelled, plain)
+                await TCPServer(ASGIWrapper(app), config, context, ConnectionState({}), stream)
+                nursery.cancel_scope.cancel()
+        except* Exception as group:
+            log.warning("closed an HTTP connection after an error: %r", next(leaves(group)))
+
+    await trio.serve_listeners(connection, listeners)
+
+
+async def _close_when_cancelled(stream: trio.SocketStream) -> None:
+    async with stream:
+        await trio.sleep_forever()

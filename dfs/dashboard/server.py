@@ -1,0 +1,42 @@
+"""The dashboard process: connects to the cluster, then runs the poller and the web server."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+
+from dfs.admin.nodes import reach
+from dfs.client.opening import granted_volumes
+from dfs.dashboard.app import DashboardApp
+from dfs.dashboard.feed import ReportFeed
+from dfs.dashboard.listener import listen, serve
+from dfs.dashboard.logins import DashboardLogins
+from dfs.dashboard.settings import DashboardSettings
+from dfs.errors import Forbidden
+from dfs.monitor.load import LoadMeter
+from dfs.monitor.poller import ClusterMonitor
+from dfs.system import systemd
+
+
+async def run(
+    file: Path, settings: DashboardSettings, announce: Callable[[str, bytes], None]
+) -> None:
+    """Serve until cancelled. `announce` gets the URL and an operator's ticket once that works."""
+    async with reach(file) as cluster, trio.open_nursery() as nursery:
+        if await granted_volumes(cluster) is not None:
+            raise Forbidden(
+                "running a dashboard requires operator access: to use one that is running, get a"
+                " link with `dfs dashboard login`"
+            )
+        listeners = await listen(settings.host, settings.port)
+        settings = replace(settings, port=listeners[0].socket.getsockname()[1])
+        monitor = ClusterMonitor(cluster)
+        feed = ReportFeed(monitor, LoadMeter(cluster), cluster.clock, await monitor.poll())
+        logins = DashboardLogins(cluster)
+        app = DashboardApp(cluster, settings, feed, logins)
+        nursery.start_soon(feed.run)
+        nursery.start_soon(logins.run)
+        nursery.start_soon(serve, app, listeners, settings.tls)
+        announce(settings.url, logins.tickets.issue(""))
+        systemd.notify(systemd.READY)

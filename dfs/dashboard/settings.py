@@ -1,0 +1,119 @@
+"""The validated options of a dashboard, and the addresses under which it answers."""
+
+import re
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dfs.cluster.address import is_local
+from dfs.errors import ConfigError
+from dfs.system.usertext import read_text, trim
+
+MIN_TOKEN = 16  # characters of the bearer token
+_AUTHORITY = re.compile(r"(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
+_DEFAULT_PORTS = {"http": "80", "https": "443"}
+_WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 - recognized, not chosen
+
+
+def _is_loopback(host: str) -> bool:
+    return is_local(f"tcp://{host}:0")
+
+
+def parse_origin(url: str) -> str:
+    """A dashboard's URL as browsers send it in `Origin`. Raises `ConfigError`."""
+    scheme, _, authority = url.lower().removesuffix("/").partition("://")
+    found = _AUTHORITY.fullmatch(authority)
+    if scheme not in _DEFAULT_PORTS or not found:
+        raise ConfigError(f"--url {url!r} is not usable: write https://HOST[:PORT], without a path")
+    if scheme == "http" and not _is_loopback(found["host"]):
+        raise ConfigError(f"--url {url} would send logins and files unencrypted: use https")
+    return f"{scheme}://{found['host'] if found['port'] == _DEFAULT_PORTS[scheme] else authority}"
+
+
+def login_link(url: str, token: bytes) -> str:
+    """The link for a ticket. The token is in the fragment, which no proxy or link preview sees."""
+    return f"{url}/login#{token.hex()}"
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardSettings:
+    """Where and how a dashboard listens."""
+
+    host: str  # an IPv6 address is in brackets
+    port: int
+    public_url: str = ""  # "" if browsers connect to `host` and `port`
+    tls: ssl.SSLContext | None = None
+    metrics_token: str = field(default="", repr=False)  # "" switches /metrics and /sd off
+
+    @classmethod
+    def from_options(
+        cls,
+        listen: str,
+        url: str = "",
+        certificate: Path | None = None,
+        key: Path | None = None,
+        token_file: Path | None = None,
+        *,
+        behind_proxy: bool = False,
+    ) -> "DashboardSettings":
+        """Validate the options and read their files. Raises `ConfigError` or `OSError`."""
+        found = _AUTHORITY.fullmatch(listen.lower() if ":" in listen else f"127.0.0.1:{listen}")
+        if not found or not found["port"] or int(found["port"]) > 65535:
+            raise ConfigError(f"--listen {listen!r} is not an address: write PORT or HOST:PORT")
+        host, url = found["host"], url and parse_origin(url)
+        if key and not certificate:
+            raise ConfigError("--tls-key needs its certificate: add --tls-cert")
+        if not (_is_loopback(host) or certificate or behind_proxy):
+            raise ConfigError(
+                f"--listen {listen} would send logins and files over the network unencrypted: add"
+                " --tls-cert, or --behind-proxy if a reverse proxy terminates TLS"
+            )
+        if not url and (behind_proxy or host in _WILDCARDS):
+            raise ConfigError("the address that browsers use is unknown: add --url https://HOST")
+        if url and not behind_proxy and url.startswith("https:") != bool(certificate):
+            raise ConfigError(
+                f"the dashboard would not answer at {url}: use https with --tls-cert or"
+                " --behind-proxy, and http without them"
+            )
+        tls = _load_tls(certificate, key) if certificate else None
+        token = _read_token(token_file) if token_file else ""
+        return cls(host, int(found["port"]), url, tls, token)
+
+    @property
+    def url(self) -> str:
+        """The origin that browsers use."""
+        scheme = "https" if self.tls else "http"
+        return self.public_url or parse_origin(f"{scheme}://{self.host}:{self.port}")
+
+    @property
+    def secure(self) -> bool:
+        """Whether browsers use HTTPS."""
+        return self.url.startswith("https:")
+
+    def accepts_host(self, header: str) -> bool:
+        """Whether a `Host` header names this dashboard. Any port does, for SSH tunnels."""
+        found = _AUTHORITY.fullmatch(header.lower())
+        own = re.sub("^https?://|:[0-9]+$", "", self.url)
+        return found is not None and (found["host"] == own or _is_loopback(found["host"]))
+
+
+def _load_tls(certificate: Path, key: Path | None) -> ssl.SSLContext:
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(certificate, key, password="")  # never prompt
+    except OSError as e:
+        raise ConfigError(
+            f"the certificate {certificate} cannot be used with the key in {key or certificate}"
+            f" ({e}): give a PEM certificate and its unencrypted private key"
+        ) from e
+    return context
+
+
+def _read_token(file: Path) -> str:
+    token = trim(read_text(file))
+    if len(token) < MIN_TOKEN or not re.fullmatch("[!-~]+", token):
+        raise ConfigError(
+            f"{file} must contain one token of at least {MIN_TOKEN} ASCII characters without"
+            " spaces: create one with `head -c 24 /dev/urandom | base64`"
+        )
+    return token
