@@ -33,7 +33,7 @@ CHECK = Check("DATA_LOST", Severity.ERROR, MARKUP, {MARKUP: MARKUP}, MARKUP)
 VOLUME = VolumeSummary(
     "photos",
     "01",
-    clients=[ClientActivity(1, f"laptop {MARKUP}", "rw", "0.1", 1, True, 2)],
+    clients=[ClientActivity(1, f"laptop {MARKUP}", "rw", 1, True, 2)],
     peers=[PeerState("seoul", "site", None, MARKUP)],
     backups=[BackupSummary("daily", "photos", "s3://bucket", None, 0, MARKUP)],
 )
