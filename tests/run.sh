@@ -23,7 +23,7 @@ case "$*" in
 esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
-tools=(git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
+tools=(age git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
 tools+=(chromium) # for the tests of the dashboard
 # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
 [ ! -x /usr/sbin/policy-rc.d ] ||
@@ -32,6 +32,12 @@ tools+=(chromium) # for the tests of the dashboard
 [[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
 (setup test "${tools[@]}") || exit 1
 require_fuse
+# The S3 tests need MinIO, which Debian lacks.  Without it they are skipped, except in CI.
+if [ ! -x "$VENV/minio/bin/minio" ] && command -v micromamba >/dev/null; then
+    say "installing MinIO into $VENV/minio"
+    micromamba create -q -y -p "$VENV/minio" -c conda-forge "minio-server>=2025" </dev/null ||
+        say "MinIO could not be installed"
+fi
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 
 linters() {

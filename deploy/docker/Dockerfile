@@ -7,7 +7,7 @@ ARG BASE=debian:bookworm-slim@sha256:734a72b3d6142a71993b4bc580ca01d8ca687f77a2c
 FROM $BASE AS system
 RUN apt-get update \
  && apt-get upgrade -y \
- && apt-get install -y --no-install-recommends fuse3 libfuse3-3 python3 tini \
+ && apt-get install -y --no-install-recommends ca-certificates fuse3 libfuse3-3 python3 tini \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 
 FROM system AS build
@@ -25,7 +25,7 @@ COPY deploy/build_hook.py deploy/
 COPY LICENSE .gi[t] .git/
 ARG DFS_COMMIT
 RUN python3 -m venv --without-pip /opt/dfs \
- && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,csi,dashboard]"
+ && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,s3,csi,dashboard]"
 RUN find /opt/dfs -name "*.so" -exec strip --strip-unneeded {} +
 
 FROM system

@@ -68,11 +68,10 @@ async def prepare(*, renew: bool = False) -> None:
     ours = Path(sys.executable).parent
     _make_places()
     _link_helpers(ours, renew=renew)
+    services = ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard", "backup")
     units = {
-        UNITS / f"dfs-{unit}.service": template(f"dfs-{unit}.service")
-        .replace(str(PROGRAMS), str(ours))
-        .encode()
-        for unit in ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard")
+        UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()
+        for name in (*(f"dfs-{service}.service" for service in services), "dfs-backup.timer")
     }
     stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
     if stale:

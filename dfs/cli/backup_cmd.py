@@ -3,7 +3,6 @@
 import os
 import sys
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -16,13 +15,9 @@ from dfs.cli.suggestions import files
 from dfs.cli.units import limit_of_bytes
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from dfs.client.backup.format import StreamHead
     from dfs.client.backup.receiving import ReceiveResult
     from dfs.client.backup.sending import SendResult
-    from dfs.client.chunks.client import ChunkClient
-    from dfs.client.connect import Cluster
 
 
 def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) -> str | None:
@@ -67,11 +62,11 @@ def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) 
 @click.option(
     "-o",
     "--output",
-    metavar="FILE|DIR",
+    metavar="FILE|DIR|URL",
     default="-",
     shell_complete=files,
-    help="Write the stream to a file, or to a directory as numbered parts. An interrupted "
-    "send to a directory resumes when you repeat it. [default: standard output]",
+    help="Write the stream to a file, or as numbered parts to a directory or s3://BUCKET/PREFIX. "
+    "An interrupted send of parts resumes when you repeat it. [default: standard output]",
 )
 @click.option(
     "--part-size",
@@ -79,7 +74,8 @@ def _not_empty(_ctx: click.Context, _option: click.Parameter, text: str | None) 
     default="256MiB",
     show_default=True,
     metavar="SIZE",
-    help="Size of each part when the output is a directory.",
+    help="Size of each part when the output is a directory. For S3, values above 16MiB count "
+    "as 16MiB.",
 )
 @click.argument("volume", shell_complete=volume_names)
 def send(
@@ -111,6 +107,7 @@ def send(
     from dfs.cli.streams import destination
     from dfs.client.backup.sending import StreamSender
     from dfs.client.backup.source import source
+    from dfs.client.backup.target import chunk_client
     from dfs.client.diagnosis import reached
 
     if snapshot and at:
@@ -143,13 +140,14 @@ def send(
             head = where.continued(found.head)
             for name in found.silent:
                 warn(f"a mount did not sync in time, so its last writes may be missing: {name}")
-            chunks = _chunks(cluster, found.there.params)
-            with ProgressMeter("send") as meter, where.opened() as sink:
+            chunks = chunk_client(cluster, found.there.params)
+            with ProgressMeter("send") as meter:
                 meter.expect(head.size)
-                sender = StreamSender(
-                    found.there, chunks, sink, alive=found.renew, progress=meter.done
-                )
-                return head, await sender.run(head)
+                async with where.writing() as sink:
+                    sender = StreamSender(
+                        found.there, chunks, sink, alive=found.renew, progress=meter.done
+                    )
+                    return head, await sender.run(head)
 
     head, sent = run_async(work)
     if as_json:
@@ -166,10 +164,11 @@ def send(
     "-i",
     "--input",
     "source",
-    metavar="FILE|DIR",
+    metavar="FILE|DIR|URL",
     default="-",
     shell_complete=files,
-    help="Read the stream from a file, or from a directory of parts. [default: standard input]",
+    help="Read the stream from a file, or from the parts in a directory or s3://BUCKET/PREFIX. "
+    "[default: standard input]",
 )
 @click.option(
     "--check",
@@ -214,12 +213,12 @@ def receive(
     """
     from dfs.cli.client import connect_registry, session_name
     from dfs.cli.progress import ProgressMeter
-    from dfs.cli.streams import BackupInput
+    from dfs.cli.streams import open_input
     from dfs.client.backup import target
     from dfs.client.registry import check_name
 
     if check:
-        _check(None if source == "-" else Path(source), as_json)
+        _check(source, as_json)
         return
     if not volume:
         raise click.UsageError("Missing argument 'VOLUME'.")
@@ -230,14 +229,14 @@ def receive(
             return await target.token(volumes, volume)
 
     async def work() -> "tuple[ReceiveResult, bool]":
-        with BackupInput(None if source == "-" else Path(source)) as stream:
+        with open_input(source) as stream:
             async with connect_registry(cluster_file(cluster_path)) as volumes:
                 with ProgressMeter("receive") as meter:
                     received = await target.receive(
                         volumes,
                         volume,
                         stream.reader(),
-                        partial(_chunks, volumes.cluster),
+                        partial(target.chunk_client, volumes.cluster),
                         by=session_name(volumes.cluster),
                         force=force,
                         expect=meter.expect,
@@ -246,7 +245,11 @@ def receive(
                 return received, stream.more()
 
     if token:
-        click.echo(run_async(where))
+        found = run_async(where)
+        if as_json:
+            echo_json({"volume": volume, "token": found})
+        else:
+            click.echo(found)
         return
     received, more = run_async(work)
     if as_json:
@@ -287,13 +290,13 @@ def receive(
         click.get_current_context().exit(1)
 
 
-def _check(path: Path | None, as_json: bool) -> None:
+def _check(source: str, as_json: bool) -> None:
     from dfs.cli.progress import ProgressMeter
-    from dfs.cli.streams import BackupInput
+    from dfs.cli.streams import open_input
     from dfs.client.backup.checking import check
 
     async def work() -> "tuple[StreamHead, SendResult]":
-        with BackupInput(path) as stream, ProgressMeter("check") as meter:
+        with open_input(source) as stream, ProgressMeter("check") as meter:
             return await check(stream.reader(), expect=meter.expect, progress=meter.done)
 
     head, found = run_async(work)
@@ -317,11 +320,3 @@ def _as_dict(head: "StreamHead", found: "SendResult") -> dict[str, Any]:
         "chunks": found.chunks,
         "bytes": found.size,
     }
-
-
-def _chunks(cluster: "Cluster", params: "Mapping[str, Any]") -> "ChunkClient":
-    from dfs.client.chunks.client import ChunkClient
-
-    return ChunkClient(
-        cluster.rpc, cluster.get_map, cluster.clock, salt=params["salt"], random=cluster.random
-    )

@@ -51,6 +51,7 @@ SECTIONS = {
             "restore_cmd",
             "Restore a file or directory from a snapshot or a point in time.",
         ),
+        "backup": ("backup_policy_cmd", "Schedule snapshots and backups, and restore backups."),
         "send": ("backup_cmd", "Write a volume as a backup stream."),
         "receive": ("backup_cmd", "Create or update a volume from a backup stream."),
     },

@@ -71,6 +71,19 @@ def user_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Item
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 
 
+def policy_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
+    """Complete the name of a backup policy."""
+
+    async def ask(file: Path) -> list[str]:
+        from dfs.admin.backups.policies import read_policies
+        from dfs.client.diagnosis import reached
+
+        async with reached(file) as cluster:
+            return [p.name for p in await read_policies(cluster, timeout=COMPLETION_TIMEOUT)]
+
+    return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
+
+
 def volume_grants(ctx: click.Context, _: click.Parameter, incomplete: str) -> "Items":
     """Complete `VOLUME:rw` or `VOLUME:ro`."""
     volume, colon, mode = incomplete.partition(":")

@@ -1,4 +1,4 @@
-"""Reads and writes backup streams on standard input and output, in files, and in directories.
+"""Reads and writes backup streams on standard input and output, and in files, directories or S3.
 
 A directory holds the parts of one stream as `000001.dfs`, `000002.dfs` and so on.  Each part is
 written sequentially under its final name and never modified, which suits object stores.  An
@@ -14,7 +14,7 @@ from fcntl import F_SETPIPE_SZ, LOCK_EX, LOCK_NB, fcntl, flock
 from io import FileIO
 from pathlib import Path
 from select import select
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO
 
 import trio
 from click import UsageError
@@ -22,7 +22,10 @@ from click import UsageError
 from dfs.base.codec import Buffer
 from dfs.cli.context import standard_stream
 from dfs.cli.output import OutputStream, write_all
+from dfs.client.backup.bucket_streams import BucketStream
 from dfs.client.backup.format import TAIL, Cut, PartEnd, StreamHead, StreamReader
+from dfs.client.backup.parts import StoredParts, part_name
+from dfs.client.backup.s3 import SCHEME
 from dfs.client.backup.sending import StreamSink
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import InvalidArgument
@@ -129,7 +132,7 @@ class DirectorySink:
 
 def part_path(directory: Path, number: int) -> Path:
     """The file of a part."""
-    return directory / f"{number:06}.dfs"
+    return directory / part_name(number)
 
 
 @contextmanager
@@ -148,8 +151,9 @@ class BackupDestination:
     path: Path
     outlet: OutputStream | None
     part_size: int
-    there: "StoredParts"
+    there: StoredParts
     lasting: bool = False  # whether a later attempt may resume from data written so far
+    bucket: BucketStream | None = None  # replaces `path`
 
     @property
     def token(self) -> str:
@@ -163,12 +167,26 @@ class BackupDestination:
         if before is None:
             return head
         if (before.salt, before.root, before.base) != (head.salt, head.root, head.base):
-            raise InvalidArgument(f"{self.path} holds parts of another stream: choose another one")
+            where = self.bucket.location if self.bucket else self.path
+            raise InvalidArgument(f"{where} holds parts of another stream: choose another one")
         return replace(head, part=before.part + 1)
+
+    @asynccontextmanager
+    async def writing(self) -> AsyncIterator[StreamSink]:
+        """Open the sink for the block, whether it is local or in a bucket."""
+        if self.bucket is None:
+            with self.opened() as sink:
+                yield sink
+            return
+        try:
+            async with self.bucket.appending(self.part_size) as sink:
+                yield sink
+        finally:
+            self.lasting = self.bucket.parts > 0
 
     @contextmanager
     def opened(self) -> Iterator[StreamSink]:
-        """Open the sink for the block.  After an error, it is closed as incomplete."""
+        """Open the local sink for the block.  After an error, it is closed as incomplete."""
         sink: PipeSink | FileSink | DirectorySink
         if self.outlet is not None:
             sink = PipeSink(self.outlet)
@@ -196,6 +214,11 @@ async def destination(
     if another command is writing one.
     """
     path, nothing, there = Path(name), StoredParts(0, None, None), trio.Path(name)
+    if name.startswith(SCHEME):
+        bucket = BucketStream(name)
+        parts = _incomplete(await bucket.stored(), bucket.location)
+        yield BackupDestination(path, None, part_size, parts, parts.parts > 0, bucket)
+        return
     if into is None and not await there.parent.is_dir():
         raise InvalidArgument(f"{path.parent} is not a directory: create it first")
     if into is None and name.endswith("/"):
@@ -204,12 +227,16 @@ async def destination(
         yield BackupDestination(path, into, part_size, nothing)
         return
     with _locked(path):
-        parts = await stored(path)
-        if parts.end is not None and parts.end.last:
-            raise InvalidArgument(
-                f"{path} holds a complete stream already: name a new directory for another one"
-            )
+        parts = _incomplete(await stored(path), str(path))
         yield BackupDestination(path, None, part_size, parts, lasting=parts.parts > 0)
+
+
+def _incomplete(parts: StoredParts, where: str) -> StoredParts:
+    if parts.end is not None and parts.end.last:
+        raise InvalidArgument(
+            f"{where} holds a complete stream already: name a new directory for another one"
+        )
+    return parts
 
 
 @contextmanager
@@ -234,14 +261,6 @@ def _locked(directory: Path) -> Iterator[None]:
 # ---------------------------------------------------------------------------------------- reading
 
 
-class StoredParts(NamedTuple):
-    """The complete parts in a directory."""
-
-    parts: int  # that are complete
-    head: StreamHead | None  # of the last of them
-    end: PartEnd | None
-
-
 async def stored(directory: Path) -> StoredParts:
     """Count the complete parts in a directory and read the last one's head; raises `Corrupt`."""
     found = StoredParts(0, None, None)
@@ -257,6 +276,16 @@ async def stored(directory: Path) -> StoredParts:
         return found
     with BackupInput(part_path(directory, found.parts)) as last:
         return found._replace(head=await last.reader().head())
+
+
+@contextmanager
+def open_input(name: str) -> "Iterator[BackupInput | BucketStream]":
+    """Open the input that `-i` names."""
+    if name.startswith(SCHEME):
+        yield BucketStream(name)
+    else:
+        with BackupInput(None if name == "-" else Path(name)) as stream:
+            yield stream
 
 
 class BackupInput:

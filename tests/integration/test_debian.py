@@ -65,6 +65,11 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
         one.sh("seq 99999 > /mnt/dfs/photos/a && sync /mnt/dfs/photos/a")
         assert three.sh("cat /mnt/dfs/photos/a").endswith("\n99999\n")
 
+        # the command of the backup timer, with the credential of a node that has joined
+        three.sh("mkdir /mnt/backup && dfs backup add photos --to /mnt/backup")
+        run = three.sh("sed -n s/^ExecStart=//p /etc/systemd/system/dfs-backup.service")
+        assert "verified full backup" in three.sh(run)
+
         # options of the file, which daemons and mounts read when they start
         one.sh("sed -i 's/^#metrics = 9101/metrics = 9101/' /etc/dfs/dfs.toml; dfs config check")
         one.sh("systemctl restart dfs-metadata@node1")

@@ -48,12 +48,12 @@ _NO_FILES = KINDS | {items.ORPHAN, items.USAGE}  # item types that change withou
 Fill = Callable[[VolumeInfo], Awaitable[ReceiveResult]]  # receives the stream into a volume
 
 
-def staging_name(name: str) -> str:
+def staging_name(name: str, suffix: str = SUFFIX) -> str:
     """Return the name of the staging volume that receives the increments of `name`."""
-    if len(name) + len(SUFFIX) > LONGEST:
+    if len(name) + len(suffix) > LONGEST:
         mark = f"-{digest(name.encode()).hex()[:8]}"
-        name = name[: LONGEST - len(SUFFIX) - len(mark)] + mark
-    return name + SUFFIX
+        name = name[: LONGEST - len(suffix) - len(mark)] + mark
+    return name + suffix
 
 
 async def apply_increment(
@@ -208,6 +208,12 @@ async def _staging(volumes: Registry, name: str) -> VolumeInfo | None:
         ),
         None,
     )
+
+
+async def discard_staging(volumes: Registry, name: str) -> None:
+    """Delete the partly received increment of the volume `name`, if there is one."""
+    if staging := await _staging(volumes, name):
+        await volumes.delete(staging.name, force=True)
 
 
 async def _stage(

@@ -13,6 +13,7 @@ from dfs.client.backup.increment import apply_increment, staging_name
 from dfs.client.backup.receiving import ReceiveResult, StreamReceiver, read_cursor
 from dfs.client.backup.source import ResumeToken
 from dfs.client.chunks.client import ChunkClient
+from dfs.client.connect import Cluster
 from dfs.client.registry import (
     CREATED,
     RECEIVING,
@@ -43,6 +44,13 @@ _CHOSEN = {
 _NUMBERS = ("chunk_size", "quota_bytes", "quota_inodes")
 
 
+def chunk_client(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
+    """Return a client for the stored chunks of the volume with these parameters."""
+    return ChunkClient(
+        cluster.rpc, cluster.get_map, cluster.clock, salt=params["salt"], random=cluster.random
+    )
+
+
 async def receive(
     volumes: Registry,
     name: str,
@@ -51,6 +59,7 @@ async def receive(
     *,
     by: str = "",
     force: bool = False,
+    final_name: str = "",
     expect: Callable[[int], None] = lambda _: None,
     progress: Callable[[int], None] = lambda _: None,
 ) -> ReceiveResult:
@@ -58,7 +67,8 @@ async def receive(
 
     An incremental stream updates an existing volume (`increment.py`), and `force` then ends other
     sessions on it. `expect` receives the total bytes, if known, and `progress` each amount that
-    arrives. Raises `AlreadyExists`, `InUse` if another receiver is running, and the errors of
+    arrives. `final_name` is the name in the journal of a new volume that the caller will rename.
+    Raises `AlreadyExists`, `InUse` if another receiver is running, and the errors of
     `StreamReceiver.run`.
     """
     check_name(name)
@@ -68,7 +78,7 @@ async def receive(
     fill = partial(_fill, volumes, head, reader, make_chunks, by, progress, name)
     if head.base is None:
         await _check_new(volumes, name, head)
-        new = volumes.new(name, {**params, RECEIVING: head.root})
+        new = volumes.new(name, {**params, "name": final_name or name, RECEIVING: head.root})
         info = await volumes.session.transact(partial(begin_receiving, new=new))
         await volumes.genesis(info)
         received = await fill(info)

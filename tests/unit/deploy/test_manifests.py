@@ -90,6 +90,8 @@ def pod_specs():
     for d in everything():
         if d["kind"] == "Pod":
             yield d["metadata"]["name"], d["spec"]
+        elif d["kind"] == "CronJob":
+            yield d["metadata"]["name"], d["spec"]["jobTemplate"]["spec"]["template"]["spec"]
         elif "template" in d.get("spec", {}):
             yield d["metadata"]["name"], d["spec"]["template"]["spec"]
 

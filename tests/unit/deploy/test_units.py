@@ -27,8 +27,12 @@ def test_units_start_our_programs(path):
     unit = read(path)
     start = unit["Service"]["ExecStart"].split()
     assert start[0].startswith("/opt/dfs/.venv/bin/")
-    assert unit["Service"]["Restart"] == "on-failure"
-    assert unit["Install"]["WantedBy"] == "multi-user.target"
+    if (timer := path.with_suffix(".timer")).exists():
+        assert unit["Service"]["Type"] == "oneshot"
+        assert read(timer)["Install"]["WantedBy"] == "timers.target"
+    else:
+        assert unit["Service"]["Restart"] == "on-failure"
+        assert unit["Install"]["WantedBy"] == "multi-user.target"
 
 
 @pytest.mark.parametrize("role", PROGRAMS)
@@ -45,7 +49,7 @@ def test_daemons_find_the_directories_that_format_makes(role):
 
 def verify(directory, edit=lambda text: text):
     """`systemd-analyze verify` of instances of all units, with programs that exist."""
-    paths = []
+    paths = [shutil.copy(timer, directory) for timer in DEPLOY.glob("systemd/*.timer")]
     for path in UNITS:
         text = path.read_text().replace("/opt/dfs/.venv/bin/python", "/usr/bin/env")
         text = text.replace("/opt/dfs/.venv/bin/dfs", "/usr/bin/env")

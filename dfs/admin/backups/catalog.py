@@ -1,0 +1,196 @@
+"""The catalog, which lists the backups of one policy, and the protocol that updates it.
+
+A writer's *generation* is a number that exceeds all earlier ones, with a random suffix. The name of
+every object contains the generation that wrote it, so no object is ever overwritten:
+
+    catalog/GENERATION.claim               empty; fences all lower generations
+    catalog/GENERATION.STEP.{a,b}.json     two copies of a `BackupCatalog`; the highest name counts
+    data/ID/NUMBER.GENERATION.dfs[.age]    a part of a `dfs send` stream
+
+The ID of a backup is the generation that began it. README.md explains why the protocol is safe.
+"""
+
+import re
+from dataclasses import dataclass
+from random import Random
+
+from dfs.admin.backups import documents
+from dfs.client.backup.stores import ObjectStore
+from dfs.client.snapshots import check_snapshot_name
+from dfs.errors import Corrupt, DfsError, InUse, InvalidArgument, NotFound, StoreFailed
+
+CATALOG, DATA = "catalog", "data"
+GENERATION = re.compile(r"\d{10}-[0-9a-f]{8}")
+MAX_PARTS = 10**7
+_COPY = re.compile(rf"({GENERATION.pattern}\.\d{{8}})\.[ab]\.json")
+
+
+class RunnerSuperseded(InUse):
+    """Another runner has claimed the catalog, so this one must stop."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartRun:
+    """Consecutive parts that one generation wrote."""
+
+    generation: str
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class StoredBackup:
+    """A backup, or the beginning of one."""
+
+    id: str
+    name: str  # of the snapshot that it contains
+    time: int  # ns, of the snapshot
+    root: str  # hex, of the snapshot's tree
+    base: str = ""  # the ID of the backup that it continues; "" for a full backup
+    recipients: tuple[str, ...] = ()  # the age public keys for which the parts are encrypted
+    parts: tuple[PartRun, ...] = ()
+    items: int = 0  # of the tree, in these parts
+    size: int = 0  # stored bytes
+    checksum: str = ""  # BLAKE3 of the hex checksum of the earlier parts, and then the last part
+
+    def __post_init__(self) -> None:
+        check_snapshot_name(self.name)
+        if not (
+            all(map(GENERATION.fullmatch, (self.id, *(run.generation for run in self.parts))))
+            and all(run.count > 0 for run in self.parts)
+            and self.part_count <= MAX_PARTS
+        ):
+            raise InvalidArgument(f"backup {self.name} has an invalid list of parts")
+
+    @property
+    def folder(self) -> str:
+        """The folder of the parts."""
+        return f"{DATA}/{self.id}"
+
+    @property
+    def part_count(self) -> int:
+        """The number of parts."""
+        return sum(run.count for run in self.parts)
+
+    def part_name(self, number: int, generation: str) -> str:
+        """Return the name of a part within the folder."""
+        return f"{number:08}.{generation}.dfs{'.age' if self.recipients else ''}"
+
+    def part_names(self) -> list[str]:
+        """Return the names of all parts, in order."""
+        writers = (run.generation for run in self.parts for _ in range(run.count))
+        return [self.part_name(number, writer) for number, writer in enumerate(writers, 1)]
+
+
+Chain = tuple[StoredBackup, ...]  # a full backup, then increments that each need the one before
+
+
+@dataclass(frozen=True, slots=True)
+class BackupCatalog:
+    """The backups of a policy. Only the cluster and the volume with these IDs may add to them."""
+
+    cluster_id: str
+    volume_id: str
+    volume: str
+    chains: tuple[Chain, ...] = ()  # in the order of creation, whatever the clocks said
+    pending: StoredBackup | None = None  # incomplete
+
+    def __post_init__(self) -> None:
+        for chain in self.chains:
+            if [backup.base for backup in chain] != ["", *(backup.id for backup in chain[:-1])]:
+                raise InvalidArgument("an incremental backup does not follow its base")
+
+    @property
+    def backups(self) -> list[StoredBackup]:
+        """The complete backups, oldest first."""
+        return [backup for chain in self.chains for backup in chain]
+
+
+def generation_of(name: str) -> str:
+    """Return the generation in the name of an object or folder, or "" for a foreign name."""
+    return match[0] if (match := GENERATION.search(name)) else ""
+
+
+async def find_catalog(store: ObjectStore) -> BackupCatalog | None:
+    """Read the current catalog, if there is one. Raises `Corrupt` or `WrongVersion`."""
+    tried: list[str] = []
+    problems: list[DfsError] = []
+    # A writer may replace the catalog between the listing and the read.
+    while (copies := await _newest_copies(store)) != tried:
+        tried, problems = copies, []
+        for name in copies:
+            try:
+                data = await store.get(name)
+                return documents.decode(CATALOG, BackupCatalog, data, f"{store.location}/{name}")
+            except (Corrupt, NotFound, StoreFailed) as e:
+                problems.append(e)
+    if problems:  # An older catalog would not do, because the sweep would delete newer backups.
+        raise Corrupt(
+            f"no copy of the catalog is readable: {problems[0]}; `dfs receive` can still restore"
+            f" the streams in {store.location}/{DATA}"
+        )
+    return None
+
+
+async def read_catalog(store: ObjectStore) -> BackupCatalog:
+    """Read the current catalog. Raises `NotFound`, `Corrupt` or `WrongVersion`."""
+    if (catalog := await find_catalog(store)) is None:
+        raise NotFound(
+            f"{store.location} has no backup catalog: check the path, and that its disk is mounted"
+            " on this machine; `dfs backup add --replace` prepares a new, empty target"
+        )
+    return catalog
+
+
+async def _newest_copies(store: ObjectStore) -> list[str]:
+    names = sorted((await store.list(CATALOG)).objects)
+    copies = [match for name in names if (match := _COPY.fullmatch(name))]
+    return [f"{CATALOG}/{copy[0]}" for copy in copies if copy[1] == copies[-1][1]]
+
+
+class CatalogWriter:
+    """One generation's right to change a catalog. The catalog must be read *after* `claim`."""
+
+    def __init__(self, store: ObjectStore, generation: str) -> None:
+        """Use `claim`."""
+        self.store = store
+        self.generation = generation
+        self._step = 0
+
+    @classmethod
+    async def claim(cls, store: ObjectStore, random: Random) -> "CatalogWriter":
+        """Begin a generation, which fences all earlier writers."""
+        newest = max(map(generation_of, (await store.list(CATALOG)).objects), default="")
+        generation = f"{int(newest.partition('-')[0] or 0) + 1:010}-{random.randbytes(4).hex()}"
+        await store.put(f"{CATALOG}/{generation}.claim", b"")
+        return cls(store, generation)
+
+    async def commit(self, catalog: BackupCatalog) -> None:
+        """Store the catalog that all later writers will build on. Raises `RunnerSuperseded`."""
+        self._step += 1
+        version, data = f"{self.generation}.{self._step:08}", documents.encode(CATALOG, catalog)
+        for copy in "ab":
+            await self.store.put(f"{CATALOG}/{version}.{copy}.json", data)
+        names = [*filter(GENERATION.match, (await self.store.list(CATALOG)).objects)]
+        self._check_newest(names)
+        await self.store.delete(CATALOG, [name for name in names if name < version])
+
+    async def commit_and_sweep(self, catalog: BackupCatalog) -> None:
+        """Commit a catalog, and then delete the data that it does not list."""
+        await self.commit(catalog)
+        listed = {backup.id: backup for backup in (*catalog.backups, catalog.pending) if backup}
+        # Stray parts come from interrupted or superseded attempts, so skip the other backups.
+        clean = {backup.id for backup in catalog.backups if len(backup.parts) == 1}
+        for backup_id in (await self.store.list(DATA)).folders:
+            if backup_id not in clean and self._may_delete(backup_id):
+                folder = f"{DATA}/{backup_id}"
+                kept = set(listed[backup_id].part_names() if backup_id in listed else ())
+                names = filter(self._may_delete, (await self.store.list(folder)).objects)
+                await self.store.delete(folder, [name for name in names if name not in kept])
+
+    def _check_newest(self, names: list[str]) -> None:
+        if any(generation_of(name) > self.generation for name in names):
+            raise RunnerSuperseded(f"another runner has taken over {self.store.location}")
+
+    def _may_delete(self, name: str) -> bool:
+        """A later generation may have begun since the commit, and its data is not garbage."""
+        return "" < generation_of(name) <= self.generation

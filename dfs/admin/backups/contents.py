@@ -1,0 +1,115 @@
+"""Writes, reads and verifies the parts of a stored backup."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from blake3 import blake3
+
+from dfs.admin.backups import age
+from dfs.admin.backups.catalog import CatalogWriter, Chain, PartRun, StoredBackup
+from dfs.client.backup.checking import check
+from dfs.client.backup.format import StreamReader
+from dfs.client.backup.parts import read_parts
+from dfs.client.backup.stores import ObjectStore
+from dfs.errors import Corrupt, NotFound
+
+
+class ByteProgress(NamedTuple):
+    """Callbacks that receive additions to the expected and to the completed bytes."""
+
+    expect: Callable[[int], None]
+    done: Callable[[int], None]
+
+
+SILENT = ByteProgress(lambda _: None, lambda _: None)
+
+
+async def append_part(writer: CatalogWriter, backup: StoredBackup, part: bytes) -> StoredBackup:
+    """Store the next part, and return the backup that includes it."""
+    if backup.recipients:
+        part = await age.encrypt(part, backup.recipients)
+    name = backup.part_name(backup.part_count + 1, writer.generation)
+    await writer.store.put(f"{backup.folder}/{name}", part)
+    counts = {run.generation: run.count for run in backup.parts}
+    counts[writer.generation] = counts.get(writer.generation, 0) + 1
+    return replace(
+        backup,
+        parts=tuple(PartRun(*run) for run in counts.items()),
+        size=backup.size + len(part),
+        checksum=_extended(backup.checksum, part),
+    )
+
+
+def _extended(checksum: str, part: bytes) -> str:
+    return blake3(checksum.encode()).update(part).hexdigest()
+
+
+async def missing_data(store: ObjectStore, backup: StoredBackup) -> str:
+    """Describe the damage that the names and sizes of the parts reveal, or return ""."""
+    sizes, names = (await store.list(backup.folder)).objects, backup.part_names()
+    where = f"{store.location}/{backup.folder}"
+    if missing := [name for name in names if name not in sizes]:
+        return f"{where}/{missing[0]} is missing"
+    if (size := sum(sizes[name] for name in names)) != backup.size:
+        return f"the parts in {where} have {size} bytes instead of {backup.size}"
+    return ""
+
+
+async def usable_length(store: ObjectStore, chain: Chain) -> int:
+    """Count the backups of a chain that precede the first one with missing data."""
+    for index, backup in enumerate(chain):
+        if await missing_data(store, backup):
+            return index
+    return len(chain)
+
+
+class BackupReader:
+    """Reads a backup once. Its methods raise `Corrupt` if the backup is damaged."""
+
+    def __init__(self, store: ObjectStore, backup: StoredBackup, progress: ByteProgress) -> None:
+        self._store = store
+        self._backup = backup
+        self._progress = progress
+        self._unread = backup.part_names()[::-1]
+        self._checksum = ""
+        self._what = f"backup {backup.name} in {store.location}/{backup.folder}"
+
+    async def verify_checksum(self) -> None:
+        """Verify that the store returns exactly what was written. This needs no key."""
+        while self._unread:
+            await self._next_part()
+
+    async def verify_stream(self, identities: age.AgeIdentities) -> None:
+        """Verify the checksum, the encryption, and each frame and chunk of the stream."""
+        head, _ = await check(self.stream(identities))
+        self.check_root(head.root)
+
+    def check_root(self, root: bytes) -> None:
+        """Verify that the stream has produced the tree that the catalog names."""
+        if root.hex() != self._backup.root:
+            raise Corrupt(f"{self._what} contains another snapshot than the catalog says")
+
+    def stream(self, identities: age.AgeIdentities) -> StreamReader:
+        """Return the decrypted stream. Raises `Forbidden` without a matching key."""
+        identities.check(self._backup.recipients, f"backup {self._backup.name}")
+
+        async def fetch() -> bytes:
+            if not self._unread:
+                return b""
+            part = await self._next_part()
+            return await identities.decrypt(part, self._what) if self._backup.recipients else part
+
+        return read_parts(fetch, self._what)
+
+    async def _next_part(self) -> bytes:
+        name = self._unread.pop()
+        try:
+            part = await self._store.get(f"{self._backup.folder}/{name}")
+        except NotFound as e:
+            raise Corrupt(f"{self._what} is damaged: the part {name} is missing") from e
+        self._checksum = _extended(self._checksum, part)
+        if not self._unread and self._checksum != self._backup.checksum:
+            raise Corrupt(f"{self._what} is damaged: its checksum does not match")
+        self._progress.done(len(part))
+        return part

@@ -1,0 +1,94 @@
+"""Lists, selects and checks stored backups. This needs no cluster and never writes."""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dfs.admin.backups.age import AgeIdentities
+from dfs.admin.backups.catalog import CATALOG, BackupCatalog, Chain, StoredBackup
+from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
+from dfs.admin.backups.policies import NAME
+from dfs.base.formatting import local_time
+from dfs.client.backup.stores import ObjectStore
+from dfs.client.history import timespec
+from dfs.errors import Corrupt, NotFound, StoreFailed
+
+
+class BackupVerdict(NamedTuple):
+    """A backup, and why it cannot be restored, or ""."""
+
+    backup: StoredBackup
+    problem: str
+
+
+async def stored_policies(target: ObjectStore) -> list[str]:
+    """Return the names of the folders of a target that have a catalog. Raises `NotFound`."""
+    folders = sorted(filter(NAME.fullmatch, (await target.list("")).folders))
+    found = [name for name in folders if (await target.list(f"{name}/{CATALOG}")).objects]
+    if not found:
+        raise NotFound(
+            f"{target.location} has no backups: give the target as in `dfs backup add --to`,"
+            " without the name of the policy, and check that its disk is mounted"
+        )
+    return found
+
+
+def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
+    """Return the backups that are needed to restore `at`. Raises `NotFound`.
+
+    `at` is the name of a backup, a time, or None for the newest backup.
+    """
+    found = backups = catalog.backups
+    if not backups:
+        raise NotFound(f"volume {catalog.volume} has no complete backup yet: run `dfs backup run`")
+    if at is not None:
+        found = [backup for backup in backups if backup.name == at.strip()]
+        if not found and (moment := timespec.parse(at, now)) is not None:
+            found = [backup for backup in backups if backup.time <= moment]
+    if not found:
+        raise NotFound(
+            f"no backup matches {at!r}: give a name that `dfs backup list POLICY` shows, or a time"
+            f" since {local_time(min(backup.time for backup in backups))}"
+        )
+    chain = next(chain for chain in catalog.chains if found[-1] in chain)
+    return chain[: chain.index(found[-1]) + 1]
+
+
+async def list_backups(store: ObjectStore, chains: Sequence[Chain]) -> list[BackupVerdict]:
+    """Judge backups by the names and sizes of their parts."""
+    backups = [backup for chain in chains for backup in chain]
+    return _with_dependents([BackupVerdict(b, await missing_data(store, b)) for b in backups])
+
+
+async def check_backups(
+    store: ObjectStore,
+    chains: Sequence[Chain],
+    identities: AgeIdentities,
+    progress: ByteProgress = SILENT,
+) -> list[BackupVerdict]:
+    """Judge backups by all their data. Without keys, encrypted ones are judged by checksum."""
+    backups = [backup for chain in chains for backup in chain]
+    progress.expect(sum(backup.size for backup in backups))
+    verdicts = []
+    for backup in backups:
+        reader, problem = BackupReader(store, backup, progress), ""
+        try:
+            if backup.recipients and not identities:
+                await reader.verify_checksum()
+            else:
+                await reader.verify_stream(identities)
+        except (Corrupt, StoreFailed) as e:
+            problem = str(e)
+        verdicts.append(BackupVerdict(backup, problem))
+    return _with_dependents(verdicts)
+
+
+def _with_dependents(verdicts: list[BackupVerdict]) -> list[BackupVerdict]:
+    """Extend the problem of a backup to the rest of its chain."""
+    found, inherited = [], ""
+    for backup, problem in verdicts:
+        if not backup.base:
+            inherited = ""
+        found.append(BackupVerdict(backup, problem or inherited))
+        if problem and not inherited:
+            inherited = f"it needs the damaged backup {backup.name}"
+    return found

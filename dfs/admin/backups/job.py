@@ -1,0 +1,210 @@
+"""Makes one backup and applies retention. A job may be killed or superseded at any point."""
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Protocol
+
+import trio
+
+from dfs.admin.backups.catalog import (
+    BackupCatalog,
+    CatalogWriter,
+    Chain,
+    StoredBackup,
+    read_catalog,
+)
+from dfs.admin.backups.contents import (
+    BackupReader,
+    ByteProgress,
+    append_part,
+    missing_data,
+    usable_length,
+)
+from dfs.admin.backups.policies import BackupPolicy
+from dfs.client.backup.stores import ObjectStore
+from dfs.client.states import State
+from dfs.errors import Corrupt, NotFound, WrongCluster
+
+CHECKPOINT_INTERVAL = 30.0  # seconds of uploading that a crash may lose
+
+# Receives a part, the number of items up to its end, and whether it is the last part.
+StorePart = Callable[[bytes, int, bool], Awaitable[None]]
+
+
+class SnapshotSource(Protocol):
+    """The snapshots that one policy makes of its volume."""
+
+    cluster_id: str
+
+    async def existing(self) -> list[State]:
+        """Return the snapshots, oldest first."""
+        ...
+
+    async def create(self, taken: Collection[str]) -> State:
+        """Make a snapshot whose name is not in `taken`."""
+        ...
+
+    async def keep_only(self, names: Collection[str]) -> list[str]:
+        """Delete all other snapshots of the policy, and return their names."""
+        ...
+
+    async def send(self, backup: StoredBackup, base: str, store: StorePart) -> None:
+        """Produce the parts that `backup` lacks. `base` names a snapshot, or is ""."""
+        ...
+
+
+@dataclass(slots=True)
+class RunOutcome:
+    """What a run did for one policy. It is filled in step by step, so an error loses nothing."""
+
+    policy: str
+    result: str = "failed"  # or "full", "incremental", "snapshot" or "busy"
+    name: str = ""  # of the new backup or snapshot
+    root: str = ""
+    time: int = 0  # ns, of the snapshot
+    bytes_stored: int = 0
+    resumed: bool = False
+    expired: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    error: str = ""
+
+
+def check_owner(catalog: BackupCatalog, cluster_id: str, policy: BackupPolicy) -> None:
+    """Raise `WrongCluster` if retention would expire the backups of some other volume."""
+    if (catalog.cluster_id, catalog.volume_id) != (cluster_id, policy.volume_id):
+        cluster = "this" if catalog.cluster_id == cluster_id else "another"
+        raise WrongCluster(
+            f"{policy.target}/{policy.name} belongs to a different volume, {catalog.volume} of"
+            f" {cluster} cluster: choose another target or --name, or take it over with `dfs backup"
+            " add --adopt`, after which retention expires its backups"
+        )
+
+
+async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
+    """Return the fewest newest chains that have `keep` backups without missing data."""
+    if sum(map(len, chains[1:])) >= keep:
+        usable = 0
+        for first in reversed(range(1, len(chains))):
+            usable += await usable_length(store, chains[first])
+            if usable >= keep:
+                return chains[first:]
+    return chains
+
+
+async def back_up(
+    policy: BackupPolicy,
+    source: SnapshotSource,
+    store: ObjectStore,
+    outcome: RunOutcome,
+    *,
+    random: Random,
+    progress: ByteProgress,
+    full: bool = False,
+) -> None:
+    """Complete an interrupted backup or make a new one, and expire old ones.
+
+    Raises `RunnerSuperseded`, `WrongCluster`, and the errors of the source and the store.
+    """
+    # The first check keeps a former owner from fencing the runners of the current one.
+    check_owner(await read_catalog(store), source.cluster_id, policy)
+    writer = await CatalogWriter.claim(store, random)
+    catalog = await read_catalog(store)
+    check_owner(catalog, source.cluster_id, policy)
+    await _Job(policy, source, writer, catalog, outcome, progress).run(full=full)
+
+
+@dataclass(slots=True)
+class _Job:
+    policy: BackupPolicy
+    source: SnapshotSource
+    writer: CatalogWriter
+    catalog: BackupCatalog
+    outcome: RunOutcome
+    progress: ByteProgress
+
+    async def run(self, *, full: bool) -> None:
+        snapshots = {(state.name, state.root.hex()) for state in await self.source.existing()}
+        base = None if full else await self._base(snapshots)
+        backup = None if full else await self._resumable(snapshots, base)
+        self.outcome.resumed = backup is not None
+        await self._settle(self.catalog.chains, backup)  # frees space before more is needed
+        if backup is None:
+            backup = await self._begin(base)
+        try:
+            backup = await self._upload(backup, base.name if base and backup.base else "")
+            self.progress.expect(backup.size)
+            await BackupReader(self.writer.store, backup, self.progress).verify_checksum()
+        except (Corrupt, NotFound):  # Resuming would fail in the same way for ever.
+            await self._settle(self.catalog.chains, None)
+            raise
+        chains = self.catalog.chains
+        chains = (*chains[:-1], (*chains[-1], backup)) if backup.base else (*chains, (backup,))
+        await self._settle(chains, None)
+        outcome = self.outcome
+        outcome.result = "incremental" if backup.base else "full"
+        outcome.name, outcome.root, outcome.time = backup.name, backup.root, backup.time
+        outcome.bytes_stored = backup.size
+
+    async def _base(self, snapshots: set[tuple[str, str]]) -> StoredBackup | None:
+        """Return the backup that an increment can continue, or None to begin a new chain."""
+        chain = self.catalog.chains[-1] if self.catalog.chains else ()
+        if not 0 < len(chain) < self.policy.full_every:
+            return None
+        last = chain[-1]
+        if last.recipients != self.policy.recipients:  # One key must open a whole chain.
+            return None
+        if (last.name, last.root) not in snapshots:
+            problem = f"the volume no longer has the base snapshot {last.name}"
+        elif (usable := await usable_length(self.writer.store, chain)) < len(chain):
+            problem = f"data of backup {chain[usable].name} is missing from the target"
+        else:
+            return last
+        self.outcome.warnings.append(f"{problem}, so a full backup is needed")
+        return None
+
+    async def _resumable(
+        self, snapshots: set[tuple[str, str]], base: StoredBackup | None
+    ) -> StoredBackup | None:
+        pending = self.catalog.pending
+        if (
+            pending is not None
+            and (pending.name, pending.root) in snapshots
+            and pending.base in ("", base and base.id)
+            and pending.recipients == self.policy.recipients
+            and not await missing_data(self.writer.store, pending)
+        ):
+            return pending
+        return None
+
+    async def _begin(self, base: StoredBackup | None) -> StoredBackup:
+        state = await self.source.create({backup.name for backup in self.catalog.backups})
+        return StoredBackup(
+            id=self.writer.generation,
+            name=state.name,
+            time=state.time,
+            root=state.root.hex(),
+            base=base.id if base else "",
+            recipients=self.policy.recipients,
+        )
+
+    async def _upload(self, backup: StoredBackup, base: str) -> StoredBackup:
+        checkpoint_at = trio.current_time()
+
+        async def store(part: bytes, items: int, last: bool) -> None:
+            nonlocal backup, checkpoint_at
+            backup = replace(await append_part(self.writer, backup, part), items=items)
+            if not last and trio.current_time() >= checkpoint_at:
+                await self.writer.commit(replace(self.catalog, pending=backup))
+                checkpoint_at = trio.current_time() + CHECKPOINT_INTERVAL
+
+        await self.source.send(backup, base, store)
+        return backup
+
+    async def _settle(self, chains: tuple[Chain, ...], pending: StoredBackup | None) -> None:
+        """Commit what retention keeps of these chains, and delete all other data and snapshots."""
+        kept = await retained(self.writer.store, chains, self.policy.keep)
+        self.catalog = replace(self.catalog, chains=kept, pending=pending)
+        await self.writer.commit_and_sweep(self.catalog)
+        self.outcome.expired += [b.name for chain in chains[: -len(kept)] for b in chain]
+        await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})

@@ -1,0 +1,197 @@
+"""Adds, removes and runs the backup policies of a cluster."""
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import trio
+
+from dfs.admin.backups import targets
+from dfs.admin.backups.catalog import DATA, BackupCatalog, CatalogWriter, find_catalog
+from dfs.admin.backups.contents import SILENT, ByteProgress
+from dfs.admin.backups.job import RunOutcome, back_up, check_owner
+from dfs.admin.backups.locking import locked
+from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
+from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
+from dfs.base.formatting import printable
+from dfs.client.backup.stores import ObjectStore
+from dfs.client.backup.target import MakeChunks
+from dfs.client.registry import Registry
+from dfs.errors import AlreadyExists, Corrupt, DfsError, InUse, leaves
+
+MAX_ERROR = 1000  # characters in a run record
+log = logging.getLogger("dfs.backup")  # Commands always print the log of `dfs.admin`.
+
+
+class BackupRunner:
+    """Works on policies, each under its lock. Any number of runners may run on any machines."""
+
+    def __init__(
+        self,
+        volumes: Registry,
+        make_chunks: MakeChunks,
+        *,
+        open_store: Callable[[str, str], ObjectStore] = targets.open_store,
+        progress: ByteProgress = SILENT,
+    ) -> None:
+        self._volumes = volumes
+        self._cluster = volumes.cluster
+        self._table = PolicyTable(volumes.cluster, timeout=volumes.session.deadline)
+        self._make_chunks = make_chunks
+        self._open_store = open_store
+        self._progress = progress
+
+    async def add(
+        self, policy: BackupPolicy, *, overwrite: bool = False, adopt: bool = False
+    ) -> None:
+        """Prepare the target and store a policy.
+
+        Raises `AlreadyExists` for a known name unless `overwrite` is set, and `WrongCluster` for a
+        target that belongs to another volume unless `adopt` is set.
+        """
+        async with locked(self._volumes, f"policy {policy.name}"):
+            status = await self._table.get(policy.name)
+            if status is not None and not overwrite:
+                raise AlreadyExists(
+                    f"backup policy {policy.name} exists: change it with --replace, or add a second"
+                    " policy with --name"
+                )
+            continues = await self._prepare(policy, adopt=adopt) if policy.target else True
+            old = status.policy if status else None
+            if old and (old.volume_id, old.target) != (policy.volume_id, policy.target):
+                await self._release(old)
+                continues = False
+            if not (old and continues):
+                await self._table.record(policy.name, RunRecord())
+            await self._table.put(policy)
+
+    async def _prepare(self, policy: BackupPolicy, *, adopt: bool) -> bool:
+        """Make the policy the owner of its folder. Return whether the folder has backups."""
+        store = self._open_store(policy.target, policy.name)
+        cluster_id = self._cluster.get_map().cluster_id.hex()
+        empty = BackupCatalog(cluster_id, policy.volume_id, policy.volume)
+
+        async def owned() -> BackupCatalog:
+            found = await find_catalog(store)
+            if found is None and (await store.list(DATA)).folders:
+                raise Corrupt(
+                    f"{store.location} has data but no backup catalog: move it away, or choose"
+                    " another target or --name"
+                )
+            if found is not None and not adopt:
+                check_owner(found, cluster_id, policy)
+            return replace(empty, chains=found.chains, pending=found.pending) if found else empty
+
+        await owned()  # A refused command must not fence the owner's runner.
+        await store.create()
+        writer = await CatalogWriter.claim(store, self._cluster.random)
+        await writer.commit(catalog := await owned())
+        return bool(catalog.chains)
+
+    async def remove(self, name: str) -> None:
+        """Remove a policy. Its backups or scheduled snapshots stay. Raises `NotFound`, `InUse`."""
+        async with locked(self._volumes, f"policy {name}"):
+            if policy := (await self._table.find(name)).policy:
+                await self._release(policy)
+            await self._table.delete(name)
+
+    async def _release(self, policy: BackupPolicy) -> None:
+        """Delete the snapshots that exist only for the sake of the next backup."""
+        if policy.target:
+            await delete_own_snapshots(self._volumes, policy)
+
+    async def run(
+        self,
+        names: Sequence[str] = (),
+        *,
+        force: bool = False,
+        full: bool = False,
+        jobs: int = 1,
+        report: Callable[[RunOutcome], None] = lambda _: None,
+    ) -> list[RunOutcome]:
+        """Run those of the named policies, or of all, that are due; `jobs` of them at a time.
+
+        `force` ignores the schedule, and `full` begins new chains. The failure of a policy is part
+        of its outcome. `report` receives each outcome as soon as it is known.
+        """
+        chosen = [await self._table.find(name) for name in dict.fromkeys(names)]
+        now = self._cluster.clock.time_ns()
+        due = [
+            status
+            for status in chosen or await self._table.all()
+            if force or status.policy is None or status.policy.is_due(status.record, now)
+        ]
+        # A policy that gets its runner killed goes last, so that it cannot starve the others.
+        queue = iter(sorted(due, key=lambda status: status.record.attempted))
+        outcomes: list[RunOutcome] = []
+
+        async def work() -> None:
+            for status in queue:
+                while outcome := await self._run_one(status.name, force=force, full=full):
+                    outcomes.append(outcome)
+                    report(outcome)
+                    # A resumed backup holds an old snapshot, so a new one may still be wanted.
+                    if outcome.error or not outcome.resumed:
+                        break
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(jobs):
+                nursery.start_soon(work)
+        return outcomes
+
+    async def _run_one(self, name: str, *, force: bool, full: bool) -> RunOutcome | None:
+        outcome = RunOutcome(name)
+        try:
+            async with locked(self._volumes, f"policy {name}"):
+                # Another command may have run, changed or removed the policy in the meantime.
+                status, now = await self._table.get(name), self._cluster.clock.time_ns()
+                if status is None or not (force or status.readable().is_due(status.record, now)):
+                    return None
+                record = replace(status.record, attempted=now)
+                await self._attempt(status.readable(), record, outcome, full=full)
+        except InUse as e:
+            outcome.result, outcome.error = "busy", str(e)
+        except DfsError as e:
+            outcome.result, outcome.error = "failed", outcome.error or _describe(e)
+        return outcome
+
+    async def _attempt(
+        self, policy: BackupPolicy, record: RunRecord, outcome: RunOutcome, *, full: bool
+    ) -> None:
+        """Execute a policy, and record the attempt and its result."""
+        await self._table.record(policy.name, record)
+        try:
+            await self._execute(policy, outcome, full=full)
+        except InUse:  # The runner that has taken over records its own result.
+            raise
+        except Exception as e:  # Even a bug must show as a failure, and not stop other policies.
+            log.exception("backup policy %s failed", policy.name)
+            outcome.error = _describe(e)
+            record = replace(record, error=outcome.error)
+        else:
+            started = min(outcome.time, record.attempted)
+            record = RunRecord(record.attempted, started, self._cluster.clock.time_ns())
+        await self._table.record(policy.name, record)
+
+    async def _execute(self, policy: BackupPolicy, outcome: RunOutcome, *, full: bool) -> None:
+        progress = self._progress
+        source = PolicySnapshots(
+            self._volumes, policy, self._make_chunks, progress, outcome.warnings.append
+        )
+        await source.check_volume()
+        if policy.target:
+            store, random = self._open_store(policy.target, policy.name), self._cluster.random
+            await back_up(
+                policy, source, store, outcome, random=random, progress=progress, full=full
+            )
+            return
+        older = [state.name for state in await source.existing()]
+        new = await source.create(())
+        outcome.expired = await source.keep_only(set([*older, new.name][-policy.keep :]))
+        outcome.result = "snapshot"
+        outcome.name, outcome.root, outcome.time = new.name, new.root.hex(), new.time
+
+
+def _describe(error: Exception) -> str:
+    causes = (str(e) if isinstance(e, DfsError) else f"unexpected {e!r}" for e in leaves(error))
+    return printable("; ".join(causes))[:MAX_ERROR]

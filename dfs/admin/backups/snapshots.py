@@ -1,0 +1,148 @@
+"""The snapshots that a policy makes, and the streams that are sent from them."""
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from itertools import chain, count
+
+from dfs.admin.backups.catalog import StoredBackup
+from dfs.admin.backups.contents import ByteProgress
+from dfs.admin.backups.job import StorePart
+from dfs.admin.backups.policies import SECOND, BackupPolicy
+from dfs.client import states
+from dfs.client.backup import parts
+from dfs.client.backup.sending import StreamSender, differences
+from dfs.client.backup.source import SendSource, source
+from dfs.client.backup.target import MakeChunks
+from dfs.client.history.restore_points import SNAPSHOT
+from dfs.client.registry import Registry
+from dfs.client.snapshots import create_snapshot, flush_volume
+from dfs.client.states import State
+from dfs.errors import Corrupt, VolumeNotFound
+from dfs.volume.tree import EMPTY
+from dfs.volume.view import Txn
+
+BATCH = 200  # snapshots deleted in one transaction
+
+
+def _creator(policy: BackupPolicy) -> str:
+    """Return the mark on a policy's snapshots. A user's snapshot lacks it, whatever its name."""
+    return f"{'backup' if policy.target else 'snapshot'} policy {policy.name}"
+
+
+async def _all_snapshots(volumes: Registry, policy: BackupPolicy) -> list[State]:
+    return await volumes.read(partial(states.snapshots, volume_id=bytes.fromhex(policy.volume_id)))
+
+
+async def own_snapshots(volumes: Registry, policy: BackupPolicy) -> list[State]:
+    """Return the snapshots that a policy has made, in the order of the volume's journal."""
+    own = [s for s in await _all_snapshots(volumes, policy) if s.made_by == (_creator(policy),)]
+    return sorted(own, key=lambda state: (state.seq, state.time))
+
+
+async def delete_own_snapshots(
+    volumes: Registry, policy: BackupPolicy, keep: Collection[str] = ()
+) -> list[str]:
+    """Delete the snapshots of a policy whose names are not in `keep`, and return their names."""
+    names = [state.name for state in await own_snapshots(volumes, policy) if state.name not in keep]
+
+    def drop(txn: Txn, batch: list[str]) -> None:
+        for name in batch:
+            states.drop_snapshot(txn, bytes.fromhex(policy.volume_id), name)
+
+    for start in range(0, len(names), BATCH):
+        await volumes.session.transact(partial(drop, batch=names[start : start + BATCH]))
+    return names
+
+
+class PolicySnapshots:
+    """The `SnapshotSource` of a volume in a cluster."""
+
+    def __init__(
+        self,
+        volumes: Registry,
+        policy: BackupPolicy,
+        make_chunks: MakeChunks,
+        progress: ByteProgress,
+        warn: Callable[[str], None],
+    ) -> None:
+        self.cluster_id = volumes.cluster.get_map().cluster_id.hex()
+        self._volumes = volumes
+        self._policy = policy
+        self._make_chunks = make_chunks
+        self._progress = progress
+        self._warn = warn
+
+    async def check_volume(self) -> None:
+        """Raise `VolumeNotFound` unless the volume is the one for which the policy was added."""
+        policy = self._policy
+        advice = (
+            "define the policy again with `dfs backup add --replace`, or run `dfs backup remove"
+            f" {policy.name}`"
+        )
+        try:
+            info = await self._volumes.find(policy.volume)
+        except VolumeNotFound as e:
+            raise VolumeNotFound(f"volume {policy.volume} no longer exists: {advice}") from e
+        if info.volume_id.hex() != policy.volume_id:  # Its backups would expire the good ones.
+            raise VolumeNotFound(f"a different volume now has the name {policy.volume}: {advice}")
+
+    async def existing(self) -> list[State]:
+        """See `SnapshotSource`."""
+        return await own_snapshots(self._volumes, self._policy)
+
+    async def create(self, taken: Collection[str]) -> State:
+        """See `SnapshotSource`."""
+        volumes, policy = self._volumes, self._policy
+        for mount in await flush_volume(volumes, policy.volume):
+            self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
+        used = {*taken, *(state.name for state in await _all_snapshots(volumes, policy))}
+        now = datetime.fromtimestamp(volumes.cluster.clock.time_ns() // SECOND, UTC)
+        first = f"{policy.name}-{now:%Y%m%dT%H%M%SZ}"
+        names = chain((first,), (f"{first}-{number}" for number in count(2)))
+        name = next(name for name in names if name not in used)
+        state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
+        await self.check_volume()
+        return state
+
+    async def keep_only(self, names: Collection[str]) -> list[str]:
+        """See `SnapshotSource`."""
+        return await delete_own_snapshots(self._volumes, self._policy, names)
+
+    async def send(self, backup: StoredBackup, base: str, store: StorePart) -> None:
+        """See `SnapshotSource`."""
+        at, since = SNAPSHOT + backup.name, base and SNAPSHOT + base
+        last = False
+
+        async def store_part(part: bytes) -> None:
+            await store(part, backup.items + sender.sent.items, last)
+
+        async with source(self._volumes, self._policy.volume, at=at, since=since) as found:
+            if found.head.root.hex() != backup.root:
+                raise Corrupt(f"snapshot {backup.name} was replaced during its backup")
+            after = await _key_of_item(found, backup.items)
+            sink = parts.BufferedSink(store_part, parts.PART_SIZE)
+            chunks = self._make_chunks(found.there.params)
+            sender = StreamSender(
+                found.there, chunks, sink, alive=found.renew, progress=self._progress.done
+            )
+            self._progress.expect(found.head.size)
+            await sender.run(replace(found.head, after=after, part=backup.part_count + 1))
+            self._progress.expect(sender.sent.size - found.head.size)  # corrects the estimate
+            last = True
+            await sink.flush()
+
+
+async def _key_of_item(found: SendSource, number: int) -> bytes:
+    """Return the key of the stream's item with this number, or b"" for 0.
+
+    The catalog records a number because it is not encrypted, and keys can contain names.
+    """
+    key, head = b"", found.head
+    while number > 0:
+        batch = (await differences(found.there, head.base or EMPTY, head.root, key))[:number]
+        if not batch:
+            raise Corrupt(f"the interrupted backup has more items than snapshot {head.snapshot}")
+        key, number = batch[-1][0], number - len(batch)
+    return key

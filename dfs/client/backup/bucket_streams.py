@@ -1,0 +1,67 @@
+"""Writes and reads a single stream in a bucket, with the same part names as in a directory."""
+
+import contextlib
+from collections.abc import AsyncIterator
+from itertools import count
+
+from dfs.client.backup.format import TAIL, PartEnd, StreamReader
+from dfs.client.backup.parts import PART_SIZE, BufferedSink, StoredParts, part_name, read_parts
+from dfs.client.backup.s3 import BucketStore
+from dfs.client.backup.sending import StreamSink
+from dfs.errors import Corrupt, InvalidArgument, NotFound
+
+
+class BucketStream:
+    """The parts under one s3:// URL."""
+
+    def __init__(self, url: str) -> None:
+        """Raises `ConfigError` or `InvalidArgument`."""
+        self._store = BucketStore(url)
+        self.location = self._store.location
+        self.parts = 0  # that `stored` has found or `appending` has added
+
+    async def stored(self) -> StoredParts:
+        """Find the parts of an earlier attempt. Raises `Corrupt`."""
+        names = (await self._store.list("")).objects
+        self.parts = next(number for number in count() if part_name(number + 1) not in names)
+        if not self.parts:
+            return StoredParts(0, None, None)
+        last = await self._store.get(part_name(self.parts))
+        where = f"{self.location}/{part_name(self.parts)}"
+        if (end := PartEnd.of_tail(last[-TAIL:])) is None:
+            raise Corrupt(f"{where} is not a complete part: delete it, or choose another prefix")
+
+        async def fetch() -> bytes:
+            return last
+
+        return StoredParts(self.parts, await read_parts(fetch, where).head(), end)
+
+    @contextlib.asynccontextmanager
+    async def appending(self, part_size: int) -> AsyncIterator[StreamSink]:
+        """Add parts. Of two senders, the second to write a part gets `AlreadyExists`."""
+
+        async def store(part: bytes) -> None:
+            await self._store.put(part_name(self.parts + 1), part, exclusive=True)
+            self.parts += 1
+
+        sink = BufferedSink(store, min(part_size or PART_SIZE, PART_SIZE))
+        yield sink
+        await sink.flush()
+
+    def reader(self) -> StreamReader:
+        """Return a reader that starts at the first part."""
+        numbers = count(1)
+
+        async def fetch() -> bytes:
+            try:
+                return await self._store.get(part_name(number := next(numbers)))
+            except NotFound as e:
+                if number > 1:
+                    return b""  # The reader knows whether the stream may end here.
+                raise InvalidArgument(f"{self.location} holds no stream of `dfs send`: {e}") from e
+
+        return read_parts(fetch, self.location)
+
+    def more(self) -> bool:
+        """Whether another stream follows, which is only possible in a file or pipe."""
+        return False

@@ -1,0 +1,158 @@
+"""The object store in an S3 bucket. It needs the extra `dfs[s3]`."""
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+from dfs.client.backup.stores import TIMEOUT, StoreListing, run_blocking
+from dfs.errors import (
+    AlreadyExists,
+    ConfigError,
+    DfsError,
+    Forbidden,
+    InvalidArgument,
+    NotFound,
+    StoreFailed,
+    Unreachable,
+)
+from dfs.system import usertext
+
+T = TypeVar("T")
+SCHEME = "s3://"
+INSTANCE_CREDENTIALS = "DFS_S3_INSTANCE_CREDENTIALS"
+RETRIES = 8  # with exponential backoff, after a server or connection error
+_URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/*", re.ASCII)
+_ENDPOINT = re.compile(r"(?ai)https?://(?:[\w.-]+|\[[\da-f:]+])(?::(\d{1,5}))?(?:/[\w./-]*)?")
+_IN_HEADERS = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
+_REPLY = re.compile(r"<Code>(\w+)</Code>\s*(?:<Message>([^<]*)</Message>)?")
+_REFUSALS = ("AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken")
+
+
+def split_url(url: str) -> tuple[str, str]:
+    """Return the bucket and the prefix of an s3:// URL. Raises `InvalidArgument`."""
+    if not (match := _URL.fullmatch(url)):
+        raise InvalidArgument(  # The URL is not shown, because it may contain a key.
+            "the URL must be s3://BUCKET/PREFIX, with only letters, digits and ._=+-/ in the"
+            " prefix; give the server in AWS_ENDPOINT_URL, and the keys in AWS_ACCESS_KEY_ID and"
+            " AWS_SECRET_ACCESS_KEY"
+        )
+    return match[1], match[2].removeprefix("/")
+
+
+class BucketStore:
+    """An `ObjectStore` under a prefix of a bucket, configured by the usual AWS_* variables."""
+
+    def __init__(self, url: str) -> None:
+        """Raises `ConfigError` or `InvalidArgument`. It sends no request."""
+        bucket, prefix = split_url(url)
+        self.location = url.rstrip("/")
+        config = _config(self.location)
+        self._server = config.get("endpoint", "Amazon S3")
+        try:
+            from obstore.exceptions import BaseError
+            from obstore.store import S3Store
+        except ImportError as e:
+            raise ConfigError(
+                f"{self.location} needs the package obstore: install dfs with the extra `dfs[s3]`"
+            ) from e
+        self._errors = (BaseError, OSError, ValueError)
+        try:
+            self._bucket = S3Store(
+                bucket,
+                prefix=prefix or None,
+                client_options={
+                    "allow_http": self._server.startswith("http://"),
+                    "timeout": timedelta(seconds=TIMEOUT),
+                },
+                retry_config={"max_retries": RETRIES},
+                **config,
+            )
+        except self._errors as e:
+            raise ConfigError(f"{self.location}: {_summary(e)}; check the AWS_* variables") from e
+
+    async def create(self) -> None:
+        """Do nothing, because a bucket has no real folders."""
+
+    async def put(self, name: str, data: bytes, *, exclusive: bool = False) -> None:
+        """See `ObjectStore`. With `exclusive`, an existing object raises `AlreadyExists`."""
+        put = partial(self._bucket.put, name, data, use_multipart=False)
+        await self._run(name, partial(put, mode="create") if exclusive else put)
+
+    async def get(self, name: str) -> bytes:
+        """See `ObjectStore`."""
+        return await self._run(name, lambda: bytes(self._bucket.get(name).bytes()))
+
+    async def list(self, folder: str) -> StoreListing:
+        """See `ObjectStore`."""
+        found = await self._run(folder, lambda: self._bucket.list_with_delimiter(folder or None))
+        return StoreListing(
+            {entry["path"].rpartition("/")[2]: entry["size"] for entry in found["objects"]},
+            [path.rpartition("/")[2] for path in found["common_prefixes"]],
+        )
+
+    async def delete(self, folder: str, names: Sequence[str]) -> None:
+        """See `ObjectStore`."""
+        if names:
+            await self._run(folder, lambda: self._bucket.delete([f"{folder}/{n}" for n in names]))
+
+    async def _run(self, name: str, work: Callable[[], T]) -> T:
+        where = f"{self.location}/{name}"
+        try:
+            return await run_blocking(where, work)
+        except self._errors as e:
+            raise self._translated(where, e) from e
+        except BaseException as e:
+            if type(e).__name__ != "PanicException":  # Rust's panic has no importable class.
+                raise
+            raise ConfigError(f"{where}: the request is invalid; check the AWS_* variables") from e
+
+    def _translated(self, where: str, error: Exception) -> DfsError:
+        # obstore reports most failures with one class, so the S3 error code comes from the reply.
+        if not (reply := _REPLY.search(str(error))):
+            return Unreachable(
+                f"{where}: the request to {self._server} failed ({_summary(error)}); check the"
+                " network, AWS_ENDPOINT_URL and AWS_REGION"
+            )
+        code = reply[1]
+        if code == "NoSuchKey":
+            return NotFound(f"{where} does not exist")
+        if code == "NoSuchBucket":
+            return ConfigError(f"{self.location}: {self._server} has no such bucket; create it")
+        if code in ("PreconditionFailed", "ConditionalRequestConflict"):
+            return AlreadyExists(f"another program has written {where}: choose another prefix")
+        if code in _REFUSALS:
+            return Forbidden(
+                f"{where}: {self._server} refused access ({code}); check AWS_ACCESS_KEY_ID,"
+                " AWS_SECRET_ACCESS_KEY and the permissions of the bucket"
+            )
+        return StoreFailed(f"{where}: {self._server} replied {code}: {reply[2] or 'no details'}")
+
+
+def _summary(error: Exception) -> str:
+    """Return the cause in an error of obstore, without the request and the debug output."""
+    return str(error).partition("\n")[0].rpartition(" - ")[2][:200]
+
+
+def _config(location: str) -> dict[str, Any]:
+    """Return the settings that obstore may not take from the environment unchecked."""
+    for name in _IN_HEADERS:  # obstore panics on malformed values instead of raising an error.
+        if not re.fullmatch(r"[!-~]*", os.environ.get(name, "")):
+            raise ConfigError(f"{name} contains white space or a non-ASCII character: remove it")
+    config = {}
+    key, secret = map(usertext.variable, ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"))
+    if key and secret:
+        config = {"access_key_id": key, "secret_access_key": secret}
+    elif not usertext.switched_on(INSTANCE_CREDENTIALS):  # obstore would ask the metadata service
+        raise ConfigError(
+            f"{location} needs credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set"
+            f" {INSTANCE_CREDENTIALS}=1 to use the IAM role of this machine or pod"
+        )
+    for name in ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"):
+        if (endpoint := os.environ.get(name)) is not None:
+            if not (match := _ENDPOINT.fullmatch(endpoint)) or int(match[1] or 0) > 65535:
+                raise ConfigError(f"{name} must be a URL such as https://s3.example.com:9000")
+            return config | {"endpoint": endpoint}
+    return config

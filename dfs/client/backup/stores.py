@@ -1,0 +1,161 @@
+"""The interface of the object stores that hold backups, and the store in a directory.
+
+Objects are small enough for memory, and are written and read whole. An interrupted upload therefore
+leaves no multipart state in a bucket.
+"""
+
+import errno
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import trio
+
+from dfs.errors import DeadlineExceeded, DiskFull, NotFound, StoreFailed
+
+T = TypeVar("T")
+PARTIAL = ".partial"  # the suffix of a file that is being written
+TIMEOUT = 900.0  # seconds for one operation, which moves at most one part
+
+
+class StoreListing(NamedTuple):
+    """The direct children of a folder."""
+
+    objects: dict[str, int]  # name -> size
+    folders: list[str]
+
+
+class ObjectStore(Protocol):
+    """Objects under names such as `a/b`. A completed change is visible to all later calls.
+
+    All methods raise a `DfsError` that names the object.
+    """
+
+    location: str
+
+    async def create(self) -> None:
+        """Create the store's own folder. Its parent must exist."""
+        ...
+
+    async def put(self, name: str, data: bytes) -> None:
+        """Write an object atomically and durably."""
+        ...
+
+    async def get(self, name: str) -> bytes:
+        """Read an object. Raises `NotFound`."""
+        ...
+
+    async def list(self, folder: str) -> StoreListing:
+        """List a folder. A folder that does not exist is empty."""
+        ...
+
+    async def delete(self, folder: str, names: Sequence[str]) -> None:
+        """Delete these objects of a folder if they exist. An empty folder disappears."""
+        ...
+
+
+async def run_blocking(where: str, work: Callable[..., T], *args: Any) -> T:
+    """Run a store operation in a thread, which is abandoned if the storage hangs."""
+    with trio.move_on_after(TIMEOUT):
+        return await trio.to_thread.run_sync(work, *args, abandon_on_cancel=True)
+    raise DeadlineExceeded(f"{where} did not respond in {TIMEOUT:g} s: check its disk or server")
+
+
+class DirectoryStore:
+    """An `ObjectStore` in a directory that only its owner can read."""
+
+    def __init__(self, root: Path) -> None:
+        self.location = str(root)
+        self._root = root
+
+    async def create(self) -> None:
+        """See `ObjectStore`."""
+        await self._run(_make_directory, "")
+
+    async def put(self, name: str, data: bytes) -> None:
+        """See `ObjectStore`."""
+        await self._run(self._put, name, data)
+
+    async def get(self, name: str) -> bytes:
+        """See `ObjectStore`."""
+        return await self._run(Path.read_bytes, name)
+
+    async def list(self, folder: str) -> StoreListing:
+        """See `ObjectStore`."""
+        return await self._run(_list, folder)
+
+    async def delete(self, folder: str, names: Sequence[str]) -> None:
+        """See `ObjectStore`."""
+        await self._run(_delete, folder, names)
+
+    async def _run(self, work: Callable[..., T], name: str, *args: Any) -> T:
+        path = self._root / name
+        try:
+            return await run_blocking(str(path), work, path, *args)
+        except OSError as e:
+            what = f"{path}: {e.strerror}"
+            if e.errno == errno.ENOENT:
+                raise NotFound(f"{what}; check that the target exists and is mounted") from e
+            if e.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise DiskFull(f"{what}; free space in the target, or keep fewer backups") from e
+            raise StoreFailed(f"{what}; check the target's disk and permissions") from e
+
+    def _put(self, path: Path, data: bytes) -> None:
+        # The root is not created here: if its disk is unmounted, that would fill the wrong disk.
+        for folder in reversed(path.relative_to(self._root).parents[:-1]):
+            _make_directory(self._root / folder)
+        partial = path.with_name(path.name + PARTIAL)
+        try:
+            with partial.open("wb") as file:
+                file.write(data)
+                file.flush()
+                os.fsync(file.fileno())
+                # Verification must read the disk, not the page cache.
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            partial.replace(path)
+        finally:
+            partial.unlink(missing_ok=True)
+        _sync_directory(path.parent)
+
+
+def _make_directory(path: Path) -> None:
+    if not path.is_dir():
+        path.mkdir(0o700, exist_ok=True)
+        _sync_directory(path.parent)
+
+
+def _sync_directory(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError as e:
+        if e.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def _list(path: Path) -> StoreListing:
+    while True:
+        try:
+            entries = [entry for entry in os.scandir(path) if not entry.is_symlink()]
+        except FileNotFoundError:
+            return StoreListing({}, [])
+        # Leaving out a file that has just been replaced would show neither it nor its successor.
+        with suppress(FileNotFoundError):
+            return StoreListing(
+                {entry.name: entry.stat().st_size for entry in entries if not entry.is_dir()},
+                [entry.name for entry in entries if entry.is_dir()],
+            )
+
+
+def _delete(folder: Path, names: Sequence[str]) -> None:
+    for name in names:
+        (folder / name).unlink(missing_ok=True)
+    try:
+        folder.rmdir()
+    except OSError as e:
+        if e.errno not in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOENT):
+            raise

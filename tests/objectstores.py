@@ -1,0 +1,100 @@
+"""Object stores for the tests of backups: one in memory, and a MinIO server on loopback."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+import trio
+from localcluster import free_ports, wait_until
+
+from dfs.client.backup.stores import StoreListing
+from dfs.errors import NotFound
+
+BUCKET = "backups"
+
+
+class MemoryStore:
+    """An `ObjectStore` in a dict.  Each operation first awaits `before(operation, name)`."""
+
+    location = "memory"
+
+    def __init__(self, objects=None):
+        self.objects = {} if objects is None else objects
+
+    async def before(self, operation, name):
+        await trio.lowlevel.checkpoint()
+
+    async def create(self):
+        await self.before("create", "")
+
+    async def put(self, name, data):
+        await self.before("put", name)
+        assert name not in self.objects, "objects are written once"
+        self.objects[name] = data
+
+    async def get(self, name):
+        await self.before("get", name)
+        if name not in self.objects:
+            raise NotFound(f"{name} does not exist")
+        return self.objects[name]
+
+    async def list(self, folder):
+        await self.before("list", folder)
+        prefix = folder and f"{folder}/"
+        below = {n[len(prefix) :]: len(d) for n, d in self.objects.items() if n.startswith(prefix)}
+        folders = sorted({name.split("/")[0] for name in below if "/" in name})
+        return StoreListing({name: below[name] for name in below if "/" not in name}, folders)
+
+    async def delete(self, folder, names):
+        for name in names:
+            await self.before("delete", f"{folder}/{name}")
+            self.objects.pop(f"{folder}/{name}", None)
+
+
+async def check_store_contract(store):
+    """Assert the behaviour on which backups rely, with a store that is empty."""
+    await store.create()
+    assert await store.list("a") == ({}, [])
+    for name, data in {"a/b/1": b"one", "a/b/2": b"", "a/bb/1": b"x", "a/c": b"four"}.items():
+        await store.put(name, data)
+        assert await store.get(name) == data
+    assert await store.list("") == ({}, ["a"])
+    assert await store.list("a/b") == ({"1": 3, "2": 0}, [])
+    await store.delete("a/b", [])
+    await store.delete("a/b", ["1", "absent"])
+    assert await store.list("a/b") == ({"2": 0}, [])
+    await store.delete("a/b", ["2"])
+    assert await store.list("a") == ({"c": 4}, ["bb"])
+    with pytest.raises(NotFound, match="a/b/1"):
+        await store.get("a/b/1")
+
+
+@contextlib.contextmanager
+def minio(directory):
+    """Run a server with the bucket `BUCKET`, and yield the variables that its clients need."""
+    program = shutil.which("minio", path=f"{sys.prefix}/minio/bin:{os.environ['PATH']}")
+    if program is None:
+        assert not os.environ.get("CI"), "tests/run.sh did not install MinIO"
+        pytest.skip("needs the program minio, which tests/run.sh installs with micromamba")
+    address, user, password = f"127.0.0.1:{free_ports(1)}", "dummy-key", "dummy-secret"
+    (directory / "data" / BUCKET).mkdir(parents=True)
+    env = {"HOME": str(directory), "MINIO_ROOT_USER": user, "MINIO_ROOT_PASSWORD": password}
+    env |= dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
+    command, log = [program, "server", "--address", address, directory / "data"], directory / "log"
+    with (
+        log.open("w") as output,
+        subprocess.Popen(command, env=env, stdout=output, stderr=output) as server,
+    ):
+        try:
+            wait_until(lambda: f"API: http://{address}" in log.read_text(), 180, log.read_text)
+            yield {
+                "AWS_ENDPOINT_URL": f"http://{address}",
+                "AWS_ACCESS_KEY_ID": user,
+                "AWS_SECRET_ACCESS_KEY": password,
+                "NO_PROXY": "127.0.0.1",
+            }
+        finally:
+            server.kill()

@@ -1,0 +1,316 @@
+"""Policies, runs and restores on whole simulated clusters, with targets in memory."""
+
+import contextlib
+from collections import defaultdict
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import pyrage
+import pytest
+import trio
+from objectstores import MemoryStore
+
+from dfs.admin.backups.age import AgeIdentities
+from dfs.admin.backups.catalog import read_catalog
+from dfs.admin.backups.inspection import check_backups, select_chain
+from dfs.admin.backups.policies import BackupPolicy, read_policies
+from dfs.admin.backups.restoring import restore_chain
+from dfs.admin.backups.runner import BackupRunner
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.client.backup import parts, sending
+from dfs.client.kv import KV
+from dfs.client.rollback import roll_back
+from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots, mark_now
+from dfs.errors import AlreadyExists, Corrupt, DiskFull, Forbidden, InUse, WrongCluster
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from tests.unit.client.backup.streams import chunks_of, registry
+
+NO_KEYS = AgeIdentities()
+full = pytest.mark.full
+
+
+@pytest.fixture(autouse=True)
+def small_parts_and_no_threads(monkeypatch):
+    monkeypatch.setattr(sending, "ITEMS", 4)
+    monkeypatch.setattr(sending, "AT_ONCE", 3)
+    monkeypatch.setattr(parts, "PART_SIZE", 1)
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+
+
+class Site:
+    """A cluster with the volume `v`.  The default policy is `p`."""
+
+    def __init__(self, world, volumes):
+        self.world, self.volumes, self.changes = world, volumes, 0
+        self.stores = defaultdict(MemoryStore)
+        self.store = self.stores["p"]
+        self.chunks = partial(chunks_of, volumes.cluster)
+        self.runner = self.runner_on(volumes)
+
+    def runner_on(self, volumes):
+        return BackupRunner(volumes, self.chunks, open_store=lambda _, name: self.stores[name])
+
+    async def add(self, name="p", *, overwrite=False, adopt=False, **options):
+        info, now = await self.volumes.find("v"), self.world.clock.time_ns()
+        policy = BackupPolicy(name, "v", info.volume_id.hex(), now, now, 3600, 9, "memory")
+        await self.runner.add(replace(policy, **options), overwrite=overwrite, adopt=adopt)
+
+    async def change(self):
+        self.changes += 1
+        async with self.world.filesystem(self.world.connect("writer"), "v") as fs:
+            for number in range(2):
+                await fs.symlink(ROOT_INO, b"private-%d-%d" % (self.changes, number), b"private")
+
+    async def back_up(self, **options):
+        await self.change()
+        (outcome,) = await self.runner.run(["p"], force=True, **options)
+        return outcome
+
+    async def stored(self):
+        return (await read_catalog(self.store)).backups
+
+    async def parts(self, index):
+        backup = (await self.stored())[index]
+        return [f"{backup.folder}/{name}" for name in backup.part_names()]
+
+    async def problems(self, keys=NO_KEYS):
+        chains = (await read_catalog(self.store)).chains
+        return [verdict.problem for verdict in await check_backups(self.store, chains, keys)]
+
+    async def restore(self, name="copy", at=None, keys=NO_KEYS):
+        """Restore a backup, and return the root of the live volume."""
+        chain = select_chain(await read_catalog(self.store), at, 0)
+        await restore_chain(self.volumes, name, self.store, chain, self.chunks, keys)
+        return (await mark_now(self.volumes, await self.volumes.find(name))).root.hex()
+
+    async def snapshots(self, volume="v"):
+        return [state.name for state in await list_snapshots(self.volumes, volume)]
+
+    async def volume_names(self):
+        return [info.name for info in await self.volumes.list()]
+
+    async def statuses(self):
+        return {s.name: s for s in await read_policies(self.volumes.cluster, timeout=10)}
+
+
+@contextlib.asynccontextmanager
+async def make_site(**options):
+    async with make_whole_cluster(Random(1)) as world, registry(world) as volumes:
+        await volumes.create("v")
+        site = Site(world, volumes)
+        await site.add(**options)
+        yield site
+
+
+def fail(store, error, where=""):
+    async def before(operation, name):
+        if operation == "put" and where in name:
+            raise error
+
+    store.before = before
+
+
+async def test_chains_expire_whole_and_restore_to_the_same_root():
+    async with make_site(keep=2, full_every=2) as site:
+        runs = [await site.back_up() for _ in range(4)]
+        assert [run.result for run in runs] == ["full", "incremental"] * 2
+        assert [run.expired for run in runs] == [[], [], [], [runs[0].name, runs[1].name]]
+        assert await site.runner.run() == []
+        assert await site.restore() == runs[3].root
+        assert await site.snapshots() == await site.snapshots("copy") == [runs[3].name]
+        async with site.world.filesystem(site.world.connect("reader"), "copy") as fs:
+            assert fs.session.params["name"] == "copy"
+        with pytest.raises(AlreadyExists, match="volume v exists"):
+            await site.restore("v")
+        await site.runner.remove("p")
+        assert (await site.snapshots(), await site.statuses()) == ([], {})
+        assert await site.problems() == ["", ""]
+
+
+async def test_a_snapshot_policy_expires_only_its_own_snapshots():
+    async with make_site(target="", keep=2) as site:
+        await create_snapshot(site.volumes, "v", "p-20000101T000000Z")
+        names = [(await site.back_up()).name for _ in range(3)]
+        await site.add(overwrite=True)  # Giving the policy a target must not delete them.
+        await site.back_up()
+        await site.runner.remove("p")
+        assert await site.snapshots() == ["p-20000101T000000Z", *names[1:]]
+
+
+async def test_failures_are_recorded_and_do_not_stop_other_policies():
+    async with make_site() as site:
+        for name in ("bug", "gone"):
+            await site.add(name)
+        fail(site.stores["bug"], ZeroDivisionError())
+        disk, site.stores["gone"] = site.stores["gone"], MemoryStore()
+        await KV(site.volumes.cluster, space=CLUSTER_SPACE).put(b"backup/junk/policy", b"{")
+        assert [run.result for run in await site.runner.run()] == [*["failed"] * 3, "full"]
+        statuses = await site.statuses()
+        assert "ZeroDivisionError" in statuses["bug"].error
+        assert "is mounted" in statuses["gone"].error
+        assert "is damaged" in statuses["junk"].error
+        assert [name for name in statuses if statuses[name].last_success] == ["p"]
+        assert site.stores["gone"].objects == {}
+        site.stores["gone"] = disk
+        for name in ("bug", "junk"):
+            await site.runner.remove(name)
+        assert [run.policy for run in await site.runner.run()] == ["gone"]
+        assert [status.error for status in (await site.statuses()).values()] == ["", ""]
+
+
+@full
+async def test_a_full_target_loses_nothing_and_the_backup_resumes():
+    async with make_site(keep=1, full_every=1) as site:
+        first = await site.back_up()
+        fail(site.store, DiskFull("full"), "/00000004.")
+        for _ in range(3):
+            assert (await site.back_up()).error == "full"
+        assert [backup.name for backup in await site.stored()] == [first.name]
+        assert len(await site.snapshots()) == 2
+        del site.store.before
+        (resumed,) = await site.runner.run()
+        assert resumed.resumed
+        assert len((await site.stored())[0].parts) > 1
+        assert await site.restore() == resumed.root
+
+
+@full
+async def test_a_backup_that_reads_back_wrong_does_not_count():
+    async with make_site(keep=1, full_every=1) as site:
+        await site.back_up()
+        before = await site.parts(0)
+
+        async def rot(operation, name):
+            if operation == "get" and name.startswith("data/"):
+                site.store.objects[name] = site.store.objects[name][::-1]
+
+        site.store.before = rot
+        assert "checksum does not match" in (await site.back_up()).error
+        assert [name for name in site.store.objects if name.startswith("data/")] == before
+
+
+@full
+async def test_a_second_runner_skips_a_policy_that_is_locked():
+    async with make_site() as site, registry(site.world, "second") as volumes:
+        second = site.runner_on(volumes)
+
+        async def interfere(*_):
+            del site.store.before
+            assert [run.result for run in await second.run()] == ["busy"]
+            with pytest.raises(InUse, match="working on policy p"):
+                await second.remove("p")
+
+        site.store.before = interfere
+        assert (await site.back_up()).error == ""
+        assert await second.run() == []
+
+
+@full
+async def test_a_rollback_continues_the_chain_and_a_deleted_base_ends_it():
+    async with make_site() as site:
+        await create_snapshot(site.volumes, "v", "empty")
+        await site.back_up()
+        await roll_back(site.volumes, "v", "empty")
+        rolled = await site.back_up()
+        assert (rolled.result, rolled.root) == ("incremental", await site.restore())
+        await delete_snapshot(site.volumes, "v", rolled.name)
+        again = await site.back_up()
+        assert again.result == "full"
+        assert "no longer has the base snapshot" in again.warnings[0]
+
+
+@full
+async def test_a_recreated_volume_does_not_expire_the_backups_of_the_old_one():
+    async with make_site(keep=1) as site:
+        old = await site.back_up()
+        await site.volumes.delete("v", force=True)
+        assert "no longer exists" in (await site.runner.run(force=True))[0].error
+        await site.volumes.create("v")
+        assert "a different volume now has the name v" in (await site.back_up()).error
+        with pytest.raises(AlreadyExists, match="--replace"):
+            await site.add()
+        with pytest.raises(WrongCluster, match="--adopt"):
+            await site.add(overwrite=True)
+        await site.add(overwrite=True, adopt=True)
+        assert (await site.back_up()).result == "full"
+        assert await site.restore(at=old.name) == old.root
+
+
+@full
+async def test_backups_with_missing_data_are_not_continued_and_not_counted():
+    async with make_site(keep=3) as site:
+        for begins in (True, True, False):
+            await site.back_up(full=begins)
+        del site.store.objects[(await site.parts(1))[0]]
+        with pytest.raises(Corrupt, match="is missing"):
+            await site.restore()
+        assert await site.volume_names() == ["v"]
+        healed = await site.back_up()
+        assert (healed.result, healed.expired) == ("full", [])
+        assert [bool(problem) for problem in await site.problems()] == [False, True, True, False]
+
+
+@full
+async def test_a_restore_stops_at_damage_and_then_resumes_or_takes_an_earlier_backup():
+    async with make_site() as site:
+        runs = [await site.back_up() for _ in range(3)]
+        objects, part = site.store.objects, (await site.parts(2))[-1]
+        objects[part] = objects[part][::-1]
+        for name in ("early", "late"):
+            with pytest.raises(Corrupt, match=f"--at {runs[1].name}"):
+                await site.restore(name)
+            assert name not in await site.volume_names()
+        with pytest.raises(AlreadyExists, match="not an interrupted restore of this backup"):
+            await site.restore("early", runs[0].name)
+        assert await site.restore("early", runs[1].name) == runs[1].root
+        objects[part] = objects[part][::-1]
+        assert await site.restore("late") == runs[2].root
+        assert await site.volume_names() == ["early", "late", "v"]
+
+
+@full
+async def test_data_without_a_readable_catalog_is_never_swept():
+    async with make_site() as site:
+        await site.back_up()
+        objects, data = site.store.objects, await site.parts(0)
+        first, second = (name for name in objects if name.endswith(".json"))
+        objects[first] = objects[first].replace(b'"v"', b'"w"')
+        assert (await read_catalog(site.store)).volume == "v"
+        del objects[second]
+        assert "no copy of the catalog is readable" in (await site.back_up()).error
+        del objects[first]
+        with pytest.raises(Corrupt, match="has data but no backup catalog"):
+            await site.add(overwrite=True, adopt=True)
+        assert objects.keys() >= set(data)
+
+
+@full
+async def test_encryption_hides_names_and_detects_changed_parts(tmp_path):
+    key = pyrage.x25519.Identity.generate()
+    (tmp_path / "key").write_text(f"# a comment\r\n{key}\r\n")
+    keys = AgeIdentities([tmp_path / "key"])
+    async with make_site() as site:
+        objects = site.store.objects
+        await site.back_up()
+        assert b"private" in b"".join(objects.values())
+        await site.add(overwrite=True, keep=1, recipients=(str(key.to_public()),))
+        made = await site.back_up()
+        assert b"private" not in b"".join(objects.values())
+        with pytest.raises(Forbidden, match="--identity"):
+            await site.restore()
+        assert await site.restore(keys=keys) == made.root
+        assert await site.problems() == await site.problems(keys) == [""]
+        intact, (_, one, two, *_, last) = dict(objects), await site.parts(0)
+        for damage in (
+            {one: intact[two], two: intact[one]},
+            {one: intact[one][:-1]},
+            {one: intact[one][:-1] + bytes([intact[one][-1] ^ 1])},
+            {last: b""},
+        ):
+            objects.update(intact | damage)
+            assert "is damaged" in (await site.problems())[0]
+            assert "is damaged" in (await site.problems(keys))[0]
+            with pytest.raises(Corrupt):
+                await site.restore("other", keys=keys)

@@ -1,0 +1,70 @@
+"""The directory store, and the configuration of the S3 store.  Nothing here uses the network."""
+
+import errno
+import os
+import sys
+import threading
+from unittest.mock import Mock
+
+import pytest
+from objectstores import MemoryStore, check_store_contract
+
+from dfs.client.backup import stores
+from dfs.client.backup.s3 import INSTANCE_CREDENTIALS, BucketStore
+from dfs.client.backup.stores import DirectoryStore
+from dfs.errors import ConfigError, DeadlineExceeded, DiskFull, NotFound
+
+pytestmark = pytest.mark.realtime
+
+
+async def test_the_directory_and_its_fake_behave_alike(tmp_path):
+    await check_store_contract(MemoryStore())
+    await check_store_contract(DirectoryStore(tmp_path / "store"))
+    assert (tmp_path / "store").stat().st_mode & 0o777 == 0o700
+
+
+async def test_nothing_is_written_to_an_empty_mount_point(tmp_path):
+    with pytest.raises(NotFound, match="is mounted"):
+        await DirectoryStore(tmp_path / "policy").put("data/part", b"x")
+    with pytest.raises(NotFound, match="is mounted"):
+        await DirectoryStore(tmp_path / "target" / "policy").create()
+    assert os.listdir(tmp_path) == []
+
+
+async def test_a_full_disk_leaves_no_partial_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space")))
+    with pytest.raises(DiskFull, match="part: No space; free space"):
+        await DirectoryStore(tmp_path).put("part", b"x")
+    assert os.listdir(tmp_path) == []
+
+
+async def test_hanging_storage_is_abandoned(monkeypatch):
+    monkeypatch.setattr(stores, "TIMEOUT", 0.01)
+    released = threading.Event()
+    with pytest.raises(DeadlineExceeded, match="the disk did not respond"):
+        await stores.run_blocking("the disk", released.wait)
+    released.set()
+
+
+def test_no_s3_client_exists_without_keys_unless_the_role_is_requested(monkeypatch):
+    monkeypatch.setattr("obstore.store.S3Store", client := Mock())
+    for name in [name for name in os.environ if name.startswith(("AWS_", "DFS_S3_"))]:
+        monkeypatch.delenv(name)
+    with pytest.raises(ConfigError, match="needs credentials"):
+        BucketStore("s3://bucket")
+    monkeypatch.setenv(INSTANCE_CREDENTIALS, "1")
+    for name, value in (
+        ("AWS_ENDPOINT_URL", ""),  # An unset shell variable must not select Amazon.
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999"),
+        ("AWS_REGION", "region\r"),
+    ):
+        monkeypatch.setenv(name, value)
+        with pytest.raises(ConfigError, match=name):
+            BucketStore("s3://bucket")
+        monkeypatch.delenv(name)
+    client.assert_not_called()
+    BucketStore("s3://bucket")
+    client.assert_called_once()
+    monkeypatch.setitem(sys.modules, "obstore.store", None)
+    with pytest.raises(ConfigError, match=r"dfs\[s3\]"):
+        BucketStore("s3://bucket")
