@@ -75,11 +75,11 @@ def policy_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> "It
     """Complete the name of a backup policy."""
 
     async def ask(file: Path) -> list[str]:
-        from dfs.admin.backups.policies import read_policies
+        from dfs.admin.backups.policies import PolicyWatcher
         from dfs.client.diagnosis import reached
 
         async with reached(file) as cluster:
-            return [p.name for p in await read_policies(cluster, timeout=COMPLETION_TIMEOUT)]
+            return [p.name for p in await PolicyWatcher(cluster, timeout=COMPLETION_TIMEOUT).read()]
 
     return suggest(name for name in _query(ctx, ask) if name.startswith(incomplete))
 

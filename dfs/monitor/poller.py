@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import trio
 
-from dfs.admin.backups.policies import read_policies
+from dfs.admin.backups.policies import PolicyWatcher
 from dfs.admin.status import ask_daemons
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
@@ -35,6 +35,7 @@ class ClusterMonitor:
         self.events: deque[CheckEvent] = deque(maxlen=MAX_EVENTS)  # oldest first
         self._cluster = cluster
         self._volumes = VolumeTracker(cluster)
+        self._policies = PolicyWatcher(cluster, timeout=TIMEOUT)
         self._backups: list[BackupSummary] = []
         self._mutes: Mutes = {}
         self._search: LostFileSearch | None = None
@@ -74,7 +75,7 @@ class ClusterMonitor:
     async def _read_backups(self, _seen: ClusterObservation) -> None:
         self._backups = [
             BackupSummary(p.name, p.volume, p.target, p.last_success, p.late_at, p.error)
-            for p in await read_policies(self._cluster, timeout=TIMEOUT)
+            for p in await self._policies.read()
         ]
 
     async def _read_mutes(self, _seen: ClusterObservation) -> None:

@@ -16,6 +16,7 @@ from random import Random
 from threading import Event
 
 import pytest
+from dashboardserver import DashboardServer
 from localcluster import ROLES, wait_until
 from netcluster import NetCluster, entered, run
 
@@ -68,9 +69,9 @@ class StagedCluster(NetCluster):
         def matches():
             done = self.dfs("health", "--json", check=False)
             checks = json.loads(done.stdout)["checks"]
-            seen[:] = checks
+            seen[:] = checks, (shown := self.dashboard.codes())
             found = {check["code"]: " ".join(check["subjects"]) for check in checks}
-            return (done.returncode, found) == (status, subjects)
+            return (done.returncode, found, shown) == (status, subjects, {*subjects})
 
         wait_until(matches, PATIENCE, lambda: f"{subjects}, not {seen}")
         print(f"\n{', '.join(subjects) or 'cleared'}: {time.monotonic() - began:.0f} s", end="")
@@ -117,8 +118,9 @@ def staged(tmp_path_factory):
         with StagedCluster(base) as net, entered(net.netns("observer")):
             net.dfs("cluster", "bootstrap")
             net.dfs("volume", "create", "v")
-            net.expect()
-            yield net
+            with DashboardServer(net) as net.dashboard:
+                net.expect()
+                yield net
     finally:
         run("umount", "--lazy", base)
 

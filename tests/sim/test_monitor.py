@@ -51,7 +51,7 @@ async def test_a_poll_opens_no_session_and_adds_no_journal_entry(count, monkeypa
         assert sent["vol.summaries"] <= 3 + count // 100
         sent.clear()
         assert (await monitor.poll()).volumes == first.volumes
-        assert sent.keys() == {"node.status", "kv.get", "kv.scan"}
+        assert sent.keys() == {"node.status", "kv.get"}
         await trio.sleep(1)
         assert journals() == before
 

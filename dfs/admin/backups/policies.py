@@ -2,11 +2,14 @@
 
 The key `backup/NAME/policy` has a `BackupPolicy`, and `backup/NAME/run` has a `RunRecord`, both in
 the envelope of `documents.py`. Neither contains a secret. Runners write only the second key, so
-they cannot undo a change to a policy.
+they cannot undo a change to a policy. After each write, `backup-version` gets a new random value.
 """
 
 import re
 from dataclasses import dataclass
+from math import inf
+
+import trio
 
 from dfs.admin.backups import documents
 from dfs.base.ids import CLUSTER_SPACE
@@ -18,6 +21,8 @@ SECOND = 10**9
 MIN_GRACE = 15 * 60  # seconds: three periods of the timers in deploy/
 MAX_KEEP = 5000  # half of the snapshots that a volume can have
 PREFIX = b"backup/"
+VERSION_KEY = b"backup-version"
+RESCAN = 300.0  # seconds; a writer may have died before it changed the version
 POLICY, RUN = "policy", "run"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -132,6 +137,12 @@ class PolicyTable:
 
     def __init__(self, cluster: Cluster, *, timeout: float) -> None:
         self._kv = KV(cluster, space=CLUSTER_SPACE, timeout=timeout)
+        self._random = cluster.random
+        self._versioning = trio.Lock()  # parallel jobs would otherwise pile up siblings
+
+    async def version(self) -> tuple[bytes, ...]:
+        """Return a value that changes after each write; empty if there has never been one."""
+        return (await self._kv.get(VERSION_KEY)).values
 
     async def all(self) -> list[PolicyStatus]:
         """Return all policies, by name."""
@@ -161,23 +172,44 @@ class PolicyTable:
     async def put(self, policy: BackupPolicy) -> None:
         """Store a policy."""
         await self._replace(_key(policy.name, POLICY), documents.encode(POLICY, policy))
+        await self._changed()
 
     async def record(self, name: str, record: RunRecord) -> None:
         """Store the run record of a policy."""
         await self._replace(_key(name, RUN), documents.encode(RUN, record))
+        await self._changed()
 
     async def delete(self, name: str) -> None:
         """Delete a policy and its run record."""
         for key in (_key(name, POLICY), _key(name, RUN)):
             await self._kv.delete(key, context=(await self._kv.get(key)).context)
+        await self._changed()
+
+    async def _changed(self) -> None:
+        async with self._versioning:
+            await self._replace(VERSION_KEY, self._random.randbytes(8))
 
     async def _replace(self, key: bytes, value: bytes) -> None:
         await self._kv.put(key, value, context=(await self._kv.get(key)).context)
 
 
-async def read_policies(cluster: Cluster, *, timeout: float) -> list[PolicyStatus]:
-    """Return all policies by name, without opening a session. Raises the errors of `KV.scan`."""
-    return await PolicyTable(cluster, timeout=timeout).all()
+class PolicyWatcher:
+    """Reads all policies repeatedly. A scan visits every partition, so it follows only a change."""
+
+    def __init__(self, cluster: Cluster, *, timeout: float) -> None:
+        self._table = PolicyTable(cluster, timeout=timeout)
+        self._now = cluster.clock.monotonic
+        self._version: tuple[bytes, ...] = ()
+        self._scanned_at = -inf
+        self._policies: list[PolicyStatus] = []
+
+    async def read(self) -> list[PolicyStatus]:
+        """Return all policies by name, without opening a session. Raises the errors of `KV`."""
+        version, age = await self._table.version(), self._now() - self._scanned_at
+        if version != self._version or (version and age > RESCAN):
+            self._policies = await self._table.all()
+            self._version, self._scanned_at = version, self._now()
+        return self._policies
 
 
 def _key(name: str, kind: str) -> bytes:

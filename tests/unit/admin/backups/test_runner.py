@@ -14,7 +14,7 @@ from objectstores import MemoryStore
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
 from dfs.admin.backups.inspection import check_backups, select_chain
-from dfs.admin.backups.policies import BackupPolicy, read_policies
+from dfs.admin.backups.policies import BackupPolicy, PolicyWatcher
 from dfs.admin.backups.restoring import restore_chain
 from dfs.admin.backups.runner import BackupRunner
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
@@ -92,7 +92,7 @@ class Site:
         return [info.name for info in await self.volumes.list()]
 
     async def statuses(self):
-        return {s.name: s for s in await read_policies(self.volumes.cluster, timeout=10)}
+        return {s.name: s for s in await PolicyWatcher(self.volumes.cluster, timeout=10).read()}
 
 
 @contextlib.asynccontextmanager
