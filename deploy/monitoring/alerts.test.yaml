@@ -62,6 +62,22 @@ tests:
               summary: "No dashboard is being scraped, so health checks raise no alerts."
               runbook: docs/prometheus.md#setting-up-prometheus
 
+  - name: The service discovery of one of two clusters finds nothing
+    interval: 1m
+    input_series:
+      - {series: 'dfs_health_status{cluster="a"}', values: 0x10}
+      - {series: 'dfs_health_status{cluster="b"}', values: 0x10}
+      - {series: 'up{job="dfs-daemons", cluster="a"}', values: 1x10}
+    alert_rule_test:
+      - {alertname: DfsDaemonsAbsent, eval_time: 4m}
+      - alertname: DfsDaemonsAbsent
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {cluster: b, severity: warning}
+            exp_annotations:
+              summary: "No daemon is being scraped. Check the service discovery and the daemons' metrics ports."
+              runbook: docs/prometheus.md#setting-up-prometheus
+
   - name: A daemon stays down, while another only restarts
     interval: 1m
     input_series:

@@ -9,7 +9,7 @@ rule_files: [alerts.yaml]
 scrape_configs:
   # Health checks, volumes and backups.
   - job_name: dfs-dashboard
-    authorization: {credentials_file: dfs-metrics-token}
+    authorization: {type: Bearer, credentials_file: dfs-metrics-token}
     static_configs:
       - targets: ["127.0.0.1:8480"]
     relabel_configs:
@@ -19,7 +19,7 @@ scrape_configs:
   - job_name: dfs-daemons
     http_sd_configs:
       - url: http://127.0.0.1:8480/sd
-        authorization: {credentials_file: dfs-metrics-token}
+        authorization: {type: Bearer, credentials_file: dfs-metrics-token}
     relabel_configs:
       - *cluster
       - {source_labels: [node, daemon], separator: /, regex: (.+/.+), target_label: instance}

@@ -58,6 +58,14 @@ spec:
       annotations:
         summary: No dashboard is being scraped, so health checks raise no alerts.
         runbook: docs/prometheus.md#setting-up-prometheus
+    - alert: DfsDaemonsAbsent
+      expr: group by (cluster) (dfs_health_status) unless on (cluster) up{job="dfs-daemons"}
+      for: 5m
+      labels:
+        severity: warning
+      annotations:
+        summary: No daemon is being scraped. Check the service discovery and the daemons' metrics ports.
+        runbook: docs/prometheus.md#setting-up-prometheus
   - name: dfs-processes
     rules:
     - alert: DfsTargetDown

@@ -1,0 +1,113 @@
+"""A real Prometheus, configured by deploy/monitoring, scrapes daemons, a mount and the dashboard."""
+
+import contextlib
+import re
+import subprocess
+from functools import partial
+
+import httpx
+import pytest
+import yaml
+from dashboardserver import DashboardServer
+from geoclusters import PATIENCE
+from localcluster import free_ports, wait_until
+from prometheusfiles import MONITORING, RULES, needs_prometheus, panel_queries
+
+pytestmark = [pytest.mark.full, pytest.mark.mount, needs_prometheus]
+
+
+@contextlib.contextmanager
+def running_prometheus(directory, dashboard, mount):
+    """A function that runs a query. Only addresses and delays differ from the shipped files."""
+    text = (MONITORING / "prometheus.yml").read_text()
+    config = yaml.safe_load(text.replace("127.0.0.1:8480", dashboard))
+    config["global"] = {"scrape_interval": "5s", "evaluation_interval": "1s"}
+    _, daemons, mounts = config["scrape_configs"]
+    daemons["http_sd_configs"][0]["refresh_interval"] = "5s"
+    mounts["static_configs"][0]["targets"] = [mount]
+    (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
+    rules = (MONITORING / "alerts.yaml").read_text()
+    (directory / "alerts.yaml").write_text(re.sub(r"for: \w+", "for: 0s", rules))
+    address = f"127.0.0.1:{free_ports(1)}"
+    options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    with (
+        httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False) as http,
+        subprocess.Popen(
+            ["prometheus", *options, f"--web.listen-address={address}"], cwd=directory
+        ) as process,
+    ):
+
+        def is_ready():
+            assert process.poll() is None
+            with contextlib.suppress(httpx.ConnectError):
+                return http.get("/-/ready").is_success
+
+        def query(expression):
+            response = http.get("/api/v1/query", params={"query": expression})
+            assert response.is_success, response.text
+            return [series["metric"] for series in response.json()["data"]["result"]]
+
+        try:
+            wait_until(is_ready, PATIENCE, "Prometheus is ready")
+            yield query
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def query(seoul, busan, tmp_path_factory):
+    """Queries about a cluster with a mirror, a backup policy, a mount and a nearly reached quota."""
+    directory = tmp_path_factory.mktemp("prometheus")
+    (token := directory / "dfs-metrics-token").write_text("a-token-for-this-test\n")
+    seoul.dfs("volume", "create", "photos", "--quota-bytes", "20M")
+    seoul.write("photos", {"large": b"x" * 19_000_000})
+    seoul.add("mirror", "photos", busan)
+    seoul.dfs("backup", "add", "photos")
+    seoul.dfs("backup", "run")
+    mount = f"127.0.0.1:{free_ports(1)}"
+    with (
+        seoul.mounted("photos", f"--metrics={mount}") as top,
+        DashboardServer(seoul, "--metrics-token-file", token) as dashboard,
+        running_prometheus(directory, dashboard.url.removeprefix("http://"), mount) as query,
+    ):
+        (top / "small").write_bytes(b"x")
+        yield query
+
+
+def unknown_names(query, expression, template=""):
+    """The metrics and labels of an expression, and of its legend or annotations, that no scrape has."""
+    named = {*re.findall(r'(\w+)(?:=|=~|!=|!~)"', expression)}
+    named.update(re.findall(r"\{\{(?: \$labels\.)?(\w+)", template))
+    for group in re.findall(r"\b(?:by|on) \((.*?)\)", expression):
+        named.update(group.split(", "))
+    unknown = set()
+    for metric in re.findall(r"\b(?:dfs_\w+|process_\w+|up)\b", expression):
+        if not (found := query(metric)):
+            unknown.add(metric)
+        named.difference_update(*found)
+    return unknown | named
+
+
+def wait_for_none(find):
+    wait_until(lambda: not find(), PATIENCE, lambda: f"nothing is left of {find()}")
+
+
+def test_every_panel_has_data(query):
+    for expression, _ in panel_queries():
+        wait_until(partial(query, expression), PATIENCE, f"{expression} has a result")
+
+
+def test_every_metric_and_label_of_the_rules_and_panels_is_scraped(query):
+    rules = [(rule["expr"], str(rule["annotations"])) for rule in RULES]
+    for expression, template in (*rules, *panel_queries()):
+        wait_for_none(partial(unknown_names, query, expression, template))
+    wrong = 'sum by (job, a) (up{b="1"}) + dfs_c', "{{d}} {{ $labels.e }}"
+    assert unknown_names(query, *wrong) >= {"a", "b", "dfs_c", "d", "e"}
+
+
+def test_a_check_fires_an_alert_until_it_is_muted(query, seoul):
+    firing = partial(query, 'ALERTS{alertstate="firing", cluster="main", code="QUOTA_NEAR"}')
+    wait_until(firing, PATIENCE, "the alert fires")
+    seoul.dfs("health", "mute", "QUOTA_NEAR", "--for", "1h")
+    muted = partial(query, 'dfs_health_check{code="QUOTA_NEAR", muted="true"}')
+    wait_until(lambda: muted() and not firing(), PATIENCE, "the alert ends")
