@@ -129,11 +129,14 @@ up() {
 The cluster is running, and the volume "$VOLUME" is mounted on $MNT. Try:
 
     export PATH=$VENV/bin:\$PATH DFS_CLUSTER=$DFS_CLUSTER
-    dfs dashboard &                          # prints a link to open in your browser
     dfs cluster status
     ls -l $MNT
     kill -9 \$(cat $DEMO/run/node2-*.pid)     # kill a node; the mount keeps working
     dfs cluster up node2                     # restart the node; it catches up
+
+To watch the cluster in a browser, run this in a second terminal and open the link that it prints:
+
+    $(printf '%q --cluster %q' "$DFS" "$DEMO") dashboard
 
 To stop the cluster and remove its data: ${DFS_DEMO_DIR:+DFS_DEMO_DIR=$(printf %q "$DEMO") }deploy/quickstart.sh down
 TEXT
