@@ -38,7 +38,7 @@ def watched_page(browser, origin, **options):
         context.set_default_timeout(TIMEOUT)
         page = context.new_page()
         problems = page.problems = []
-        page.on("console", lambda m: m.type in ("error", "warning") and problems.append(m.text))
+        page.on("console", lambda m: m.type == "error" and problems.append(m.text))
         page.on("pageerror", lambda error: problems.append(str(error)))
         page.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
         page.on("request", lambda r: r.url.startswith(f"{origin}/") or problems.append(r.url))

@@ -12,6 +12,7 @@ from dfs.monitor.load import DaemonLoad
 SPANS = {"5m": 300, "15m": 900, "1h": 3600}  # seconds
 COLUMNS = 50  # points of a line; they are one unit apart
 HEIGHT = 100
+CURRENT = 6.0  # seconds for which the legend shows the newest sample
 
 
 class LoadSample(NamedTuple):
@@ -82,7 +83,7 @@ def draw(samples: Iterable[LoadSample], now: float, span: float) -> list[LineCha
     first = int(now // step) - COLUMNS  # whole steps, so that old points keep their values
     grouped = groupby(samples, lambda sample: int(sample.time // step) - first)
     columns = {x: [*group] for x, group in grouped if x >= 0}
-    recent = [s for group in columns.values() for s in group if now - s.time < 15]
+    recent = [s for group in columns.values() for s in group if now - s.time < CURRENT]
     return [_chart(kind, columns, recent[-1] if recent else None, step) for kind in _KINDS]
 
 

@@ -6,6 +6,7 @@ rights. Everything afterwards uses the volume's ID, to which the grant is tied, 
 
 import contextlib
 import errno
+import gc
 import os
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
@@ -84,6 +85,9 @@ class BrowsedVolume:
             raise no_such_volume(name)
         if at:
             user.require_operator("read snapshots and history")
+        # The closed sessions of earlier requests are reference cycles that hold large caches.
+        # Python counts objects and not bytes, so it would collect them far too late.
+        gc.collect()
         points = RestorePoints(name, [], [])
         async with registry(cluster, mode="ro") as volumes:
             try:

@@ -16,7 +16,7 @@ from dfs.dashboard.settings import DashboardSettings
 from dfs.errors import Forbidden
 from dfs.monitor.load import LoadMeter
 from dfs.monitor.poller import ClusterMonitor
-from dfs.system import systemd
+from dfs.system import python_gc, systemd
 
 
 async def run(
@@ -31,6 +31,7 @@ async def run(
             )
         listeners = await listen(settings.host, settings.port)
         settings = replace(settings, port=listeners[0].socket.getsockname()[1])
+        python_gc.freeze_startup_objects()
         monitor = ClusterMonitor(cluster)
         feed = ReportFeed(monitor, LoadMeter(cluster), cluster.clock, await monitor.poll())
         logins = DashboardLogins(cluster)

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
-import trio
 from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
@@ -25,8 +24,6 @@ audit = logging.getLogger("dfs.dashboard.audit")
 audit.setLevel(logging.INFO)  # at every level of DFS_LOG
 
 PAGE_SIZE = 50  # rows
-MAX_FORM = 4096  # bytes
-FORM_TIMEOUT = 30.0  # seconds
 
 
 class TablePage(NamedTuple):
@@ -88,17 +85,8 @@ class PageVisit:
         return with_query(self.request.url.path, {**self.request.query_params, **changes})
 
     async def form(self) -> dict[str, str]:
-        """The fields of a posted form. Raises `InvalidArgument`."""
-        body, more = b"", True
-        with trio.move_on_after(FORM_TIMEOUT):
-            while more and len(body) <= MAX_FORM:
-                message = await self.request.receive()
-                if message["type"] != "http.request":
-                    break
-                body += message.get("body", b"")
-                more = message.get("more_body", False)
-        if more or len(body) > MAX_FORM:
-            raise InvalidArgument("the form is too large or incomplete: reload the page")
+        """The fields of a posted form. The listener has limited its size."""
+        body = await self.request.body()
         return dict(parse_qsl(body.decode(errors="replace")))
 
     def record(self, user: DashboardUser, template: str, *values: str) -> None:

@@ -1,5 +1,6 @@
 """`dfs dashboard` on a real cluster, over HTTP: logins, rights, files and the server itself."""
 
+import contextlib
 import datetime as dt
 import os
 import random
@@ -15,6 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 import dfs.blocking
 from dfs.client.opening import open_volume
 from dfs.dashboard import files
+from dfs.dashboard.app import MAX_REQUESTS
 from dfs.dashboard.urls import volume_url
 from tests.dashboardserver import TIMEOUT, DashboardServer, marked
 from tests.localcluster import LocalCluster, wait_until
@@ -215,13 +217,26 @@ def test_an_abandoned_download_closes_its_session(server):
 
 
 @full
+def test_the_downloads_of_one_user_do_not_block_others(server):
+    dave, address = add_user(server, "dave", "--admin"), volume_url("photos", "download", b"/huge")
+    with contextlib.ExitStack() as stack:
+        started = [
+            stack.enter_context(dave.stream("GET", address)) for _ in range(MAX_REQUESTS + 1)
+        ]
+        assert [download.status_code for download in started] == [200] * MAX_REQUESTS + [503]
+        assert server.http.get("/volumes/photos/files").status_code == 200
+    wait_until(lambda: dave.get("/volumes/photos/files").status_code == 200, TIMEOUT)
+
+
+@full
 def test_a_malformed_request_ends_only_its_connection(server):
     with socket.create_connection(("127.0.0.1", server.http.base_url.port)) as connection:
         connection.sendall(
             b"GET / HTTP/1.1\r\nHost: localhost\r\nUpgrade: h2c\r\nHTTP2-Settings: A\r\n\r\n"
         )
         wait_until(lambda: "closed an HTTP connection" in server.log(), TIMEOUT)
-    assert server.http.post("/login", content=b"x" * 5000).status_code == 400
+    with pytest.raises((httpx.NetworkError, httpx.RemoteProtocolError)):
+        server.client().post("/logout", content=bytes(5 << 20))
     assert server.http.get("/").status_code == 200
 
 

@@ -81,6 +81,8 @@ def test_every_module_is_in_the_wheel(image):
         ours |= {"dfs" / p.relative_to(ROOT) for p in (ROOT / package).rglob("*.py")}
     everything = {p.relative_to(installed) for p in (installed / "dfs").rglob("*.py")}
     assert ours == everything
+    for assets in ("dfs/dashboard/static", "dfs/dashboard/templates"):
+        assert sorted(os.listdir(installed / assets)) == sorted(os.listdir(ROOT / assets))
     # importing is the real proof: nothing reaches for the checkout or for a test dependency
     modules = sorted(
         ".".join(p.with_suffix("").parts).removesuffix(".__init__")
