@@ -1,5 +1,6 @@
 """`dfs backup`, which schedules, runs, lists, checks and restores backups."""
 
+import itertools
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -21,12 +22,12 @@ from dfs.cli.context import (
 )
 from dfs.cli.suggestions import files
 from dfs.cli.units import duration
-from dfs.errors import Corrupt, NotFound, WrongVersion
+from dfs.errors import Corrupt, DfsError, InUse, NotFound, WrongVersion
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from dfs.admin.backups.catalog import StoredBackup
+    from dfs.admin.backups.catalog import Chain, StoredBackup
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
     from dfs.admin.backups.runner import BackupRunner
@@ -374,32 +375,62 @@ def check(
     Encrypted backups are verified by their checksums, and with --identity they are decrypted
     too. With --from, the command needs no cluster. The exit status is 1 if a backup cannot be
     restored, or if there is none.
+
+    Damaged backups are marked in the target, so that no run continues their chain. Without
+    --from, damage in the newest chain also fails the policy until its next run.
     """
     from dfs.admin.backups.age import AgeIdentities
     from dfs.admin.backups.catalog import read_catalog
-    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.contents import ByteProgress, record_check
     from dfs.admin.backups.inspection import check_backups, select_chain
     from dfs.base.clock import SystemClock
     from dfs.cli.progress import ProgressMeter
 
     identities = AgeIdentities(identity_files)
 
-    async def work() -> "list[BackupVerdict]":
+    async def work() -> "tuple[list[BackupVerdict], Chain]":
         store = await _store(cluster_path, target, policy)
         catalog = await read_catalog(store)
         chosen = select_chain(catalog, at, SystemClock().time_ns())
         chains = catalog.chains if at is None else (chosen,)
         with ProgressMeter("check") as meter:
             progress = ByteProgress(meter.expect, meter.done)
-            return await check_backups(store, chains, identities, progress)
+            verdicts = await check_backups(store, chains, identities, progress)
+        try:
+            for stored, problem in verdicts:
+                await record_check(store, stored, damaged=bool(problem))
+        except DfsError as e:
+            warn(printable(f"cannot record the result in the target: {e}"))
+        return verdicts, catalog.chains[-1]
 
-    verdicts = run_async(work)
+    verdicts, newest = run_async(work)
     output.print_backups({policy: verdicts}, "verified", as_json=as_json)
-    if damaged := sum(bool(verdict.problem) for verdict in verdicts):
-        raise Corrupt(
-            f"{count(damaged, 'backup')} of policy {policy} cannot be restored: check the target's"
-            f" storage, and begin a new chain with `dfs backup run --full {policy}`"
-        )
+    if not (damaged := [verdict.backup for verdict in verdicts if verdict.problem]):
+        return
+    advice = "; the newest chain does not depend on the damaged data"
+    if first := next((stored for stored in newest if stored in damaged), None):
+        advice = f", and begin a new chain with `dfs backup run --full {policy}`"
+        if target is None:
+            _with_runner(cluster_path, lambda runner, _: _report_damage(runner, policy, first))
+    raise Corrupt(
+        f"{count(len(damaged), 'backup')} of policy {policy} cannot be restored: check the"
+        f" target's storage{advice}"
+    )
+
+
+async def _report_damage(runner: "BackupRunner", policy: str, damaged: "StoredBackup") -> None:
+    """Wait for a run in progress, whose success would hide the damage, and fail the policy."""
+    import trio
+
+    for attempt in itertools.count():
+        try:
+            await runner.report_damage(policy, damaged)
+        except InUse:
+            if not attempt:
+                warn(f"waiting for the current run of policy {policy}, to record the damage")
+            await trio.sleep(1)
+        else:
+            return
 
 
 @backup.command()

@@ -48,6 +48,20 @@ def root_of(site, volume):
     return site.ask(ask)
 
 
+def test_a_check_that_finds_damage_fails_the_policy_and_ends_the_chain(busan, tmp_path):
+    busan.dfs("volume", "create", "decayed")
+    busan.dfs("backup", "add", "decayed", "--to", tmp_path)
+    busan.dfs("backup", "run", "decayed")
+    (part,) = tmp_path.glob("decayed/data/*/*")
+    part.write_bytes(part.read_bytes()[::-1])
+    assert "begin a new chain" in busan.refused("backup", "check", "decayed")
+    assert "BACKUP_FAILED" in busan.dfs("health", check=False).stdout
+    assert [run["result"] for run in busan.json("backup", "run", "decayed")] == ["full"]
+    assert [bool(b["problem"]) for b in busan.json("backup", "list", "decayed")] == [True, False]
+    assert "newest chain does not depend" in busan.refused("backup", "check", "decayed")
+    busan.dfs("backup", "remove", "decayed")
+
+
 def test_a_backup_that_is_killed_at_any_step_restores_after_the_next_run(seoul, busan, tmp_path):
     names, files = [f"p{number}" for number in range(24)], {"old": Random(1).randbytes(50_000)}
     seoul.dfs("volume", "create", "killed")

@@ -55,10 +55,11 @@ class AgeIdentities:
 
 
 def _read_keys(file: Path) -> "list[pyrage.x25519.Identity]":
-    lines = map(str.strip, usertext.decode(read_file(file), str(file)).splitlines())
+    text = usertext.decode(read_file(file), str(file))
+    lines = (line.partition("#")[0].strip() for line in text.splitlines())
     problem = ConfigError(f"{file} is not an age identity file: give the file of `age-keygen -o`")
     try:
-        keys = [pyrage.x25519.Identity.from_str(line) for line in lines if line and line[0] != "#"]
+        keys = [pyrage.x25519.Identity.from_str(line) for line in lines if line]
     except pyrage.IdentityError:
         raise problem from None
     if not keys:

@@ -6,6 +6,7 @@ every object contains the generation that wrote it, so no object is ever overwri
     catalog/GENERATION.claim               empty; fences all lower generations
     catalog/GENERATION.STEP.{a,b}.json     two copies of a `BackupCatalog`; the highest name counts
     data/ID/NUMBER.GENERATION.dfs[.age]    a part of a `dfs send` stream
+    data/ID/ID.damaged                     empty; the last check could not verify this backup
 
 The ID of a backup is the generation that began it. README.md explains why the protocol is safe.
 """
@@ -65,6 +66,11 @@ class StoredBackup:
     def folder(self) -> str:
         """The folder of the parts."""
         return f"{DATA}/{self.id}"
+
+    @property
+    def damage_marker(self) -> str:
+        """The name of the object in the folder that records a failed check."""
+        return f"{self.id}.damaged"
 
     @property
     def part_count(self) -> int:
@@ -135,8 +141,9 @@ async def read_catalog(store: ObjectStore) -> BackupCatalog:
     """Read the current catalog. Raises `NotFound`, `Corrupt` or `WrongVersion`."""
     if (catalog := await find_catalog(store)) is None:
         raise NotFound(
-            f"{store.location} has no backup catalog: check the path, and that its disk is mounted"
-            " on this machine; `dfs backup add --replace` prepares a new, empty target"
+            f"{store.location} has no backup catalog: check that its disk is mounted on this"
+            " machine, and that the target does not include the policy's folder; `dfs backup list"
+            " --from TARGET` shows the backups, and `dfs backup add --replace` prepares a new disk"
         )
     return catalog
 
@@ -183,7 +190,8 @@ class CatalogWriter:
         for backup_id in (await self.store.list(DATA)).folders:
             if backup_id not in clean and self._may_delete(backup_id):
                 folder = f"{DATA}/{backup_id}"
-                kept = set(listed[backup_id].part_names() if backup_id in listed else ())
+                backup = listed.get(backup_id)
+                kept = {*backup.part_names(), backup.damage_marker} if backup else set()
                 names = filter(self._may_delete, (await self.store.list(folder)).objects)
                 await self.store.delete(folder, [name for name in names if name not in kept])
 

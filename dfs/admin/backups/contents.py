@@ -1,6 +1,6 @@
 """Writes, reads and verifies the parts of a stored backup."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -47,8 +47,29 @@ def _extended(checksum: str, part: bytes) -> str:
 
 async def missing_data(store: ObjectStore, backup: StoredBackup) -> str:
     """Describe the damage that the names and sizes of the parts reveal, or return ""."""
-    sizes, names = (await store.list(backup.folder)).objects, backup.part_names()
-    where = f"{store.location}/{backup.folder}"
+    return _missing(store, backup, (await store.list(backup.folder)).objects)
+
+
+async def known_damage(store: ObjectStore, backup: StoredBackup) -> str:
+    """Describe missing data or the failure of the last check, or return ""."""
+    sizes = (await store.list(backup.folder)).objects
+    if backup.damage_marker in sizes:
+        return "it failed the last `dfs backup check`"
+    return _missing(store, backup, sizes)
+
+
+async def record_check(store: ObjectStore, backup: StoredBackup, *, damaged: bool) -> None:
+    """Store or delete the damage marker of a backup, unless it is already as it should be."""
+    sizes = (await store.list(backup.folder)).objects
+    if backup.damage_marker in sizes:
+        if not damaged:
+            await store.delete(backup.folder, [backup.damage_marker])
+    elif damaged and not _missing(store, backup, sizes):  # The backup may have just expired.
+        await store.put(f"{backup.folder}/{backup.damage_marker}", b"")
+
+
+def _missing(store: ObjectStore, backup: StoredBackup, sizes: Mapping[str, int]) -> str:
+    names, where = backup.part_names(), f"{store.location}/{backup.folder}"
     if missing := [name for name in names if name not in sizes]:
         return f"{where}/{missing[0]} is missing"
     if (size := sum(sizes[name] for name in names)) != backup.size:
@@ -57,9 +78,9 @@ async def missing_data(store: ObjectStore, backup: StoredBackup) -> str:
 
 
 async def usable_length(store: ObjectStore, chain: Chain) -> int:
-    """Count the backups of a chain that precede the first one with missing data."""
+    """Count the backups of a chain that precede the first one with known damage."""
     for index, backup in enumerate(chain):
-        if await missing_data(store, backup):
+        if await known_damage(store, backup):
             return index
     return len(chain)
 

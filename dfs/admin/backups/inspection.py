@@ -1,11 +1,11 @@
-"""Lists, selects and checks stored backups. This needs no cluster and never writes."""
+"""Lists, selects and checks stored backups. This needs no cluster."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import CATALOG, BackupCatalog, Chain, StoredBackup
-from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
+from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, known_damage
 from dfs.admin.backups.policies import NAME
 from dfs.base.formatting import local_time
 from dfs.client.backup.stores import ObjectStore
@@ -54,9 +54,9 @@ def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
 
 
 async def list_backups(store: ObjectStore, chains: Sequence[Chain]) -> list[BackupVerdict]:
-    """Judge backups by the names and sizes of their parts."""
+    """Judge backups by the names and sizes of their parts, and by their last check."""
     backups = [backup for chain in chains for backup in chain]
-    return _with_dependents([BackupVerdict(b, await missing_data(store, b)) for b in backups])
+    return _with_dependents([BackupVerdict(b, await known_damage(store, b)) for b in backups])
 
 
 async def check_backups(

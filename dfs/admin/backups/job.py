@@ -82,7 +82,7 @@ def check_owner(catalog: BackupCatalog, cluster_id: str, policy: BackupPolicy) -
 
 
 async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
-    """Return the fewest newest chains that have `keep` backups without missing data."""
+    """Return the fewest newest chains that have `keep` backups without known damage."""
     if sum(map(len, chains[1:])) >= keep:
         usable = 0
         for first in reversed(range(1, len(chains))):
@@ -154,10 +154,10 @@ class _Job:
         last = chain[-1]
         if last.recipients != self.policy.recipients:  # One key must open a whole chain.
             return None
-        if (last.name, last.root) not in snapshots:
-            problem = f"the volume no longer has the base snapshot {last.name}"
-        elif (usable := await usable_length(self.writer.store, chain)) < len(chain):
-            problem = f"data of backup {chain[usable].name} is missing from the target"
+        if (usable := await usable_length(self.writer.store, chain)) < len(chain):
+            problem = f"data of backup {chain[usable].name} is missing or damaged"
+        elif (last.name, last.root) not in snapshots:
+            problem = f"the policy no longer has the base snapshot {last.name}"
         else:
             return last
         self.outcome.warnings.append(f"{problem}, so a full backup is needed")

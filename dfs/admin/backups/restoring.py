@@ -5,7 +5,7 @@ that name therefore never holds an intermediate state, and an existing volume is
 """
 
 from dfs.admin.backups.age import AgeIdentities
-from dfs.admin.backups.catalog import Chain
+from dfs.admin.backups.catalog import Chain, read_catalog
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
 from dfs.admin.backups.locking import locked
 from dfs.client.backup.following import ReceiveRecord
@@ -14,7 +14,7 @@ from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks, receive
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.snapshots import delete_snapshot, list_snapshots
-from dfs.errors import AlreadyExists, Corrupt
+from dfs.errors import AlreadyExists, Corrupt, NotFound
 
 SUFFIX = ".restoring"
 
@@ -32,7 +32,8 @@ async def restore_chain(
 ) -> None:
     """Create the volume `name` from the last backup of `chain`, or resume doing so.
 
-    Raises `AlreadyExists`, `Corrupt`, `Forbidden` without the key, and the errors of `receive`.
+    Raises `AlreadyExists`, `Corrupt`, `Forbidden` without the key, `NotFound` if the chain
+    expires in the meantime, and the errors of `receive`.
     """
     check_name(name)
     for index, backup in enumerate(chain):
@@ -53,6 +54,11 @@ async def restore_chain(
                 got = await receive(volumes, staging, stream, make_chunks, by=by, final_name=name)
                 reader.check_root(got.root)
             except Corrupt as e:
+                if backup not in (await read_catalog(store)).backups:
+                    raise NotFound(
+                        f"backup {backup.name} expired during the restore: raise the policy's"
+                        " --keep, and restore a newer backup"
+                    ) from e
                 raise Corrupt(f"{e}; {_advice(chain, index)}") from e
         await discard_staging(volumes, staging)  # of a later increment that could not be read
         for state in await list_snapshots(volumes, staging):

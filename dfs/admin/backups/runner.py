@@ -7,7 +7,14 @@ from dataclasses import replace
 import trio
 
 from dfs.admin.backups import targets
-from dfs.admin.backups.catalog import DATA, BackupCatalog, CatalogWriter, find_catalog
+from dfs.admin.backups.catalog import (
+    DATA,
+    BackupCatalog,
+    CatalogWriter,
+    StoredBackup,
+    find_catalog,
+    read_catalog,
+)
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import RunOutcome, back_up, check_owner
 from dfs.admin.backups.locking import locked
@@ -99,6 +106,25 @@ class BackupRunner:
         """Delete the snapshots that exist only for the sake of the next backup."""
         if policy.target:
             await delete_own_snapshots(self._volumes, policy)
+
+    async def report_damage(self, name: str, backup: StoredBackup) -> None:
+        """If `backup` is in the newest chain, fail the policy until it has made a full backup.
+
+        Raises `InUse` while the policy is running.
+        """
+        async with locked(self._volumes, f"policy {name}"):
+            status = await self._table.find(name)
+            policy = status.readable()
+            if not policy.target:
+                return
+            catalog = await read_catalog(self._open_store(policy.target, name))
+            if not (catalog.chains and backup in catalog.chains[-1]):
+                return
+            # The chain ends without its base, even if the target has refused the damage marker.
+            pending = [catalog.pending.name] if catalog.pending else []
+            await delete_own_snapshots(self._volumes, policy, keep=pending)
+            error = f"backup {backup.name} failed a check, so the next run makes a full backup"
+            await self._table.record(name, replace(status.record, error=error))
 
     async def run(
         self,

@@ -13,6 +13,7 @@ from objectstores import MemoryStore
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
+from dfs.admin.backups.contents import known_damage, record_check
 from dfs.admin.backups.inspection import check_backups, select_chain
 from dfs.admin.backups.policies import BackupPolicy, PolicyWatcher
 from dfs.admin.backups.restoring import restore_chain
@@ -22,7 +23,7 @@ from dfs.client.backup import parts, sending
 from dfs.client.kv import KV
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots, mark_now
-from dfs.errors import AlreadyExists, Corrupt, DiskFull, Forbidden, InUse, WrongCluster
+from dfs.errors import AlreadyExists, Corrupt, DiskFull, Forbidden, InUse, NotFound, WrongCluster
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.backup.streams import chunks_of, registry
@@ -150,6 +151,7 @@ async def test_failures_are_recorded_and_do_not_stop_other_policies():
         statuses = await site.statuses()
         assert "ZeroDivisionError" in statuses["bug"].error
         assert "is mounted" in statuses["gone"].error
+        assert "the policy's folder" in statuses["gone"].error
         assert "is damaged" in statuses["junk"].error
         assert [name for name in statuses if statuses[name].last_success] == ["p"]
         assert site.stores["gone"].objects == {}
@@ -218,7 +220,7 @@ async def test_a_rollback_continues_the_chain_and_a_deleted_base_ends_it():
         await delete_snapshot(site.volumes, "v", rolled.name)
         again = await site.back_up()
         assert again.result == "full"
-        assert "no longer has the base snapshot" in again.warnings[0]
+        assert "the policy no longer has the base snapshot" in again.warnings[0]
 
 
 @full
@@ -250,6 +252,49 @@ async def test_backups_with_missing_data_are_not_continued_and_not_counted():
         healed = await site.back_up()
         assert (healed.result, healed.expired) == ("full", [])
         assert [bool(problem) for problem in await site.problems()] == [False, True, True, False]
+
+
+@full
+async def test_a_marked_backup_is_not_continued_and_not_counted():
+    async with make_site(keep=2) as site:
+        for _ in range(2):
+            made = await site.back_up(full=True)
+        marked = (await site.stored())[1]
+        for damaged in (True, False, True):
+            await record_check(site.store, marked, damaged=damaged)
+            assert bool(await known_damage(site.store, marked)) == damaged
+        assert await site.restore() == made.root
+        healed = await site.back_up()
+        assert (healed.result, healed.expired) == ("full", [])
+        assert made.name in (await site.back_up()).expired
+        assert not any(name.startswith(marked.folder) for name in site.store.objects)
+
+
+@full
+async def test_damage_in_the_newest_chain_fails_the_policy_until_a_full_backup():
+    async with make_site() as site:
+        await site.back_up()
+        (damaged,) = await site.stored()
+        await site.runner.report_damage("p", damaged)
+        assert damaged.name in (await site.statuses())["p"].error
+        assert [run.result for run in await site.runner.run()] == ["full"]
+        await site.runner.report_damage("p", damaged)
+        assert (await site.statuses())["p"].error == ""
+
+
+@full
+async def test_a_backup_that_expires_during_its_restore_is_not_called_damaged():
+    async with make_site(keep=1, full_every=1) as site:
+        await site.back_up()
+
+        async def expire(operation, name):
+            if operation == "get" and name.startswith("data/"):
+                del site.store.before
+                await site.back_up()
+
+        site.store.before = expire
+        with pytest.raises(NotFound, match="expired during the restore"):
+            await site.restore()
 
 
 @full
@@ -289,7 +334,7 @@ async def test_data_without_a_readable_catalog_is_never_swept():
 @full
 async def test_encryption_hides_names_and_detects_changed_parts(tmp_path):
     key = pyrage.x25519.Identity.generate()
-    (tmp_path / "key").write_text(f"# a comment\r\n{key}\r\n")
+    (tmp_path / "key").write_text(f"\ufeff# a comment\r\n{key} # another\r\n")
     keys = AgeIdentities([tmp_path / "key"])
     async with make_site() as site:
         objects = site.store.objects
