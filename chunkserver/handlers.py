@@ -195,6 +195,8 @@ class ChunkHandlers:
         finally:
             del self._checks[chunk_id]
             check.done.set()
+        if check.found == "absent":  # If it was garbage, the collector ends its repair.
+            self.arrivals.note(chunk_id)
         return (check.found,), b""
 
     def _list(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:

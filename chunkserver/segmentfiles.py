@@ -72,6 +72,13 @@ class SegmentFiles:
                 held.enter_context(segment)
             return await self._disk.run(lambda: {s.number: s.file.allocated() for s in segments})
 
+    def vanished(self) -> str:
+        """Describe the loss of the newest segment's file, whose descriptor still works; or ""."""
+        name = segment_name(max(self._segments, default=0))
+        if not self._segments or self._disk.exists(name):
+            return ""
+        return f"{self._disk.path(name)} was deleted or unmounted: restart this daemon"
+
     async def unlink(self, number: int) -> None:
         """Remove the files of a segment. Reads in progress continue."""
         await self._disk.run(self._unlink, number)

@@ -150,6 +150,10 @@ class SegmentStore:
         """Whether the chunk is stored here."""
         return self.index.get(chunk_id) is not None
 
+    def vanished(self) -> str:
+        """See `SegmentFiles.vanished`."""
+        return self._files.vanished()
+
     def condemned(self, chunk_id: bytes, stamp: int) -> bool:
         """See `SegmentLedger.condemned`."""
         return self._ledger.condemned(chunk_id, stamp)

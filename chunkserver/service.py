@@ -150,7 +150,10 @@ class ChunkNode:
     def status(self) -> dict[str, Any]:
         """Return the fields of `node.status`."""
         unreachable = () if self.presence is None else self.presence.gossip.unreachable()
-        return self._status.fields(self.metrics_address) | {"unreachable": unreachable}
+        return self._status.fields(self.metrics_address) | {
+            "unreachable": unreachable,
+            "run": self.run_id,
+        }
 
     def backlogs(self) -> dict[str, int]:
         """Return the number of chunks that each kind of background work has left."""
@@ -196,6 +199,7 @@ class ChunkNode:
         health.add(
             lambda: store.failed and f"writes are refused: {store.failed}", code="DISK_FAILED"
         )
+        health.add(store.vanished, code="DISK_FAILED")
         watch_disk(health, self._env.disk, store.disk_watch)
         health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         watch_map(health, self._keeper)

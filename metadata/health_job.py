@@ -1,13 +1,16 @@
 """The entry point of the process that logs the health checks to its metadata daemon's log."""
 
 import logging
+from collections.abc import Callable
 
 import trio
 
 from dfs.client.connect import ClusterRef, connect
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import DfsError
+from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
+from dfs.monitor.report import VolumeSummary
 from dfs.system.logs import start_logging
 
 log = logging.getLogger(__name__)
@@ -21,13 +24,24 @@ async def watch(map_bytes: bytes, number: int) -> None:
     logging.getLogger("dfs.monitor").setLevel(logging.INFO)
     known = ClusterMap.decode(map_bytes)
     address = known.address(METADATA, number)
-    async with connect(ClusterRef((address,), known.cluster_id), name="health") as cluster:
+    async with (
+        connect(ClusterRef((address,), known.cluster_id), name="health") as cluster,
+        trio.open_nursery() as nursery,
+    ):
         monitor = ClusterMonitor(cluster)
+        report = await monitor.poll()
+        nursery.start_soon(_audit, LossAudit(cluster), lambda: report.volumes)
         while True:
-            report = await monitor.poll()
             since = {check.code: check.since or report.time for check in report.checks}
             try:
                 await cluster.rpc.call(address, "health.report", (since,), timeout=INTERVAL)
             except DfsError as e:
                 log.info("cannot report to the node: %s", e)
             await trio.sleep(INTERVAL)
+            report = await monitor.poll()
+
+
+async def _audit(audit: LossAudit, volumes: Callable[[], list[VolumeSummary]]) -> None:
+    while True:
+        await audit.run_if_due(volumes())
+        await trio.sleep(2 * INTERVAL)

@@ -63,7 +63,7 @@ async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> 
 
 
 @contextlib.asynccontextmanager
-async def reach(file: Path) -> AsyncIterator[Cluster]:
+async def reach(file: Path, *, name: str = "dfs") -> AsyncIterator[Cluster]:
     """Connect to the cluster of a cluster file, even if no node answers.
 
     If no seed answers, the members come from the map in the file's directory, which may be as old
@@ -72,7 +72,7 @@ async def reach(file: Path) -> AsyncIterator[Cluster]:
     directory = ClusterDir.of_file(file)
     async with contextlib.AsyncExitStack() as stack:
         try:
-            client = await stack.enter_async_context(reached(file))
+            client = await stack.enter_async_context(reached(file, name=name))
         except (Unreachable, WrongCluster, ConfigError) as e:
             if not directory.has_map():
                 raise

@@ -320,7 +320,7 @@ def reset(cluster_path: str | None) -> JsonObject:
 
     discarded = run_async(work)
     click.echo("discarded the staged changes" if discarded else "nothing was staged")
-    return {"discarded": discarded}
+    return {"discarded": bool(discarded)}
 
 
 def _stage(file: Any, make: Any) -> JsonObject:

@@ -52,7 +52,7 @@ async def _collect(file: Path) -> ClusterReport:
 
 async def watch(file: Path, as_json: bool) -> None:
     """Poll until cancelled. A terminal shows the status, and other outputs get each change."""
-    async with reach(file) as cluster:
+    async with reach(file, name="dfs cluster status") as cluster:
         monitor = ClusterMonitor(cluster)
         await (
             _print_events(monitor, as_json)

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any
 
 from dfs.base.formatting import count, human_size
-from dfs.client.chunks.replica_check import find_missing
+from dfs.client.chunks.replica_check import check_replicas, find_missing
 from dfs.client.connect import Cluster
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
@@ -19,6 +19,7 @@ from dfs.volume.check import Findings, Range
 
 PAGE = 4000  # items per page
 ASKED = 100_000  # chunks that are collected before the servers are queried
+REPORTED = 2000  # lost chunks of a volume that the chunkservers are told of
 SHOWN = 5  # servers named in a message
 
 ItemPage = list[tuple[bytes, bytes]]
@@ -73,7 +74,7 @@ async def lost_files(
         cluster, info.volume_id, mode="ro", name="dfs fsck", deadline=deadline
     ) as session:
         await session.refresh()
-        gone = await _gone(cluster, session)
+        gone = await missing_ranges(cluster, session)
         if not gone:
             return []
         links: Links = {}
@@ -96,13 +97,17 @@ async def lost_files(
 _Range = tuple[int, int, tuple[int, ...]]  # offset, length, unresponsive servers
 
 
-async def _gone(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
-    """Map each inode to its ranges that no chunkserver has."""
+async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
+    """Map each inode to its ranges that no chunkserver has, and report those chunks as lost."""
     gone: dict[int, list[_Range]] = {}
     uses: dict[bytes, list[Range]] = {}
 
     async def ask() -> None:
-        for chunk_id, unresponsive in (await find_missing(cluster, uses)).items():
+        missing = await find_missing(cluster, uses)
+        lost = [chunk_id for chunk_id, unresponsive in missing.items() if not unresponsive]
+        if not gone:  # A sample is enough to raise the health check.
+            await check_replicas(cluster, lost[:REPORTED])
+        for chunk_id, unresponsive in missing.items():
             for ino, offset, length in uses[chunk_id]:
                 gone.setdefault(ino, []).append((offset, length, unresponsive))
         uses.clear()

@@ -73,6 +73,7 @@ class Health:
             "unhealthy": str(self),
             "problems": tuple(self.problems()),
             "exit_reason": self.exit_reason,
+            "awake": self.trends.awake(self._clock.monotonic()),
             **self.trends.fields(),
         }
 

@@ -7,6 +7,7 @@ All times are monotonic seconds.
 from collections import deque
 from collections.abc import Mapping
 from itertools import pairwise
+from math import inf
 from typing import Any
 
 INTERVAL = 3.0  # seconds between samples
@@ -42,7 +43,12 @@ class Trends:
         self._syncs: deque[tuple[int, float]] = deque(maxlen=int(LATENCY_WINDOW / INTERVAL) + 1)
         self._free: deque[tuple[float, int]] = deque(maxlen=int(GROWTH_WINDOW / GROWTH_STEP) + 1)
         self._backlogs: dict[str, Backlog] = {}
-        self._epoch, self._epoch_at, self._now = 0, 0.0, 0.0
+        self._epoch, self._epoch_at, self._now = 0, 0.0, -inf
+        self._awake_since = 0.0
+
+    def awake(self, now: float) -> float:
+        """The seconds since the process started or last hung, as gaps between samples show."""
+        return 0.0 if now - self._now > 2 * INTERVAL else now - self._awake_since
 
     def sample_disk(self, now: float, free: int, syncs: int, sync_seconds: float) -> None:
         """Record the free bytes, and the count and total duration of all syncs so far."""
@@ -52,6 +58,7 @@ class Trends:
 
     def sample_work(self, now: float, epoch: int, backlogs: Mapping[str, int]) -> None:
         """Record the epoch of the cluster map, and the remaining items of each kind of work."""
+        self._awake_since = now - self.awake(now)
         self._now = now
         if epoch != self._epoch:
             self._epoch, self._epoch_at = epoch, now

@@ -23,7 +23,7 @@ async def run(
     file: Path, settings: DashboardSettings, announce: Callable[[str, bytes], None]
 ) -> None:
     """Serve until cancelled. `announce` gets the URL and an operator's ticket once that works."""
-    async with reach(file) as cluster, trio.open_nursery() as nursery:
+    async with reach(file, name="dfs dashboard") as cluster, trio.open_nursery() as nursery:
         if await granted_volumes(cluster) is not None:
             raise Forbidden(
                 "running a dashboard requires operator access: to use one that is running, get a"

@@ -63,7 +63,7 @@ async def build_bundle(found: Examination, files: LocalFiles, *, compress: bool)
         bundle.add("machine.json", _machine())
         bundle.add("checks.json", found.as_json())
         if found.cluster is not None:
-            bundle.add("map.json", map_as_json(found.cluster.get_map()))
+            bundle.add("cluster-map.json", map_as_json(found.cluster.get_map()))
         if found.cluster is None or found.report is None:
             bundle.missing["status.json"] = "there is no connection with operator access"
         else:

@@ -16,7 +16,7 @@ _MOVEMENTS = {  # by the name of a daemon's backlog
     "repair": ("Repairing replicas", "chunks"),
     "catch-up": ("Fetching missing replicas", "chunks"),
     "hand-over": ("Handing over misplaced replicas", "chunks"),
-    "rebalance": ("Moving metadata", "partitions"),
+    "rebalance": ("Moving metadata", "transfers"),
 }
 
 

@@ -56,9 +56,10 @@ _TYPES = (
         ERROR,
         "File data has no intact replica",
         "No chunkserver has an intact replica of a chunk, so reads of that part of a file fail"
-        " with EIO. Chunkservers learn of a loss when they start, scrub or serve a read. The check"
-        " names the files, which takes a scan of the volumes' metadata. `dfs fsck --lost` also"
-        " finds losses that no server has noticed.",
+        " with EIO. A loss is noticed by a scrub, a failed read or `dfs fsck`. The cluster also"
+        " audits a volume after as many chunkservers have restarted or left as it has replicas."
+        " The check names the files of up to 1,000 chunks for each server, which takes a scan of"
+        " the volumes' metadata.",
         "Restore the files from a backup, or delete them. `dfs fsck --lost` lists the damaged"
         " ranges.",
         "operations.md#checking-and-repairing-a-volume",
@@ -200,8 +201,9 @@ _TYPES = (
         "RECOVERING",
         WARNING,
         "A chunkserver lacks replicas and is fetching them",
-        "A chunkserver has been catching up for over a minute, usually after downtime or on a new"
-        " disk. Until it is done, some data has fewer replicas.",
+        "A chunkserver is catching up after its start, or has been for over a minute. Until it is"
+        " done, some data has fewer replicas. It needs about 10 s after its start to find out what"
+        " it lacks.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(
@@ -308,7 +310,9 @@ _TYPES = (
         "REPLICATION_FAILED",
         WARNING,
         "Replication with a mirror or site fails",
-        "A link reports an error. Replication continues by itself once the cause is gone.",
+        "A link reports an error or is paused in the other cluster, and its lag is unknown or"
+        " over 60 s. A new link is in this state for a few seconds. Replication continues by"
+        " itself once the cause is gone.",
         "Run `dfs mirror status` or `dfs site status`, and check the other cluster.",
         "sites.md#failures",
     ),

@@ -70,7 +70,7 @@ def _re_replication(status: dict[str, Any], name: str) -> str:
     plan = status["redundancy"]
     away = [x["seconds"] for x in plan["away"] if x["node"] == name] if plan else []
     (node,) = (node for node in status["nodes"] if node["name"] == name)
-    if not away or any(role["out"] for role in node["roles"].values()):
+    if not away or status["transition"] or any(role["out"] for role in node["roles"].values()):
         return ""
     if plan["waits"] or not plan["out_after"]:
         why = "; ".join(plan["waits"]) or "`dfs cluster set --out-after` is never"
@@ -91,11 +91,11 @@ def _out(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _partitions(seen: ClusterObservation) -> Iterator[Finding]:
-    # The others need a moment to notice that a daemon has started.
+    # The others need a moment to notice that a daemon has started, or no longer hangs.
     settled = {
         (d.number, d.role): d
         for d in seen.daemons()
-        if d.status.get("uptime", 0) > PARTITION_AFTER and not d.status.get("unhealthy")
+        if d.status.get("awake", 0) > PARTITION_AFTER and not d.status.get("unhealthy")
     }
     cut_off: dict[str, set[str]] = defaultdict(set)
     for daemon in settled.values():
@@ -210,5 +210,7 @@ def _work(seen: ClusterObservation, daemon: RunningDaemon) -> Iterator[tuple[str
     if seconds > GC_HELD_AFTER:
         yield "GC_HELD_UP", why
     _, left, _, age = status.get("backlogs", {}).get("catch-up", (0, 0, 0, 0))
-    if age > RECOVERING_AFTER and seen.map.transition is None:
+    # A short backlog of a long-running server is only the last replica of recent writes.
+    started = status.get("uptime", 0) - age < RECOVERING_AFTER
+    if left and (started or age > RECOVERING_AFTER) and seen.map.transition is None:
         yield "RECOVERING", f"{count(left, 'chunk')} to fetch"

@@ -62,10 +62,10 @@ class ClusterMonitor:
             policies[backup.volume].append(backup)
         for volume in seen.volumes:
             volume.backups = policies[volume.name]
-        if has_quorum and "volumes" not in seen.failures:
+        if listed := has_quorum and "volumes" not in seen.failures:
             await self._name_lost_files(seen)
         checks = self._track(evaluate(seen), now)
-        return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes)
+        return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes, listed)
 
     async def _read_volumes(self, seen: ClusterObservation) -> None:
         if not any("volumes" in daemon.status for daemon in seen.daemons()):

@@ -139,6 +139,7 @@ class ClusterReport:
     movements: list[DataMovement]
     volumes: list[VolumeSummary]  # by name; without a quorum, the last known state
     mutes: dict[tuple[str, str], float] = field(default_factory=dict)  # see `mutes.py`
+    volumes_known: bool = True  # false if this poll could not list them
 
     def health_as_json(self) -> dict[str, Any]:
         """The form that `dfs health --json` prints."""

@@ -86,9 +86,11 @@ def _replication(volume: VolumeSummary) -> Iterator[tuple[str, str]]:
     for peer in volume.peers:
         lag = "unknown" if peer.lag is None else human_duration(peer.lag)
         link = f"{peer.role} {peer.name}, lag {lag}"
+        if peer.lag is not None and peer.lag <= MAX_LAG:
+            continue  # A short interruption, such as the restart of a worker, needs no operator.
         if peer.error and not volume.paused:
             yield "REPLICATION_FAILED", f"{link}: {peer.error}"
-        elif peer.lag is None or peer.lag > MAX_LAG:
+        else:
             yield "REPLICATION_LAG", f"{link}, paused" if volume.paused else link
     if volume.conflicts:
         yield "SITE_CONFLICTS", count(volume.conflicts, "conflict")

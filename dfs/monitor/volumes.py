@@ -18,7 +18,7 @@ from dfs.cluster.eras import era_of
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
-from dfs.wire.geo_report import MIRROR, SOURCE, GeoReport
+from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
 
 if TYPE_CHECKING:
     from dfs.client.session.fixed import FixedSession
@@ -130,7 +130,7 @@ def _clients(sessions: tuple[tuple[Any, ...], ...]) -> list[ClientActivity]:
     return [
         ClientActivity(sid, name, mode, silent, has_lease, commits)
         for sid, name, mode, silent, has_lease, commits in sessions
-        if silent is not None and silent <= SESSION_TIMEOUT
+        if silent is not None and silent <= SESSION_TIMEOUT and name != SESSION_NAME
     ]
 
 

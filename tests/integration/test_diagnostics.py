@@ -215,7 +215,7 @@ def test_the_bundle_has_no_secret(cluster, dfs, tmp_path, monkeypatch):
     assert json.loads(found["missing.json"]) == {}
     assert (
         json.loads(found["status.json"])["cluster_id"]
-        == json.loads(found["map.json"])["cluster_id"]
+        == json.loads(found["cluster-map.json"])["cluster_id"]
     )
     assert json.loads(found["metrics/node1-metadata.json"])["metrics"]
     assert "scrub" in found["workers/node3-chunkserver.json"]

@@ -48,7 +48,7 @@ def test_the_life_of_a_cluster(tmp_path):
         assert result(c, "cluster bootstrap") == {"created": False}
         assert result(c, "cluster node staged") == {"changes": [], "epoch": None}
         result(c, "cluster node weight", "--role", "chunk", "node1", 2)
-        assert result(c, "cluster node reset") == {"discarded": 1}
+        assert result(c, "cluster node reset") == {"discarded": True}
         epoch = result(c, "cluster node place", "--rack", "r9", "node1")["epoch"]
         assert result(c, "cluster apply", "--epoch", epoch)["epoch"] == epoch
         waited = json.loads(with_progress(c, "changing the cluster", "cluster", "wait", "--json"))

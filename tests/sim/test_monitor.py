@@ -1,23 +1,29 @@
 """The monitor on simulated clusters: its cost, its view after faults, and the names of lost files."""
 
 from collections import Counter
+from functools import partial
 from random import Random
 
 import pytest
 import trio
 from tiers import tiered
 
+from dfs.base.hashing import digest
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.chunkserver.recovery import SEGMENTS
 from dfs.client import losses
 from dfs.client.registry import open_registry
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import FsError
 from dfs.monitor import lost_files, poller
+from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.poller import ClusterMonitor
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint
 from tests.sim.test_volume_usage import make_volume
-from tests.unit.client.support import write_file
+from tests.unit.client.support import read_file, write_file
 
 
 def subjects(report):
@@ -131,3 +137,49 @@ async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
         async with world.filesystem(world.connect("writer"), "v") as fs:
             await fs.unlink(ROOT_INO, b"large")
         await poll_until({"HISTORY_DAMAGED": ["cluster"]})
+
+
+@pytest.mark.parametrize("noticed_by", ["read", "fsck", "audit"])
+async def test_the_loss_of_a_whole_disk_with_single_replicas_is_noticed(noticed_by):
+    async with make_whole_cluster(Random(1)) as world:
+        world.chunk_client = partial(world.chunk_client, copies=lambda: 1)
+        cluster = world.connect("monitor")
+        async with open_registry(cluster) as registry:
+            await registry.create("v", {"copies": 1})
+        async with world.filesystem(world.connect("writer"), "v") as fs:
+            ino = await write_file(fs, ROOT_INO, b"file", Random(1).randbytes(100_000))
+        monitor, audit = ClusterMonitor(cluster), LossAudit(cluster)
+        volumes = (await monitor.poll()).volumes
+        await audit.run_if_due(volumes)
+        (machine,) = (m for m in world.machines if len(m.services[CHUNK].store.index))
+        machine.crash()
+        machine.disks[CHUNK] = SimDisk(Random(1))
+        await machine.start()
+        if noticed_by == "audit":
+            await audit.run_if_due(volumes)
+        elif noticed_by == "fsck":
+            await losses.lost_files(cluster, "v")
+        else:
+            async with world.filesystem(world.connect("reader"), "v") as fs:
+                with pytest.raises(FsError):
+                    await read_file(fs, ino)
+        await trio.sleep(2)
+        assert subjects(await monitor.poll()) == {"DATA_LOST": ["v:/file"]}
+
+
+async def test_deleted_segment_files_are_noticed_although_they_stay_open():
+    async with make_whole_cluster(Random(1)) as world:
+        disk = world.machines[1].disks[CHUNK]
+        for name in disk.listdir(SEGMENTS):
+            disk.unlink(f"{SEGMENTS}/{name}")
+        report = await ClusterMonitor(world.connect("monitor")).poll()
+        assert subjects(report) == {"DISK_FAILED": [world.map.name_of(2)]}
+
+
+async def test_the_collector_learns_of_a_reported_chunk_that_may_be_garbage():
+    async with make_whole_cluster(Random(1)) as world:
+        call = partial(world.connect("reader").rpc.call, world.map.address(CHUNK, 1), timeout=9)
+        await call("gc.round", (1,))
+        (cursor, _), _ = await call("chunk.arrived", (b"", 1, 10))
+        await call("chunk.report", (gone := digest(b"gone"),))
+        assert (await call("chunk.arrived", (cursor, 1, 10)))[0][1] == ((gone, 0),)

@@ -184,7 +184,8 @@ class ChunkReader:
                 except DfsError as e:
                     failures[node] = e
                     if isinstance(e, Corrupt):
-                        self._report_corrupt(node, chunk_id)
+                        self._corrupt += 1
+                        self._report(node, chunk_id)
                     learn_map(self._get_map, e)
                     if not candidates and self._get_map().epoch > epoch:
                         epoch = self._get_map().epoch
@@ -195,6 +196,9 @@ class ChunkReader:
                     self._reads += 1
                     return data
             if not waiting:
+                if all(isinstance(e, NotFound) for e in failures.values()):
+                    for node in chunk_replicas.replicas_of(self._get_map(), chunk_id):
+                        self._report(node, chunk_id)  # No server may know of this loss.
                 raise _failure(self._get_map(), chunk_id, failures)
             left = deadline - self._clock.monotonic()
             if left <= 0:
@@ -218,8 +222,7 @@ class ChunkReader:
         plain: Buffer = await self._offload(chunks.decode_range, *wanted)
         return plain
 
-    def _report_corrupt(self, node: int, chunk_id: bytes) -> None:
-        self._corrupt += 1
+    def _report(self, node: int, chunk_id: bytes) -> None:
         address = self._get_map().address(CHUNK, node)
         self._rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
 

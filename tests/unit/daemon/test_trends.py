@@ -40,3 +40,12 @@ def test_progress_survives_new_work_and_ends_with_the_backlog():
     assert trends.fields()["map_age"] == 6
     trends.sample_work(12, 2, {"repair": 0})
     assert trends.fields()["backlogs"] == {}
+
+
+def test_a_gap_between_samples_shows_a_hang():
+    trends = Trends()
+    for now in (50, 53, 56):
+        trends.sample_work(now, 1, {})
+    assert (trends.awake(57), trends.awake(80)) == (7, 0)
+    trends.sample_work(80, 1, {})
+    assert trends.awake(82) == 2

@@ -27,7 +27,7 @@ OUT = ClusterMap.decode(with_out(MAP.encode(), (4,), (4,)))
 NOW, GIB = 1_800_000_000, 1 << 30
 DOWN, HUNG = Unreachable("refused", REFUSED), DeadlineExceeded("slow")
 HEALTHY = {
-    "version": "0.3.0", "map_epoch": MAP.epoch, "uptime": 100, "time_ns": NOW * 10**9,
+    "version": "0.3.0", "map_epoch": MAP.epoch, "uptime": 100, "awake": 100, "time_ns": NOW * 10**9,
     "asked": (6.9, 7.0), "disk_total": 100 * GIB, "disk_free": 50 * GIB, "disk_room": 45 * GIB,
     "disk_level": "ok", "disk_path": "/d", "recent_syncs": (100, 0.2),
 }  # fmt: skip
@@ -68,7 +68,7 @@ CASES = [
     ("NODE_OUT node4", {"node_map": OUT}),
     ("NETWORK_PARTITION node1", {"m1": {"unreachable": ((4, CHUNK, "suspect", 11),)}}),
     ("", {"m1": {"unreachable": ((4, CHUNK, "suspect", 3),)}}),
-    ("", {"m1": {"unreachable": ((4, CHUNK, "dead", 99),)}, "c4": {"uptime": 1}}),
+    ("", {"m1": {"unreachable": ((4, CHUNK, "dead", 99),)}, "c4": {"awake": 1}}),
     *((f"{code} node2", {"m2": {"problems": ((code, "why"),)}}) for code in OWN),
     ("DAEMON_FAILING node2", {"m2": {"unhealthy": "of an older release"}}),
     ("DAEMON_FAILING node2", {"m2": {"problems": (("OF_A_LATER_RELEASE", "why"),)}}),
@@ -88,6 +88,7 @@ CASES = [
     ("REPLICA_CORRUPT node2", {"c2": {"corrupt": 2}}),
     ("RECOVERING node2", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 61)}}}),
     ("", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 6)}}}),
+    ("RECOVERING node2", {"c2": {"uptime": 5, "backlogs": {"catch-up": (0, 5, 0, 0)}}}),
     ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
     ("CHANGE_STUCK cluster", STUCK),
     ("", STUCK | {"c2": {"backlogs": {"hand-over": (5, 5, 1, 700)}}}),
@@ -106,6 +107,7 @@ CASES = [
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("", peer(5)),
+    ("", peer(5, "restarting")),
     ("REPLICATION_LAG v", peer(61)),
     ("REPLICATION_LAG v", peer(None)),
     ("REPLICATION_FAILED v", peer(61, "unreachable")),
