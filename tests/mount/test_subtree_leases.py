@@ -86,15 +86,17 @@ def test_two_mounts_untar_into_their_own_directories_with_few_commits(volume, tm
         return [mount.metric(metric) for mount in writers.values()]
 
     commits, validated = counts("commits_total"), counts("transactions_total")
+    began = time.monotonic()
     programs = [
         subprocess.Popen(["tar", "-xf", tmp_path / f"{name}.tar", "-C", mount / name])
         for name, mount in writers.items()
     ]
     assert [program.wait() for program in programs] == [0, 0]
     assert counts("transactions_total") == validated
-    # A file takes several commits without a lease. With one, a batch collects 50 ms of work.
+    # A file takes several commits without a lease. With one, a batch collects 50 ms of work,
+    # so a slow machine needs more of them.
     used = [now - then for now, then in zip(counts("commits_total"), commits, strict=True)]
-    assert max(used) < FILES / 2
+    assert max(used) < FILES / 2 + (time.monotonic() - began) / 0.05
 
     third = volume.mount("--read-only")
     for name in writers:

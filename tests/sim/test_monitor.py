@@ -31,7 +31,7 @@ def subjects(report):
     return {c.code: [*c.details] for c in report.checks if c.code != "AUTHENTICATION_OFF"}
 
 
-@pytest.mark.parametrize("count", tiered([10, 1000]))
+@pytest.mark.parametrize("count", tiered([10, 200, 1000], 1, 2))
 async def test_a_poll_opens_no_session_and_adds_no_journal_entry(count, monkeypatch):
     sent, send = Counter(), SimEndpoint._send
 

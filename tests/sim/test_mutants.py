@@ -37,7 +37,7 @@ PINS = {
     },
     "chunks": {
         "ack-before-sync": (0, "C1a:"),
-        "sync-ignores-boot": (17, "C1a:"),
+        "sync-ignores-boot": (0, "C1a:"),
         "read-without-verify": (0, "C3:"),
         "ingest-without-verify": (1, "C1a:"),
         "fewer-acks": (0, "C1a:"),

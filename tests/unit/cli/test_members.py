@@ -5,6 +5,7 @@ import errno
 import json
 import os
 from dataclasses import replace
+from random import Random
 from types import SimpleNamespace
 
 import pytest
@@ -14,9 +15,11 @@ from fakecluster import FakeCluster
 from dfs.admin import changes, members
 from dfs.admin.local import ClusterDir
 from dfs.base import codec
+from dfs.base.clock import SystemClock
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
+from dfs.client.connect import Cluster
 from dfs.client.membership import STAGED
 from dfs.cluster import settings
 from dfs.cluster.edits import Drain, SetWeight, edit_from_fields
@@ -647,17 +650,17 @@ def test_status_shows_the_cluster_of_today(cluster, installed, monkeypatch):
     assert told["map_epoch"] == 2
 
     @contextlib.asynccontextmanager
-    async def nobody(_file):
+    async def nobody(_file, **_options):
         raise Unreachable("nobody answers")
         yield
 
     @contextlib.asynccontextmanager
-    async def endpoint(*_):
-        yield cluster
+    async def connect(_ref, *, name, known):
+        yield Cluster(cluster, lambda: known, None, SystemClock(), Random(1))
 
     cluster.down |= {n.address(role) for n in old.nodes for role in ROLES}
     monkeypatch.setattr("dfs.admin.nodes.reached", nobody)
-    monkeypatch.setattr("dfs.admin.nodes.endpoint", endpoint)
+    monkeypatch.setattr("dfs.admin.nodes.connect", connect)
     result = CliRunner().invoke(cli, ["cluster", "status", "--json"])
     told = json.loads(result.stdout)
     assert result.exit_code == 1
