@@ -2,7 +2,8 @@
 """`systemctl` of the machines in `machines.py`: starts and stops what the units of dfs say.
 
 Of systemd it has `%i`, users, environment files, splitting of variables, and sd_notify(3): `start` of
-a unit with `Type=notify` returns once the program says READY, and fails if it ends before.
+a unit with `Type=notify` returns once the program says READY, and fails if it ends before.  `poweroff`
+stops all units, in an order that `Before=` and `After=` allow.
 """
 
 import os
@@ -112,10 +113,32 @@ def stop(name):
     return 0
 
 
+def poweroff():
+    """Stop the daemons as early as the units allow.  Only an active target orders other units."""
+    units = {file.stem: read(file.stem) for file in sorted(STATE.glob("*.pid")) if running(file)}
+    wanted = {name for unit in units.values() for name in unit.get("Wants", "").split()}
+    units |= {name: {} for name in wanted if (UNITS / name).exists()}
+
+    def starts_before(first, second):
+        return (
+            second in units[first].get("Before", "").split()
+            or first in units[second].get("After", "").split()
+        )
+
+    while units:
+        free = [one for one in units if not any(starts_before(one, other) for other in units)]
+        name = min(free, key=lambda one: one.startswith("dfs-mount"))
+        stop(name)
+        del units[name]
+    return 0
+
+
 def main(command, *names):
     names = [name for name in names if name != "--now"]
     if command == "daemon-reload":
         return 0
+    if command == "poweroff":
+        return poweroff()
     if command in ("stop", "disable", "restart"):
         for name in names:
             stop(name)

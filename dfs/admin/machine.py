@@ -69,9 +69,10 @@ async def prepare(*, renew: bool = False) -> None:
     _make_places()
     _link_helpers(ours, renew=renew)
     services = ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard", "backup")
+    others = ("dfs-backup.timer", "dfs-daemons.target")
     units = {
         UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()
-        for name in (*(f"dfs-{service}.service" for service in services), "dfs-backup.timer")
+        for name in (*(f"dfs-{service}.service" for service in services), *others)
     }
     stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
     if stale:

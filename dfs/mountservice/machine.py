@@ -25,7 +25,7 @@ from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import unmount
-from dfs.errors import ConfigError, DeadlineExceeded, DfsError
+from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.mount import MountRequest
 from dfs.system import linux
@@ -266,7 +266,12 @@ class LocalMountBackend:
             self._dead.pop(target, None)
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
-                unmount(Path(target), lazy=lazy or self._probe(target) == DEAD)
+                try:  # a lazy unmount would not wait for a slow commit
+                    unmount(Path(target), lazy=self._probe(target) == DEAD)
+                except InUse:
+                    if not lazy:
+                        raise
+                    unmount(Path(target), lazy=True)
             self._containers.forget(target)
             if serves is not None and not lazy:
                 serves.end()

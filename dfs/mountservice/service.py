@@ -10,7 +10,7 @@ import trio
 
 from dfs.admin.local import locked
 from dfs.base.clock import SystemClock
-from dfs.errors import InvalidArgument
+from dfs.errors import DfsError, InvalidArgument
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import create, delete
 from dfs.mountservice.machine import LocalMountBackend
@@ -95,7 +95,7 @@ def run(
 
 
 def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
-    """Lazily unmount all mounts of a stopped service.
+    """Commit and unmount all mounts of a stopped service, and detach those that are in use.
 
     Raises `ConfigError` if the service is running, and the error of any write that was lost.
     """
@@ -105,14 +105,22 @@ def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
 
 
 async def _end_all(machine: LocalMountBackend, mount_list: MountList) -> None:
+    problems: list[str] = []
+
     async def end(target: str) -> None:
-        await machine.end(target, lazy=True)
+        try:
+            await machine.end(target, lazy=True)
+        except DfsError as e:  # a shutdown must still wait for the other mounts
+            problems.append(str(e))
+            return
         mount_list.remove(target)
         machine.forget_secret(target)
 
     async with trio.open_nursery() as nursery:
         for target in mount_list.entries:
             nursery.start_soon(end, target)
+    if problems:
+        raise DfsError("; ".join(problems))
 
 
 async def _run(

@@ -49,7 +49,8 @@ def test_daemons_find_the_directories_that_format_makes(role):
 
 def verify(directory, edit=lambda text: text):
     """`systemd-analyze verify` of instances of all units, with programs that exist."""
-    paths = [shutil.copy(timer, directory) for timer in DEPLOY.glob("systemd/*.timer")]
+    others = sorted(set(DEPLOY.glob("systemd/*")) - set(UNITS))
+    paths = [shutil.copy(other, directory) for other in others]
     for path in UNITS:
         text = path.read_text().replace("/opt/dfs/.venv/bin/python", "/usr/bin/env")
         text = text.replace("/opt/dfs/.venv/bin/dfs", "/usr/bin/env")
@@ -78,6 +79,27 @@ def test_systemd_accepts_the_units(tmp_path):
 def test_systemd_can_refuse_a_unit(tmp_path):
     done = verify(tmp_path, lambda text: text.replace("TimeoutStopSec=", "TimeoutStopSek="))
     assert "TimeoutStopSek" in done.stderr
+
+
+@pytest.mark.full
+@pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="systemd is not installed")
+@pytest.mark.parametrize("daemon", ["metadata node", "chunkserver"])
+@pytest.mark.parametrize(
+    "mount", ["dfs-mount@x.service", "dfs-mounts.service", "mnt-photos.mount", "mnt-summer.mount"]
+)
+def test_systemd_orders_writing_mounts_after_the_daemons(tmp_path, daemon, mount):
+    """The opposite order is then a cycle.  The mount units come from the manual's fstab."""
+    manual = (DEPLOY.parent / "docs/mounting.md").read_text().splitlines()
+    fstab = tmp_path / "fstab"
+    fstab.write_text("".join(f"{line}\n" for line in manual if line.endswith(" 0 0")))
+    generator = "/lib/systemd/system-generators/systemd-fstab-generator"
+    env = {"SYSTEMD_FSTAB": str(fstab), "SYSTEMD_PROC_CMDLINE": ""}
+    subprocess.run([generator, *[tmp_path] * 3], env=env, check=True)
+    assert (tmp_path / "mnt-summer.mount").exists()
+    line = f"Description=dfs {daemon} %i\n"
+    done = verify(tmp_path, lambda text: text.replace(line, f"Requires={mount}\nAfter={mount}\n"))
+    read_only = mount == "mnt-summer.mount"
+    assert ("ordering cycle" in done.stderr) != read_only, done.stderr
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda p: p.name)
