@@ -2,7 +2,8 @@
 
 from typing import TYPE_CHECKING, Any
 
-from dfs.base.formatting import count, human_size, local_time
+from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.csi.names import own_record
 
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
@@ -25,8 +26,9 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
     """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
     width = max(len("name"), *(len(entry.name) for entry, _ in found))
     head = f"{'size':>10} {'quota':>10} {'inodes':>8} {'quota':>8}"
-    lines = [f"{'name':{width}} copies {head}  made"]
-    for entry, used in found:
+    claim_head, *claims = _claim_column([claim_of(entry) for entry, _ in found])
+    lines = [f"{'name':{width}} copies {head}  {claim_head}made"]
+    for (entry, used), claim in zip(found, claims, strict=True):
         numbers = ["?"] * 4
         if used is not None:
             numbers = [
@@ -40,9 +42,21 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
         made = local_time(entry.params["created"]) if "created" in entry.params else "-"
         lines.append(
             f"{entry.name:{width}} {copies_of(entry, used):6} {size:>10} {quota:>10} {inodes:>8}"
-            f" {files:>8}  {made}{state}"
+            f" {files:>8}  {claim}{made}{state}"
         )
     return lines
+
+
+def _claim_column(claims: list[str | None]) -> list[str]:
+    """Return the padded heading and cells, which are all empty if no volume has a claim."""
+    cells = ["claim", *(printable(claim or "-") for claim in claims)]
+    width = max(map(len, cells)) + 2
+    return [cell.ljust(width) for cell in cells] if any(claims) else [""] * len(cells)
+
+
+def claim_of(entry: "VolumeInfo") -> str | None:
+    """Return NAMESPACE/NAME of the Kubernetes claim for which a volume was created."""
+    return own_record(entry.name, entry.params).get("claim") or None
 
 
 def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
@@ -69,6 +83,7 @@ def entry_as_dict(info: "VolumeInfo") -> dict[str, Any]:
         "name": info.name,
         "id": info.volume_id.hex(),
         "state": info.state,
+        "claim": claim_of(info),
         # The registered quotas and replication factor may be outdated.
         "params": {
             k: v for k, v in info.params.items() if k != "copies" and not k.startswith("quota_")

@@ -8,12 +8,14 @@ A bare volume name is also accepted as an ID, for manifests that are written man
 """
 
 import re
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
 
 RECORD = "csi"  # the volume parameter that records the CreateVolume request
+LINKS = "links"  # a key of `RECORD`: the `RequestedLinks`
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
 DELETED_PREFIX = "csi-deleted-"  # for deleted volumes that still have snapshots
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # valid for both volumes and snapshots
@@ -31,6 +33,18 @@ def dfs_name(given: str) -> str:
 def linked_name(claim: str) -> str:
     """The name in all clusters of the volume of NAMESPACE/NAME.  A namespace has no dots."""
     return dfs_name(claim.replace("/", "."))
+
+
+def own_record(name: str, params: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a volume's `RECORD`, or {} unless the driver created the volume under this name.
+
+    A deleted volume keeps its record, and clones that 0.2 makes inherit that of their source.
+    """
+    record: Mapping[str, Any] = params.get(RECORD, {})
+    if "name" not in record:
+        return {}
+    created = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
+    return record if created == name else {}
 
 
 def deleted_name(volume_id: bytes) -> str:

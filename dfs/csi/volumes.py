@@ -28,7 +28,16 @@ from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
-from dfs.csi.names import RECORD, SnapshotId, VolumeId, deleted_name, dfs_name, linked_name
+from dfs.csi.names import (
+    LINKS,
+    RECORD,
+    SnapshotId,
+    VolumeId,
+    deleted_name,
+    dfs_name,
+    linked_name,
+    own_record,
+)
 from dfs.csi.refusal import Refused, invalid
 from dfs.csi.requests import (
     ENCRYPT,
@@ -49,8 +58,7 @@ from dfs.volume.retention import PARAMETER as HISTORY
 log = logging.getLogger(__name__)
 
 SHARED = "shared"  # a key of `RECORD` and of the volume context; see `needs_sharing`
-LINKS = "links"  # a key of `RECORD`: the `RequestedLinks`
-LINKED = "linked"  # a key of `RECORD`, set once those links have been made
+LINKED = "linked"  # a key of `RECORD`, set once its `LINKS` have been made
 CAPACITY_TIMEOUT = 5.0  # seconds for the servers to report their free space
 
 
@@ -164,11 +172,7 @@ def volume_message(info: VolumeInfo) -> dict[str, Any]:
 
 def is_shared(info: VolumeInfo) -> bool:
     """Whether the driver created this very volume for one node and for many."""
-    record = info.params.get(RECORD, {})
-    if not record.get(SHARED):
-        return False
-    name = linked_name(record["claim"]) if LINKS in record else dfs_name(record["name"])
-    return name == info.name  # Clones that 0.2 makes inherit the record of their source.
+    return bool(own_record(info.name, info.params).get(SHARED))
 
 
 def is_site(info: VolumeInfo) -> bool:

@@ -7,7 +7,7 @@ import trio
 
 from dfs.cli.lookup import prefix_errors
 from dfs.cli.volume_cmd import _owner
-from dfs.cli.volumelist import table, usage_as_dict
+from dfs.cli.volumelist import entry_as_dict, table, usage_as_dict
 from dfs.client.capacity import ENOUGH, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
@@ -36,6 +36,23 @@ def test_the_list_shows_what_is_used_and_what_may_be():
     assert rows[3][:6] == ["silent-one", "3", "?", "?", "?", "?"]
     assert lines[4].endswith("  (deleting)")
     assert lines[0].index("size") + 4 == lines[1].index("KiB") + 3 == lines[3].index("?") + 1
+
+
+def test_the_list_shows_the_claim_for_which_a_volume_was_created():
+    record = {"name": "pvc-1", "claim": "shop/data"}
+    records = {
+        "pvc-1": record,
+        "shop.data": record | {"links": {"site": "seoul"}},
+        "old-clone": record,
+        "pvc-2": {"name": "pvc-2", "claim": ""},
+    }
+    volumes = [VolumeInfo(k, bytes(16), "created", {"n": 3, "csi": v}) for k, v in records.items()]
+    volumes.append(entry("photos"))
+    claims = ["shop/data", "shop/data", None, None, None]
+    assert [entry_as_dict(volume)["claim"] for volume in volumes] == claims
+    head, *rows = table([(volume, None) for volume in volumes])
+    column = slice(head.index("claim"), head.index("made"))
+    assert [row[column].rstrip() for row in rows] == [claim or "-" for claim in claims]
 
 
 def test_what_programs_get():
