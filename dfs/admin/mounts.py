@@ -44,12 +44,14 @@ def start_mount(
         arguments += ["--sessions", str(directory.run), "--ready-fd", str(writer), str(where)]
         with _name_lock(directory):
             process = _process(directory, volume, pid_file)
+            log_start = process.log.stat().st_size if process.log.exists() else 0
             child = spawn(process, arguments, (writer,), variables)
             process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
         os.close(writer)
         writer = -1
+        end = time.monotonic() + timeout
         try:
-            said = _wait_ready(reader, child, timeout)
+            said = _wait_ready(reader, child, end)
         except KeyboardInterrupt:  # otherwise the mount would appear after the interruption
             stop([process])
             forget(process)
@@ -63,16 +65,33 @@ def start_mount(
     with _name_lock(directory):
         if process.pid() in (child.pid, None):  # else the name is another mount's by now
             forget(process)
-    late = child.poll() is None
-    if late:  # the mount must not appear after the error
+    if not said:  # an exiting process closes the pipe before it has a status
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            child.wait(max(0.0, end - time.monotonic()))
+    status = child.poll()
+    code, reason = parse_failure(said) or _unreported_failure(status, process.log, log_start)
+    if status is None:  # the mount must not appear after the error
         child.terminate()
         try:
             child.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             child.kill()
-    fallback = DeadlineExceeded.code if late else DfsError.code
-    code, reason = parse_failure(said) or (fallback, f"no answer, see {process.log}")
     raise from_wire(code, f"mounting {volume} on {where} failed: {reason}", ())
+
+
+def _unreported_failure(status: int | None, log: Path, log_start: int) -> tuple[int, str]:
+    """Return (code, reason) from a mount's exit status, if it has one, and its last log line."""
+    if status is None:
+        reason = "no answer in time (`dfs health` shows whether the cluster is available)"
+    elif status < 0:
+        reason = f"the process was killed by signal {-status}"
+    else:
+        reason = f"the process exited with status {status}"
+    with contextlib.suppress(OSError), log.open("rb") as stream:  # the status must then suffice
+        stream.seek(log_start)
+        if last := stream.read().strip().rpartition(b"\n")[2]:
+            reason += f": {last.decode(errors='replace')}"
+    return (DeadlineExceeded if status is None else DfsError).code, f"{reason}; see {log}"
 
 
 def parse_failure(said: str) -> tuple[int, str] | None:
@@ -218,9 +237,8 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Manag
         number += 1
 
 
-def _wait_ready(reader: int, child: subprocess.Popen[bytes], timeout: float) -> str:
+def _wait_ready(reader: int, child: subprocess.Popen[bytes], end: float) -> str:
     """The line that the mount wrote when it was ready or failed; "" if it ended or time is up."""
-    end = time.monotonic() + timeout
     line = b""
     while time.monotonic() < end and not line.endswith(b"\n"):
         readable, _, _ = select.select([reader], [], [], 0.1)

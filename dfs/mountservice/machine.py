@@ -28,6 +28,7 @@ from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.mount import MountRequest
+from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
 from dfs.system.mountinfo import KIND, canonical, mounts_at
 from dfs.system.mountinfo import MountEntry as MountedThere
@@ -252,9 +253,20 @@ class LocalMountBackend:
             _, answer = child.communicate(timeout=PROBE_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._probes[target] = child
-            return f"it does not answer; see its log, {self._runtime_dir.log}"
+            return self._with_cause(target, "it does not answer")
         message = answer.decode(errors="replace").strip()
-        return DEAD if any(text in message for text in _DEAD) else message
+        if any(text in message for text in _DEAD):
+            return DEAD
+        return message and self._with_cause(target, message.rpartition(": ")[2])
+
+    def _with_cause(self, target: str, symptom: str) -> str:
+        """Add what the mount process has logged, because the kernel passes on only an errno."""
+        logs = [
+            process.log
+            for process, where in self._runtime_dir.mounts()
+            if where == target and process.pid() is not None
+        ]
+        return "; ".join([symptom, *map(describe_log, logs)])
 
     async def end(self, target: str, *, lazy: bool = False) -> None:
         """Unmount, and return when all writes are committed; raises `InUse` or the write error.

@@ -83,7 +83,7 @@ async def _dispatch(routes: Routes, request: HttpRequest) -> tuple[int, bytes]:
     try:
         return 200, _encode(await route(value))
     except DfsError as e:
-        log.info("%s: %s", path, e)
+        log.warning("%s: %s", path, e)
         status = next((status for kind, status in STATUS if isinstance(e, kind)), 500)
         return status, _encode_error(e)
     except Exception as e:

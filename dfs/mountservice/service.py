@@ -8,7 +8,7 @@ from typing import Any
 
 import trio
 
-from dfs.admin.local import locked
+from dfs.admin.local import ClusterDir, locked
 from dfs.base.clock import SystemClock
 from dfs.errors import DfsError, InvalidArgument
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
@@ -17,6 +17,7 @@ from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
+from dfs.mountservice.mount_logs import MountLogRelay
 from dfs.mountservice.server import Routes, listen, serve
 from dfs.system.systemd import READY, notify
 
@@ -91,7 +92,7 @@ def run(
             machine.is_in_container,
         )
         plugin = DockerPlugin(manager, volumes, state / "docker", docker_backend, clock)
-        trio.run(_run, sockets, machine, manager, plugin)
+        trio.run(_run, sockets, machine, manager, plugin, MountLogRelay(ClusterDir(state).log))
 
 
 def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
@@ -124,13 +125,18 @@ async def _end_all(machine: LocalMountBackend, mount_list: MountList) -> None:
 
 
 async def _run(
-    sockets: Sequence[Path], machine: LocalMountBackend, manager: MountManager, plugin: DockerPlugin
+    sockets: Sequence[Path],
+    machine: LocalMountBackend,
+    manager: MountManager,
+    plugin: DockerPlugin,
+    relay: MountLogRelay,
 ) -> None:
     routes = {**MountApi(manager).routes(), **plugin.routes()}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
+            nursery.start_soon(relay.run)
             nursery.start_soon(machine.watch_containers)
             for path in sockets:  # the files remain after shutdown, so that clients keep retrying
                 await nursery.start(serve, listen(path), routes)

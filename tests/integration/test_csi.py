@@ -6,6 +6,7 @@ published at, and programs of ours that use it.
 
 import contextlib
 import os
+import re
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -278,6 +279,31 @@ def test_many_pods_and_many_nodes(driver):
     second.unpublish()
     for pod in pods:
         pod.end()
+
+
+@pytest.mark.full
+def test_the_cause_of_a_mount_error_reaches_kubelet_and_the_log(driver):
+    volume, mounts = driver.create("doomed").volume_id, driver.mounts
+    pod = Pod(driver, volume, "doomed", mode("MULTI_NODE_MULTI_WRITER"))
+    said = driver.refused(
+        "UNAVAILABLE",
+        "NodeStageVolume",
+        volume_id=volume,
+        staging_target_path=str(pod.staging),
+        volume_capability=mode("MULTI_NODE_MULTI_WRITER", mount_flags=["transport=pigeon"]),
+    )
+    assert "pigeon" in said
+    assert said in mounts.log()
+
+    def condition():
+        stats = driver("NodeGetVolumeStats", volume_id=volume, volume_path=str(pod.where))
+        return stats.volume_condition.message
+
+    pod.stage().publish()
+    driver.cluster.dfs("volume", "delete", "--force", "--yes", "doomed")
+    wait_until(lambda: "deleted" in condition(), 120, condition)
+    wait_until(lambda: re.search(r"mount-doomed: .*deleted", mounts.log()), 60, mounts.log)
+    pod.end()
 
 
 def test_a_read_only_mount_option_and_group_zero(driver):
