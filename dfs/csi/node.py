@@ -4,7 +4,8 @@ Staging asks the machine's mount service for a mount.  Publishing bind-mounts th
 driver serves no mounts itself, so it can restart without affecting pods.
 """
 
-from collections.abc import Callable, Sequence
+import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
@@ -14,7 +15,7 @@ import trio
 from dfs.admin.sharedfile import replace_file
 from dfs.client.links import check_mode
 from dfs.client.opening import find_volume
-from dfs.csi import binds
+from dfs.csi import binds, group_mounts
 from dfs.csi.connection import CREDENTIAL, KEY, connect_as_caller
 from dfs.csi.identity import NAME
 from dfs.csi.named_locks import NamedLocks
@@ -22,8 +23,10 @@ from dfs.csi.names import VolumeId
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess, check_site_access, require_fields
 from dfs.csi.volumes import SHARED, is_shared, is_site
-from dfs.errors import ConfigError, DeadlineExceeded, Unreachable, VolumeNotFound
+from dfs.errors import ConfigError, DeadlineExceeded, UnknownMethod, Unreachable, VolumeNotFound
 from dfs.mountservice.client import MountRequest, MountService, MountStatus
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
@@ -119,6 +122,8 @@ class NodeService:
             check_mode(info.name, info.volume_id, info.params, "rw" if access.writes else "ro")
             # A user's credential cannot read the registry, so the volume context says it too.
             shared = is_shared(info) or request.volume_context.get(SHARED) == "true"
+            # A restarted kubelet stages again, with the group of any of the volume's pods.
+            staged = await self._staged(request.staging_target_path)
             mount = MountRequest(
                 volume=wanted.name,
                 target=request.staging_target_path,
@@ -128,7 +133,7 @@ class NodeService:
                 credential=secret or None,
                 key=key or None,
                 cluster=str(self._file.absolute()),
-                group=access.group,
+                group=access.group if staged is None else group_mounts.group_of(staged, access),
             )
             await self._mounts.attach(mount, wait=MOUNT_TIMEOUT)
         return {}
@@ -138,10 +143,15 @@ class NodeService:
         require_fields(request, "volume_id", "staging_target_path")
         name = _name(request)
         async with self._locks.hold(f"mount of {name}"):
-            staged = await self._staged(request.staging_target_path)
-            if staged is not None and staged.volume == name:
-                await self._mounts.detach(request.staging_target_path)
+            staging = Path(request.staging_target_path)
+            for target in await self._targets(name):
+                if staging in (Path(target), group_mounts.staging_of(target)):
+                    await self._mounts.detach(target)
+            await _in_thread(lambda: group_mounts.remove_directories(staging), MOUNT_TIMEOUT)
         return {}
+
+    async def _targets(self, name: str) -> list[str]:
+        return [one.target for one in await self._mounts.mounts() if one.volume == name]
 
     async def _staged(self, path: str) -> MountStatus | None:
         return next((one for one in await self._mounts.mounts() if one.target == path), None)
@@ -154,10 +164,11 @@ class NodeService:
         if not staging:
             raise Refused("FAILED_PRECONDITION", "staging_target_path is missing: stage it first")
         async with self._locks.hold(f"mount of {name}"):
-            await self._wait_staged(name, staging, access)
+            source = await self._mount_for_group(name, staging, access)
+            await self._wait_staged(name, source)
             await _in_thread(
                 lambda: binds.bind(
-                    staging,
+                    source,
                     request.target_path,
                     name,
                     read_only=request.readonly or not access.writes,
@@ -167,20 +178,39 @@ class NodeService:
             )
         return {}
 
-    async def _wait_staged(self, name: str, path: str, access: VolumeAccess) -> None:
+    async def _require_staged(self, name: str, path: str) -> MountStatus:
+        staged = await self._staged(path)
+        if staged is None or staged.volume != name:
+            raise Refused("FAILED_PRECONDITION", f"volume {name} is not staged at {path}")
+        return staged
+
+    async def _mount_for_group(self, name: str, staging: str, access: VolumeAccess) -> str:
+        """Return the path of the mount that shows a pod's group, and mount it if necessary."""
+        staged = await self._require_staged(name, staging)
+        if group_mounts.group_of(staged, access) == access.group:
+            return staging
+        conflict = f"volume {name} is already used on this node with another group"
+        if "exclusive" in staged.options or access.single:
+            raise Refused(
+                "FAILED_PRECONDITION",
+                f"{conflict}, and its mount is exclusive: give the pods the same fsGroup, or use a"
+                " ReadWriteMany claim",
+            )
+        target = group_mounts.path_for(staging, access.group)
+        try:
+            await self._mounts.attach_copy(staging, target, access.group, wait=MOUNT_TIMEOUT)
+        except UnknownMethod as e:  # COMPAT(0.2)
+            raise Refused(
+                "FAILED_PRECONDITION",
+                f"{conflict}: upgrade the node's mount service, or give the pods the same fsGroup",
+            ) from e
+        return target
+
+    async def _wait_staged(self, name: str, path: str) -> None:
         """Wait until the staged mount responds; the mount service may be replacing a dead one."""
         end = trio.current_time() + MOUNT_TIMEOUT
         while True:
-            staged = await self._staged(path)
-            if staged is None or staged.volume != name:
-                raise Refused("FAILED_PRECONDITION", f"volume {name} is not staged at {path}")
-            group = [f"gid={access.group}"] if access.group is not None else []
-            if _groups(staged.options) != _groups(access.options) + group:
-                raise Refused(
-                    "FAILED_PRECONDITION",
-                    f"volume {name} is already used on this node with another group: pods that"
-                    " share a volume on a node need the same fsGroup",
-                )
+            staged = await self._require_staged(name, path)
             if staged.healthy:
                 return
             if trio.current_time() > end:
@@ -193,7 +223,17 @@ class NodeService:
         name = _name(request)
         async with self._locks.hold(f"mount of {name}"):
             await _in_thread(lambda: binds.unbind(request.target_path, name), MOUNT_TIMEOUT)
+            await self._end_unused_group_mounts(name)
         return {}
+
+    async def _end_unused_group_mounts(self, name: str) -> None:
+        try:
+            targets = await self._targets(name)
+        except (Unreachable, DeadlineExceeded) as e:  # a pod can leave without the service
+            log.warning("any group mounts of volume %s stay until it is unstaged: %s", name, e)
+            return
+        for target in await _in_thread(lambda: group_mounts.unused(name, targets), MOUNT_TIMEOUT):
+            await self._mounts.detach(target)
 
     async def node_get_volume_stats(self, request: Any) -> dict[str, Any]:
         """Report the usage of a volume, and whether its mount responds."""
@@ -246,10 +286,6 @@ class NodeService:
             if total >= request.capacity_range.required_bytes or trio.current_time() > end:
                 return {"capacity_bytes": total}
             await trio.sleep(POLL)
-
-
-def _groups(options: Sequence[str]) -> list[str]:
-    return [one for one in options if one.startswith("gid=")]
 
 
 def _name(request: Any) -> str:

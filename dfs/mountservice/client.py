@@ -46,6 +46,17 @@ class MountService:
         """
         await self._ask("POST", "/attach", {**mount.to_json(), "wait": wait}, wait)
 
+    async def attach_copy(
+        self, source: str, target: str, group: int | None, *, wait: float = WAIT
+    ) -> None:
+        """Like `attach`, with the volume, options and secrets of the mount at `source`.
+
+        The new mount shows `group`, and is independent of the source from then on.  Raises
+        `NotFound` if `source` has no mount, and `InUse` if that mount is exclusive.
+        """
+        request = {"source": source, "target": target, "group": group, "wait": wait}
+        await self._ask("POST", "/attach-copy", request, wait)
+
     async def detach(self, target: str, *, wait: float = 60.0) -> None:
         """Unmount a target, and return when all its writes are committed.
 

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -319,6 +320,15 @@ class LocalMountBackend:
             replace_file(self._secret(target), text, secret=True)
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be saved: {e}") from e
+
+    def with_secret(self, target: str, mount: MountRequest) -> MountRequest:
+        """Return a request with the credential and key that `keep_secret` stored for a target."""
+        files = (self._secret(target, kind) for kind in (CREDENTIAL, KEY))
+        try:
+            credential, key = (file.read_bytes() if file.exists() else None for file in files)
+        except OSError as e:
+            raise ConfigError(f"the secrets of a mount cannot be read: {e}") from e
+        return replace(mount, credential=credential, key=key)
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""

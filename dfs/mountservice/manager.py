@@ -10,13 +10,13 @@ import logging
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import fields
+from dataclasses import fields, replace
 from typing import Protocol
 
 import trio
 
 from dfs.base.clock import Clock
-from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse
+from dfs.errors import AlreadyExists, DeadlineExceeded, DfsError, InUse, NotFound
 from dfs.mountservice.machine import DEAD, GONE, ProcessHandle
 from dfs.mountservice.mount import SECRETS, MountRequest, MountStatus
 from dfs.mountservice.mount_list import MountList, MountListEntry
@@ -40,6 +40,7 @@ class MountBackend(Protocol):
     async def probe(self, target: str) -> str: ...  # noqa: D102 - see the implementation
     async def end(self, target: str) -> None: ...  # noqa: D102 - see the implementation
     def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102 - see the implementation
+    def with_secret(self, target: str, mount: MountRequest) -> MountRequest: ...  # noqa: D102 - see the implementation
     def forget_secret(self, target: str) -> None: ...  # noqa: D102 - see the implementation
 
 
@@ -109,6 +110,17 @@ class MountManager:
                 raise
             log.info("attached %r", mount)
             self._begin_watching(target)
+
+    async def attach_copy(self, source: str, target: str, group: int | None, wait: float) -> None:
+        """Mount a volume again; see `dfs.mountservice.client.MountService.attach_copy`."""
+        source = await self._backend.canonical(source)
+        entry = self._mount_list.entries.get(source)
+        if entry is None:
+            raise NotFound(f"the mount service has no mount at {source}: attach it first")
+        if "exclusive" in entry.mount.all_options:
+            raise InUse(f"the mount at {source} is exclusive, so its volume can have no other")
+        mount = self._backend.with_secret(source, entry.mount)
+        await self.attach(replace(mount, target=target, group=group), wait)
 
     async def detach(self, target: str, wait: float) -> None:
         """Unmount a target; see `dfs.mountservice.client.MountService.detach`."""

@@ -39,6 +39,7 @@ class MountApi:
         return {
             ("GET", "/mounts"): self.mounts,
             ("POST", "/attach"): self.attach,
+            ("POST", "/attach-copy"): self.attach_copy,
             ("POST", "/detach"): self.detach,
             ("GET", "/healthz"): self.health,
         }
@@ -52,6 +53,19 @@ class MountApi:
         wait = _wait(value, 30.0)
         await self._manager.attach(MountRequest.from_json(value), wait)
         return {}
+
+    async def attach_copy(self, value: Any) -> Any:
+        """Mount the volume of an existing mount again, with another group."""
+        wait = _wait(value, 30.0)
+        match value:
+            case {"source": str(source), "target": str(target), "group": group, **rest} if (
+                not rest and (group is None or type(group) is int)
+            ):
+                await self._manager.attach_copy(source, target, group, wait)
+                return {}
+        raise InvalidArgument(
+            "the request must contain the paths `source` and `target`, and `group`: a GID or null"
+        )
 
     async def detach(self, value: Any) -> Any:
         """Unmount a target."""

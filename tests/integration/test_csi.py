@@ -221,6 +221,9 @@ def test_a_pod(driver):
     assert (pod.where / "f").stat().st_gid == 4711
     other = Pod(driver, volume, "b", capability)
     driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **other.published())
+    other = Pod(driver, volume, "b", mode("SINGLE_NODE_MULTI_WRITER", volume_mount_group="5"))
+    said = driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **other.published())
+    assert "ReadWriteMany" in said
     driver.refused("ALREADY_EXISTS", "NodePublishVolume", **pod.published(readonly=True))
     said = driver.cluster.refused("put", "/etc/hostname", "data:/x")  # from another node
     assert "in use exclusively" in said
@@ -304,6 +307,51 @@ def test_the_cause_of_a_mount_error_reaches_kubelet_and_the_log(driver):
     wait_until(lambda: "deleted" in condition(), 120, condition)
     wait_until(lambda: re.search(r"mount-doomed: .*deleted", mounts.log()), 60, mounts.log)
     pod.end()
+
+
+@pytest.mark.full
+def test_pods_with_different_groups_share_a_claim(driver):
+    """The volume is encrypted, and only the stage call has its key."""
+    secrets = {"key": "a long passphrase for the groups"}
+    volume = driver.create("groups", parameters={"encrypt": "true"}, secrets=secrets).volume_id
+
+    def pod(name, group):
+        capability = mode("MULTI_NODE_MULTI_WRITER", volume_mount_group=group)
+        return Pod(driver, volume, name, capability, "groups/globalmount", secrets=secrets)
+
+    def append(pod, number):
+        script = f"echo {number} >> log && sync log"
+        user = {"user": number, "group": 65534, "extra_groups": [number], "umask": 0o022}
+        subprocess.run(["sh", "-c", script], cwd=pod.where, check=True, **user)
+
+    def mounts():
+        return sum(one.volume == "groups" for one in driver.mounts.ask("mounts"))
+
+    pods = first, second, twin, plain = [
+        pod(f"group{i}", group) for i, group in enumerate(["1000", "2000", "2000", ""])
+    ]
+    for one in pods * 2:  # a restarted kubelet repeats both calls
+        one.stage().publish()
+    assert mounts() == 3
+    append(first, 1000)
+    wait_until((second.where / "log").exists, 60, "the second pod sees the file")
+    append(second, 2000)
+    wait_until((plain.where / "log").exists, 60, "the last pod sees the file")
+    assert [(one.where / "log").stat().st_gid for one in pods] == [1000, 2000, 2000, 1000]
+
+    second.unpublish()
+    assert (twin.where / "log").read_text() == "1000\n2000\n"
+    twin.unpublish()
+    assert mounts() == 2
+    driver.mounts.end()
+    try:
+        plain.unpublish()
+        first.unpublish()
+    finally:
+        driver.mounts.start()
+    first.unstage()
+    assert mounts() == 0
+    assert os.listdir(first.staging.parent) == ["globalmount"]
 
 
 def test_a_read_only_mount_option_and_group_zero(driver):

@@ -2,17 +2,28 @@
 
 import json
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 import pytest
 import trio
 import trio.lowlevel
 
 from dfs.base.clock import SystemClock
-from dfs.errors import AlreadyExists, ConfigError, DeadlineExceeded, DfsError, InUse, NoQuorum
+from dfs.errors import (
+    AlreadyExists,
+    ConfigError,
+    DeadlineExceeded,
+    DfsError,
+    InUse,
+    InvalidArgument,
+    NoQuorum,
+    NotFound,
+)
 from dfs.mountservice.machine import DEAD, GONE
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
+from dfs.mountservice.service import MountApi
 
 
 class Process:
@@ -74,6 +85,9 @@ class FakeMachine:
     def keep_secret(self, target, mount):
         if mount.credential:
             self.secrets[target] = mount.credential
+
+    def with_secret(self, target, mount):
+        return replace(mount, credential=self.secrets.get(target))
 
     def forget_secret(self, target):
         self.secrets.pop(target, None)
@@ -233,3 +247,23 @@ def test_an_unreadable_book_is_not_begun_anew(book, text):
     with pytest.raises(ConfigError, match=r"unreadable|upgrade dfs"):
         MountList(book, "boot")
     assert book.read_text() == text
+
+
+async def test_a_copy_has_the_options_and_the_credential_of_its_source(book, machine):
+    async with keeping(book, machine) as keeper:
+        await keeper.attach(MountRequest("v", "/a", read_only=True, credential=b"pem", group=1), 30)
+        await keeper.attach(MountRequest("w", "/exclusive", exclusive=True), 30)
+        copy, request = MountApi(keeper).attach_copy, {"source": "/a", "target": "/b", "group": 0}
+        for change, error in [
+            ({"source": "/nowhere"}, NotFound),
+            ({"source": "/exclusive"}, InUse),
+            ({"target": "relative"}, InvalidArgument),
+            ({"group": True}, InvalidArgument),
+            ({"read_only": False}, InvalidArgument),
+        ]:
+            with pytest.raises(error):
+                await copy(request | change)
+        await copy(request)
+        await keeper.detach("/a", 30)
+        assert keeper.mounts()[0].options == ("ro", "gid=0")
+        assert machine.secrets == {"/b": b"pem"}
