@@ -55,7 +55,7 @@ def members(machines: list[str]) -> list[ClusterNode]:
     return nodes
 
 
-async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
+async def found_cluster(nodes: list[ClusterNode], grow: bool = False) -> list[str]:
     """Create the cluster and the local node. Return the join commands for the other machines."""
     machine.check()
     own = await _find_own(nodes)
@@ -66,7 +66,7 @@ async def found_cluster(nodes: list[ClusterNode]) -> list[str]:
         )
     await machine.prepare()
     if not etc.file.exists():
-        etc.create(ClusterMap.create(secrets.token_bytes(16), nodes), [], secure=True)
+        etc.create(ClusterMap.create(secrets.token_bytes(16), nodes, grow=grow), [], secure=True)
     cluster = etc.load_map()
     node = next(node for node in cluster.nodes if node.name == own.name)
     authority = etc.path / AUTHORITY

@@ -22,7 +22,7 @@ from dfs.cli.context import (
     quorum_timeout,
     run_async,
 )
-from dfs.cli.member_cmd import node
+from dfs.cli.member_cmd import copies, node
 from dfs.cli.progress_line import ProgressLine
 from dfs.cli.recover_cmd import recover
 from dfs.cli.units import duration
@@ -98,13 +98,19 @@ _ZONES = click.option(
     "--machines",
     metavar="HOST,HOST,...",
     help="Create one node on each of these machines, run by systemd. This machine must be one "
-    "of them. Cannot be used with other options, except --json.",
+    "of them. Cannot be used with other options, except --grow and --json.",
 )
 @click.option(
     "--secure",
     is_flag=True,
     help="With --spec: turn on authentication and TLS between machines. Without it, such a "
     "cluster accepts any client. See docs/security.md.",
+)
+@click.option(
+    "--grow",
+    is_flag=True,
+    help="With fewer than three nodes: add copies of all data and metadata as nodes join, until "
+    "there are three.",
 )
 def init(
     directory: Path,
@@ -115,6 +121,7 @@ def init(
     spec: Path | None,
     machines: str | None,
     secure: bool,
+    grow: bool,
 ) -> JsonObject:
     """Create a cluster.
 
@@ -133,6 +140,7 @@ def init(
       dfs cluster init
       dfs cluster init --dir /srv/dfs --nodes 5 --zones 3 --base-port 7500
       dfs cluster init --dir /srv/dfs --nodes 1 --host 10.0.0.1
+      dfs cluster init --dir /srv/dfs --nodes 1 --grow
       dfs cluster init --dir /etc/dfs --spec nodes.yaml
       dfs cluster init --machines 10.0.0.1,10.0.0.2,10.0.0.3
     """
@@ -141,10 +149,10 @@ def init(
     from dfs.auth.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
     from dfs.cluster.domains import avoidable_sharing, sharing_warning
-    from dfs.cluster.map import ROLES, ClusterMap
+    from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams
 
     if machines is not None:
-        return _found_on_machines(machines)
+        return _found_on_machines(machines, grow)
     if spec is None:
         members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host), None
     else:
@@ -153,7 +161,12 @@ def init(
                 "--host cannot be used with --spec, because the spec file gives the addresses"
             )
         members, params = read_spec(spec)
-    new = ClusterMap.create(secrets.token_bytes(16), members, params=params)
+        if grow and params not in (None, ReplicationParams()):
+            raise click.UsageError(
+                f"--grow needs the default replication parameters: remove `replication` from {spec}"
+            )
+    new = ClusterMap.create(secrets.token_bytes(16), members, params=params, grow=grow)
+    kept = min(map(new.copies, ROLES))
     nearby = [
         node
         for node in new.nodes
@@ -163,7 +176,8 @@ def init(
     target.create(new, nearby, secure=secure)
     click.echo(
         f"made cluster {new.cluster_id.hex()[:8]} with {len(new.nodes)} nodes "
-        f"({new.n} copies, {new.w} of them before a write is acknowledged) in {target.path}"
+        f"({kept} copies, {min(new.w, kept)} of them before a write is acknowledged) in "
+        f"{target.path}"
     )
     counts = {role: sum(node.weight(role) > 0 for node in new.nodes) for role in ROLES}
     least = min(counts, key=lambda role: counts[role])
@@ -194,17 +208,27 @@ def init(
 
 
 def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
+    from dfs.cluster.map import ROLES
+
     new = directory.load_map()
+    kept = min(map(new.copies, ROLES))
+    if kept < new.n:
+        click.echo(
+            f"WARNING: the cluster keeps {kept} of {new.n} copies, and tolerates no failure until "
+            "you add nodes",
+            err=True,
+        )
     return {
         "cluster_id": new.cluster_id,
         "file": str(directory.file),
         "nodes": [member.name for member in new.nodes],
-        "copies": new.n,
+        "copies": kept,
+        "copies_wanted": new.n,
         "join_commands": join_commands,
     }
 
 
-def _found_on_machines(machines: str) -> JsonObject:
+def _found_on_machines(machines: str, grow: bool) -> JsonObject:
     from dfs.admin.founding import found_cluster, members
     from dfs.admin.local import ClusterDir
     from dfs.admin.machine import ETC
@@ -213,12 +237,12 @@ def _found_on_machines(machines: str) -> JsonObject:
     given = [
         option.opts[0]
         for option in context.command.params
-        if option.name not in ("machines", "as_json")
+        if option.name not in ("machines", "grow", "as_json")
         and context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
     ]
     if given:
         raise click.UsageError(f"{given[0]} and --machines cannot be used together")
-    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]))
+    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]), grow)
     if lines:
         click.echo(
             "Within an hour, run the matching command as root on each of the other machines:"
@@ -599,6 +623,7 @@ def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> No
         click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")
 
 
+cluster.add_command(copies)
 cluster.add_command(node)
 cluster.add_command(recover)
 

@@ -1,4 +1,4 @@
-"""`dfs cluster node`, which stages changes to the members of a cluster."""
+"""`dfs cluster node` and `dfs cluster copies`, which stage changes to a cluster."""
 
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
@@ -321,6 +321,29 @@ def reset(cluster_path: str | None) -> JsonObject:
     discarded = run_async(work)
     click.echo("discarded the staged changes" if discarded else "nothing was staged")
     return {"discarded": bool(discarded)}
+
+
+@click.command()
+@cluster_option
+@json_result
+@click.argument("number", type=click.IntRange(1))
+def copies(cluster_path: str | None, number: int) -> JsonObject:
+    """Stage a higher replication factor for the cluster.
+
+    The factor applies to all metadata, and to the data of every volume that has no factor of
+    its own. It can be raised to 2 or 3, and cannot be lowered. The cluster needs nodes on NUMBER
+    hosts, so stage new nodes first.
+
+    \b
+    Example:
+      dfs cluster node add node2 node3
+      dfs cluster copies 3
+      dfs cluster plan
+      dfs cluster apply --epoch 2
+    """
+    from dfs.cluster.edits import SetCopies
+
+    return _stage(cluster_file(cluster_path), lambda *_: [SetCopies(number)])
 
 
 def _stage(file: Any, make: Any) -> JsonObject:

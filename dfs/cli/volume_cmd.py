@@ -32,6 +32,7 @@ from dfs.cli.volumelist import (
     quota_in_words,
     table,
     usage_as_dict,
+    with_default_copies,
 )
 from dfs.cli.volumeoptions import copies_option, history_option, quota_options
 from dfs.errors import DfsError, InUse
@@ -126,7 +127,8 @@ def create(
 
                 await check_servers(volumes.cluster)
                 params["secret"] = await trio.to_thread.run_sync(new_key)
-            return await volumes.create(name, params)
+            created = await volumes.create(name, params)
+            return with_default_copies(created, volumes.cluster.get_map())
 
     info = run_async(work)
     if as_json:
@@ -223,7 +225,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
             used = answers.get(entry.volume_id)
             if isinstance(used, DfsError):
                 unknown[entry.name], used = str(used), None
-            rows.append((entry, used))
+            rows.append((with_default_copies(entry, cluster.get_map()), used))
         return rows
 
     found = run_async(work)
@@ -261,7 +263,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
             stats = await fs.statfs()
             limits = await read_limits(fs.session)
             cluster = fs.session.cluster
-            found = entry_as_dict(await _entry(fs, name))
+            found = entry_as_dict(with_default_copies(await _entry(fs, name), cluster.get_map()))
             found.update(
                 bytes=stats.used,
                 inodes=stats.inodes,

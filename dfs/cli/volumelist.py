@@ -8,6 +8,7 @@ from dfs.csi.names import own_record
 if TYPE_CHECKING:
     from dfs.client.registry import VolumeInfo
     from dfs.client.usage import VolumeUsage
+    from dfs.cluster.map import ClusterMap
 
 
 def copies_in_words(number: int) -> str:
@@ -57,6 +58,14 @@ def _claim_column(claims: list[str | None]) -> list[str]:
 def claim_of(entry: "VolumeInfo") -> str | None:
     """Return NAMESPACE/NAME of the Kubernetes claim for which a volume was created."""
     return own_record(entry.name, entry.params).get("claim") or None
+
+
+def with_default_copies(entry: "VolumeInfo", cluster: "ClusterMap") -> "VolumeInfo":
+    """Replace the cluster's replica count as of the volume's creation with the current one."""
+    from dfs.cluster.map import CHUNK
+
+    current = {"n": cluster.copies(CHUNK), "w": min(cluster.w, cluster.copies(CHUNK))}
+    return entry._replace(params={k: current.get(k, v) for k, v in entry.params.items()})
 
 
 def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:

@@ -100,7 +100,9 @@ class ClusterWatch:
             elif (known := status.get("reclaimable", (0, 0)))[1]:
                 share = known[0] / known[1]
         free += round(stored * share)
-        copies = self.copies() or max(1, self._cluster.get_map().n)
+        known = self._cluster.get_map()
+        servers = sum(bool(node.chunk_addr) for node in known.nodes)  # below N while it grows
+        copies = self.copies() or max(1, min(known.n, servers))
         return total // copies, free // copies
 
     def tell(self, volume: bytes, refuse: Refuse) -> None:

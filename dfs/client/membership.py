@@ -85,7 +85,8 @@ class Membership:
         """Stage more edits. Raises `ConfigError` if the combined edits are invalid."""
         before = await self.staged()
         together = (*before.edits, *edits)
-        apply_edits(await self.newest(), together)
+        present = await self.newest()
+        await self._check_releases(present, apply_edits(present, together))
         return await self._store(together, before.context)
 
     async def reset(self) -> int:
@@ -119,7 +120,8 @@ class Membership:
             return ()
         joined = apply_edits(present, joining)
         if rest:
-            apply_edits(joined, rest)  # raises before anything is done
+            # This raises before anything is done.
+            await self._check_releases(present, apply_edits(joined, rest))
         changed = await self._store(rest, staged.context)
         try:
             await self._agree(joined, joining)
@@ -137,6 +139,7 @@ class Membership:
         staged = await self.staged()
         present = await self._at(epoch)
         new = apply_edits(present, staged.edits)
+        await self._check_releases(present, new)
         await self._check_single(present, new)
         # Do this first: the new map's first phase needs quorums of old and new replicas.
         changed = await self._store((), staged.context)
@@ -146,6 +149,36 @@ class Membership:
             await self._store(staged.edits, changed.context)
             raise
         return new
+
+    async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
+        """COMPAT(0.2): refuse to raise N while a program may be unable to read map format 3."""
+        if new.n == present.n:
+            return
+        refusal = "the replication factor cannot be raised"
+        for node in present.nodes:
+            for role in filter(node.address, ROLES):
+                daemon = f"the {role} daemon of {node.name}"
+                try:
+                    (status,), _ = await self._cluster.rpc.call(
+                        node.address(role), "node.status", timeout=self._timeout
+                    )
+                except DfsError as e:
+                    raise ConfigError(
+                        f"{refusal} while {daemon} does not answer ({e}): start it, or remove the"
+                        " node in an earlier change"
+                    ) from e
+                if "commit" not in status:
+                    raise ConfigError(
+                        f"{refusal} while {daemon} runs a release before 0.3: upgrade it first"
+                    )
+                if old := [
+                    f"{name} on {host or node.host}"
+                    for name, host, _ in status.get("old_clients", ())
+                ]:
+                    raise ConfigError(
+                        f"{refusal} while programs of a release before 0.3 are connected"
+                        f" ({', '.join(old)}): upgrade or stop them first"
+                    )
 
     async def _check_single(self, present: ClusterMap, new: ClusterMap) -> None:
         """Raise `ConfigError` if a leaving node has the only replica of a chunk that will not move.

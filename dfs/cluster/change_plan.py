@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.edits import Edit, apply_edits
-from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.placement import TOLERANCE, achievable, balance
 from dfs.cluster.tables import candidates
 
@@ -116,8 +116,9 @@ def plan(
             )
         )
         warnings += _uneven(role, members, [found.deviation[i] for i in range(len(members))])
-        warnings += _few_zones(role, members, m.n)
+        warnings += _few_zones(role, members, after.copies(role))
         warnings += _without_quorum(m, after, role)
+    warnings += _widening(m, after)
     warnings += _without_room(shares, disks or {})
     warnings += _conflicting_labels(after.nodes)
     return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings))
@@ -167,6 +168,17 @@ def _without_quorum(m: ClusterMap, after: ClusterMap, role: str) -> Iterable[str
             f" {', '.join(gone)}{f', {none} of them none at all' if none else ''}: keep these"
             " nodes running until the change is complete, or remove fewer at a time"
         )
+
+
+def _widening(m: ClusterMap, after: ClusterMap) -> Iterable[str]:
+    """Warn about the side effects of more replicas."""
+    if after.n > m.n:
+        yield (
+            "the replication factor cannot be lowered again, and the cluster cannot be downgraded"
+            " to release 0.2 or 0.1 afterwards"
+        )
+    if m.copies(METADATA) < after.copies(METADATA) == 2:
+        yield "with two replicas, a write needs both: only three replicas tolerate a failed node"
 
 
 def _without_room(

@@ -9,6 +9,7 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any, NoReturn
 
 from dfs.cluster.address import nowhere
+from dfs.cluster.growth import check_hosts, raised
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, RemoteProtocolError
 
@@ -104,7 +105,14 @@ class SetDomains:
         return {field: label for field, label in given.items() if label is not None}
 
 
-Edit = Add | Drain | Undrain | Remove | Replace | SetAddress | SetWeight | SetDomains
+@dataclass(frozen=True, slots=True)
+class SetCopies:
+    """Raise the replication factor of all metadata, and of file data without its own factor."""
+
+    copies: int
+
+
+Edit = Add | Drain | Undrain | Remove | Replace | SetAddress | SetWeight | SetDomains | SetCopies
 _VERBS: dict[str, type[Edit]] = {
     "add": Add,
     "drain": Drain,
@@ -114,6 +122,7 @@ _VERBS: dict[str, type[Edit]] = {
     "address": SetAddress,
     "weight": SetWeight,
     "place": SetDomains,
+    "copies": SetCopies,
 }
 _NAMES = {verb: name for name, verb in _VERBS.items()}
 
@@ -140,6 +149,8 @@ def edit_from_fields(value: Any) -> Edit:
                 return SetAddress(target, metadata, chunk)
             case ("weight", [str(target), str(role), float(weight)]):
                 return SetWeight(target, role, weight)
+            case ("copies", [int(copies)]):
+                return SetCopies(copies)
             case ("place", [str(target), *labels]):
                 if all(isinstance(label, str | None) for label in labels):
                     return SetDomains(target, *labels)
@@ -162,6 +173,8 @@ def describe(edit: Edit) -> str:
         case SetDomains(name):
             labels = (f"{field} {label or '(none)'}" for field, label in edit.labels().items())
             return f"place {name} in {', '.join(labels)}"
+        case SetCopies(copies):
+            return f"raise the replication factor to {copies}"
         case Drain(name) | Undrain(name) | Remove(name):
             return f"{_NAMES[type(edit)]} {name}"
 
@@ -176,7 +189,11 @@ def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
     draft = _Draft(m)
     for edit in edits:
         draft.apply(edit)
-    return m.begin(draft.nodes, leaving=draft.leaving, out=(draft.out[METADATA], draft.out[CHUNK]))
+    out = draft.out[METADATA], draft.out[CHUNK]
+    new = m.begin(draft.nodes, leaving=draft.leaving, out=out, params=draft.params)
+    if new.n > m.n:
+        check_hosts(new)
+    return new
 
 
 def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
@@ -213,6 +230,7 @@ class _Draft:
     def __init__(self, m: ClusterMap) -> None:
         self._map = m
         self._number = m.number_for_new()
+        self.params = m.params
         self.nodes = list(m.nodes)
         self.leaving: list[int] = []
         self.out = {role: set(m.out(role)) for role in ROLES}
@@ -240,6 +258,8 @@ class _Draft:
                 self._set_weight(name, role, weight)
             case SetDomains():
                 self._set_domains(edit)
+            case SetCopies(copies):
+                self.params = raised(self._map.params, copies)
 
     def _find(self, name: str) -> int:
         for at, node in enumerate(self.nodes):

@@ -22,11 +22,12 @@ Chunks are immutable and are read from B, then A. Their side ends when each new 
 whole partition. While a replica is down, that wait is skipped, so that it cannot block the change
 that replaces the replica. This is safe because an old replica drops a chunk only after all new
 replicas have it. A node that is being emptied (weight 0) must still hand everything over, to a
-remaining replica if the new one is down.
+remaining replica if the new one is down. If A has fewer than W members, the wait is skipped only
+once W nodes have the partition, because later transitions rely on that many copies.
 
-After a forced recovery, every threshold is capped at the size of its set. One dead member of A
-blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write that counted hints (PW
-< W) has no stronger guarantee than usual until its hints are delivered.
+Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
+one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
+that counted hints (PW < W) has no stronger guarantee than usual until its hints are delivered.
 """
 
 from collections import Counter
@@ -168,6 +169,10 @@ class TransitionRules:
         """Whether a partition's old replicas keep its chunks until all new ones have them."""
         return all(m.node(x).weight(CHUNK) > 0 for x in losers)
 
+    def holders(self, m: ClusterMap) -> int:
+        """Nodes that must have a partition's chunks, even while a replica is down."""
+        return min(m.w, m.copies(CHUNK))
+
     def saved(self, complete: bytes, partition: int) -> bool:
         """Whether a remaining replica has taken the chunks of a node that is being emptied."""
         return has(complete, partition)
@@ -288,10 +293,12 @@ def _chunks(
     for p in m.changed(CHUNK):
         old, new = m.old_replicas(CHUNK, p), m.replicas(CHUNK, p)
         losers = [x for x in old if x not in new]
-        if (missed or any(x in away for x in old)) and rules.kept(m, losers):
+        fenced = _fenced(m, CHUNK, p, new, reports, rules)
+        holders = {*old, *(x for x in fenced if has(reports[x].complete, p))}
+        enough = len(holders) >= rules.holders(m)
+        if enough and (missed or any(x in away for x in old)) and rules.kept(m, losers):
             continue
-        stay = _fenced(m, CHUNK, p, tuple(x for x in new if x in old), reports, rules)
-        saved = any(rules.saved(reports[x].complete, p) for x in stay)
+        saved = enough and any(rules.saved(reports[x].complete, p) for x in fenced if x in old)
         for b in new:
             if b in old or (b in away and saved):
                 continue

@@ -93,16 +93,19 @@ class ClusterMap(MapContent):
         *,
         params: ReplicationParams | None = None,
         voters: Sequence[int] | None = None,
+        grow: bool = False,
     ) -> "ClusterMap":
         """The first map (epoch 1) of a new cluster; raises `ConfigError` naming what is wrong.
 
         `params` default to three copies (fewer with fewer nodes), `voters` to at most seven
-        metadata nodes.
+        metadata nodes. With `grow`, the default is always three copies, and a role with too few
+        nodes has one copy on each until more nodes join.
         """
         members = in_order(nodes)
         counts = [sum(node.weight(role) > 0 for node in members) for role in ROLES]
-        params = params or ReplicationParams.for_nodes(max(1, min(counts)))
-        tables, calibrated = place(members, params, ((), ()))
+        default = ReplicationParams() if grow else ReplicationParams.for_nodes(max(1, min(counts)))
+        params = params or default
+        tables, calibrated = place(members, params, ((), ()), narrowest=(1, 1) if grow else None)
         return cls(
             epoch=1,
             prev_hash=bytes(DIGEST_SIZE),
@@ -172,6 +175,7 @@ class ClusterMap(MapContent):
         voters: Sequence[int] | None = None,
         out: tuple[Collection[int], Collection[int]] | None = None,
         bend: bool = True,
+        params: ReplicationParams | None = None,
     ) -> "ClusterMap":
         """The next map, which starts the transition to the placement for `nodes`.
 
@@ -179,8 +183,8 @@ class ClusterMap(MapContent):
         removes and bans them. A role whose replicas do not change is done at once. `voters` may
         differ from the current voters by one node, and defaults to `next_voters`. `out` lists the
         nodes that are out in each role, and defaults to the current ones. For `bend`, see
-        `tables.place`. Raises `ConfigError` if a transition is in progress or the change is
-        invalid.
+        `tables.place`. New `params` come from `growth.raised`. Raises `ConfigError` if a transition
+        is in progress or the change is invalid.
         """
         if self.transition is not None:
             raise ConfigError(
@@ -193,7 +197,8 @@ class ClusterMap(MapContent):
             out = self.out(METADATA), self.out(CHUNK)
         kept = kept_weights(self.nodes, self.calibrated, members)
         widths = self.copies(METADATA), self.copies(CHUNK)
-        tables, calibrated = place(members, self.params, kept, out, bend=bend, narrowest=widths)
+        params = params or self.params
+        tables, calibrated = place(members, params, kept, out, bend=bend, narrowest=widths)
         old = [
             None if all(map(same_replicas, before, after)) else before
             for before, after in zip(self.tables, tables, strict=True)
@@ -213,6 +218,7 @@ class ClusterMap(MapContent):
                 f"{names} still vote on the cluster map: drain these nodes first, then remove them"
             )
         return self._step(
+            params=params,
             nodes=members,
             voters=tuple(sorted(voters)),
             tables=tables,
@@ -314,6 +320,7 @@ class ClusterMap(MapContent):
         calibrated: tuple[Calibrated, Calibrated],
         transition: Transition,
         moved: Sequence[Iterable[int]],
+        params: ReplicationParams | None = None,
     ) -> "ClusterMap":
         """The map of the next epoch; it removes and bans departing nodes if both roles are done."""
         epoch = self.epoch + 1
@@ -328,7 +335,7 @@ class ClusterMap(MapContent):
             epoch=epoch,
             prev_hash=self.digest,
             cluster_id=self.cluster_id,
-            params=self.params,
+            params=params or self.params,
             nodes=nodes,
             voters=voters,
             banned=banned,
@@ -435,7 +442,7 @@ class ClusterMap(MapContent):
         return self.tables[role == CHUNK][partition]
 
     def copies(self, role: str) -> int:
-        """The replicas per partition: N, or fewer after a forced recovery until nodes are added."""
+        """The replicas per partition: N, or fewer until the cluster has enough nodes."""
         return len(self.tables[role == CHUNK][0])
 
     def out(self, role: str) -> Row:

@@ -13,8 +13,8 @@ Format 2 appends the transition, which is None or (phase, old metadata rows or N
 or None, leaving), and the calibrated (number, weight) pairs of each role. It is used only if the
 map has either, so that a map without them keeps its format 1 digest.
 
-Format 3 is format 2 with rows of fewer than N nodes, padded with 0xFFFF. It is used only after a
-forced recovery (`dfs.cluster.recovery`), until the cluster has N replicas again.
+Format 3 is format 2 with rows of fewer than N nodes, padded with 0xFFFF. It is used only until the
+cluster has N replicas: after a forced recovery, after N was raised, or if it began with few nodes.
 """
 
 from collections.abc import Sequence
@@ -26,7 +26,6 @@ from dfs.base import codec
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest
 from dfs.base.ids import NODE_BITS
 from dfs.cluster.address import is_address
-from dfs.cluster.eras import era_of
 from dfs.cluster.node import (
     ROLES,
     ClusterNode,
@@ -133,10 +132,8 @@ def decode(data: bytes) -> dict[str, Any]:
 
 
 def _has_narrow_rows(m: MapContent) -> bool:
-    if not era_of(m.epoch):
-        return False
     old = map(m.transition.old, ROLES) if m.transition else ()
-    return any(len(row) < m.params.n for rows in (*m.tables, *old) for row in rows or ())
+    return any(min(map(len, rows)) < m.params.n for rows in (*m.tables, *old) if rows)
 
 
 def _pack_transition(transition: Transition | None, width: int) -> tuple[Any, ...] | None:
@@ -240,10 +237,9 @@ def validate_members(nodes: Sequence[ClusterNode], params: ReplicationParams) ->
 def _validate_table(m: MapContent, what: str, role: str, rows: Table) -> None:
     usable = {node.number for node in m.nodes if node.address(role)}
     _require(len(rows) == PARTITIONS, f"the {what} has the wrong length")
-    least = 1 if era_of(m.epoch) else m.params.n
     for row in set(rows):
         _require(
-            least <= len(set(row)) == len(row) <= m.params.n and usable.issuperset(row),
+            1 <= len(set(row)) == len(row) <= m.params.n and usable.issuperset(row),
             f"the {what} names nodes it must not: {row}",
         )
 

@@ -248,7 +248,7 @@ def _problem(
     if role == METADATA:
         # A transition needs the read, write and journal quorums of the old replicas.
         needed = max(m.w, m.params.r, m.n - m.w + 1, m.n // 2 + 1)
-        lost = sum(m.n - len(away.keys() & set(row)) < needed for row in m.tables[0])
+        lost = sum(len(set(row) - away.keys()) < min(needed, len(row)) for row in m.tables[0])
         if lost:
             return (
                 f"{count(lost, 'metadata partition')} have no quorum without {names}, and cannot "

@@ -210,8 +210,9 @@ _TYPES = (
         "REDUNDANCY_REDUCED",
         WARNING,
         "The cluster's layout protects less than it should",
-        "A forced recovery has left fewer replicas than configured, or replicas share a host"
-        " although they need not.",
+        "The cluster has too few nodes for its replication factor, because it was created with"
+        " `--grow` or went through a forced recovery. Or replicas share a host although they need"
+        " not.",
         "Add nodes with `dfs cluster node add`, or correct their zones.",
         "operations.md",
     ),

@@ -144,7 +144,7 @@ def _setup(seen: ClusterObservation) -> Iterator[Finding]:
     status = seen.status
     if status["copies"] < status["copies_wanted"]:
         kept = f"{status['copies']} of {status['copies_wanted']} copies"
-        yield "REDUNDANCY_REDUCED", "cluster", f"it keeps {kept} since a forced recovery"
+        yield "REDUNDANCY_REDUCED", "cluster", f"it keeps {kept} until more nodes hold data"
     if warning := sharing_warning(status["partitions_sharing_a_host"]):
         yield "REDUNDANCY_REDUCED", "cluster", warning
     running = [

@@ -61,7 +61,7 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
                 "may have the last intact replica of some chunks",
             )
     for volume in seen.volumes:
-        if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.n - 1):
+        if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.copies(CHUNK) - 1):
             text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
             yield "DATA_UNAVAILABLE", volume.name, text
 

@@ -15,6 +15,7 @@ from dfs.client.links import VolumeLinks
 from dfs.client.registry import CREATED, SEALED_KEY, Registry
 from dfs.client.usage import BATCH, VolumeUsage, decode_usage
 from dfs.cluster.eras import era_of
+from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
@@ -37,6 +38,7 @@ class VolumeTracker:
         self._volumes: dict[bytes, VolumeSummary] = {}
         self._links: dict[bytes, tuple[VolumeLinks, ReportReader]] = {}
         self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
+        self._copies = 0  # the cluster's default, as of `_idle`
 
     def summaries(self) -> list[VolumeSummary]:
         """Return copies of the summaries, by name."""
@@ -47,6 +49,8 @@ class VolumeTracker:
         if SYSTEM_VOLUME not in replicas:
             raise VolumeNotFound("the cluster has no system volume: run `dfs cluster bootstrap`")
         await self._list(replicas[SYSTEM_VOLUME])
+        if (copies := self._cluster.get_map().copies(CHUNK)) != self._copies:
+            self._copies, self._idle = copies, {}
         wanted: dict[str, list[bytes]] = defaultdict(list)
         for key, volume in self._volumes.items():
             if volume.state == CREATED and key in replicas and self._idle.get(key) != replicas[key]:
@@ -103,7 +107,7 @@ class VolumeTracker:
                 usage = from_wire(*error) if error else decode_usage(*values)
                 if isinstance(usage, VolumeUsage):
                     volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
-                    volume.copies = usage.copies or self._cluster.get_map().n
+                    volume.copies = usage.copies or self._copies
                     volume.seq = position.seq
                     volume.leader = position.node if position.is_leader else ""
                     volume.clients = _clients(sessions)

@@ -95,7 +95,7 @@ class QuorumPlan:
         zones = {node.number: node.zone for node in cluster_map.nodes}
 
         def quotas(row: Row, total: int, homes: int) -> list[Requirement]:
-            if not _by_numbers(options):  # a set has fewer than N replicas after a forced recovery
+            if not _by_numbers(options):  # a set has fewer than N replicas while a cluster grows
                 total, homes = min(total, len(row)), min(homes, len(row))
             return _quotas(row, options.level, total, homes, zones, zones.get(me))
 

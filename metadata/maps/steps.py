@@ -6,6 +6,7 @@ transition at a time with its steps in order, the epoch of each row's last chang
 at a time, and a permanent ban of removed IDs.
 """
 
+from dfs.cluster.growth import raised
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import ROLES, same_replicas
 from dfs.errors import ConfigError, InvalidArgument, WrongCluster
@@ -25,11 +26,23 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
     if old.transition is not None:
         _require(_onward(old, new), "a transition is in progress and the map is not its next step")
         return
-    _require(new.params == old.params, "the replication parameters cannot change")
+    _require(
+        new.params == old.params or _is_raised(old, new),
+        "the replication parameters cannot change, except to more replicas with majority quorums",
+    )
     differ = set(new.voters) ^ set(old.voters)
     _require(len(differ) <= 1, f"voters change one per epoch, not {sorted(differ)} at once")
     _check_members(old, new)
     _check_rows(old, new)
+
+
+def _is_raised(old: ClusterMap, new: ClusterMap) -> bool:
+    """Whether N grows and every row with it, which fences all requests with the old quorums."""
+    try:
+        params = raised(old.params, new.n)
+    except ConfigError:
+        return False
+    return new.params == params and all(new.copies(role) == new.n for role in ROLES)
 
 
 def _onward(old: ClusterMap, new: ClusterMap) -> bool:

@@ -84,6 +84,11 @@ PINS = {
         "take_over_way": (1, "a session made way although it relies on an answer"),
         "told_to_the_end": (46, "a session made way although it relies on an answer"),
     },
+    "growth": {
+        "unfenced": (3, "a blob is missing"),
+        "one_voter": (3, "map.propose"),
+        "single_holder": (0, "a synced chunk is lost"),
+    },
     "home": {
         "empty_window": (0, "not serializable: other effects"),
         "local_floor": (11, "not serializable: other effects"),

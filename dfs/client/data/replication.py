@@ -71,13 +71,13 @@ async def validate_copies(cluster: Cluster, copies: int) -> int:
     current = cluster.get_map()
     if not 0 < copies <= MAX_COPIES:
         raise InvalidArgument(f"the replication factor must be 1 to {MAX_COPIES}, not {copies}")
+    if copies == current.n:
+        return 0
     if copies > (servers := usable_servers(current)):
         raise InvalidArgument(
             f"{copies} replicas need {copies} chunkservers, but the cluster has {servers}:"
             " add nodes or lower the replication factor"
         )
-    if copies == current.n:
-        return 0
     for name, status in (await chunkservers(cluster)).items():
         if STATUS not in status:
             raise ConfigError(

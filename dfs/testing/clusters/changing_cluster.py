@@ -1,7 +1,7 @@
 """Simulated metadata nodes whose cluster map changes while they run.
 
-The map's chunkservers have separate numbers, never change and never start, so a transition has no
-chunks to move.
+The default map's chunkservers have separate numbers, never change and never start, so a transition
+has no chunks to move.
 """
 
 from functools import cache
@@ -158,7 +158,13 @@ class MapCluster:
     machine_class: type[MapClusterHost] = MapClusterHost
 
     def __init__(
-        self, seed: int, network: SimNetwork, nursery: trio.Nursery, *, nodes: int = 3
+        self,
+        seed: int,
+        network: SimNetwork,
+        nursery: trio.Nursery,
+        *,
+        nodes: int = 3,
+        initial: ClusterMap | None = None,
     ) -> None:
         self.random = Random(seed)
         self.network = network
@@ -167,7 +173,7 @@ class MapCluster:
         self.maps: dict[int, ClusterMap] = {}
         self.on_map: Callable[[ClusterMap], None] = lambda _new: None  # called for each new map
         self.entries: dict[bytes, dict[int, bytes]] = {}
-        initial = first_map(nodes)
+        initial = initial or first_map(nodes)
         self.machines = {n: self.machine_class(self, n, initial) for n in range(1, nodes + 1)}
 
     async def start(self) -> None:

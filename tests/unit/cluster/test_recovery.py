@@ -13,7 +13,7 @@ from dfs.cluster.edits import Add, NewNode, Remove, admit_node, apply_edits
 from dfs.cluster.eras import ERA
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ClusterNode, ReplicationParams
 from dfs.cluster.recovery import has_quorum, recovered
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, InvalidArgument
 from dfs.metadata.maps.steps import check_step
 
 
@@ -110,6 +110,9 @@ def test_a_quorum_is_one_of_the_voters_and_of_every_partition(nodes, up, expecte
     assert has_quorum(cluster(nodes), up) == expected
 
 
-def test_narrow_rows_are_invalid_without_a_recovery():
-    with pytest.raises(ConfigError, match="names nodes it must not"):
-        replace(cluster(3), tables=recovered(cluster(3), 1).tables)
+def test_voters_refuse_narrower_rows_without_a_recovery():
+    old = cluster(3)
+    with pytest.raises(InvalidArgument, match="cannot shrink"):
+        check_step(
+            old, replace(old, epoch=2, prev_hash=old.digest, tables=recovered(old, 1).tables)
+        )

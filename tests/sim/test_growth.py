@@ -1,0 +1,17 @@
+"""Growing to three copies under load and power failures loses nothing."""
+
+import pytest
+
+from dfs.testing.maps import scenario_growth
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(2))
+def test_no_run_goes_wrong(seed):
+    assert scenario_growth.run(seed) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2, 9))
+def test_more_runs(seed):
+    assert scenario_growth.run(seed) == []
