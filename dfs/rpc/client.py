@@ -112,6 +112,7 @@ class PendingRequest:
                 log.exception("the callback of %s failed", self.method)
 
 
+INTERRUPTED = "interrupted"  # a detail of `Unreachable`; see `was_interrupted`
 FEW = 3  # with at most this many requests in flight, each is sent at once instead of batched
 
 
@@ -492,9 +493,14 @@ class Link:
         self._streams, self._backlog, self._backlog_bytes = {}, deque(), 0
         for pending in streams.values():
             text = f"{pending.method}: {self._last_error} (the outcome of the request is unknown)"
-            self._fail(pending, Unreachable(text))
+            self._fail(pending, Unreachable(text, INTERRUPTED))
         for pending in backlog:
             self._fail(pending, self._reason())
+
+
+def was_interrupted(error: DfsError) -> bool:
+    """Whether a request's connection ended under it, so that a new connection may succeed."""
+    return isinstance(error, Unreachable) and INTERRUPTED in error.details
 
 
 def first_error(group: BaseExceptionGroup[Any]) -> Any:

@@ -32,6 +32,7 @@ from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import DfsError, StaleEpoch
+from dfs.rpc.client import was_interrupted
 from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.system.threads import ThreadPool
 
@@ -220,7 +221,7 @@ class ChunkClient:
         self._in_flight += put.size
         put.start()
         deadline = self.clock.monotonic() + WRITE_TIMEOUT
-        stale = 0
+        retries = 0
         while not put.has_quorum():
             with trio.move_on_after(PATIENCE):
                 await put.changed.wait()
@@ -233,11 +234,12 @@ class ChunkClient:
                 put.send_next()  # a server is unresponsive, so another one stands in
                 continue
             old = [e for e in put.errors.values() if isinstance(e, StaleEpoch)]
-            if not old or stale >= 10:
+            # All servers may reset their connections at once, as when a credential is rotated.
+            if not (old or any(map(was_interrupted, put.errors.values()))) or retries >= 10:
                 raise old[0] if old else put.error("not written")
-            stale += 1
+            retries += 1
             if not put.map_changed:
-                await trio.sleep(0.1 * stale)  # the map keeper is fetching a newer map
+                await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
             put.map_changed = False
             if not put.pending:
                 self._in_flight += put.size

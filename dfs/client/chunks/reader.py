@@ -34,6 +34,7 @@ from dfs.errors import (
     NotFound,
     StaleEpoch,
 )
+from dfs.rpc.client import was_interrupted
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 
@@ -182,6 +183,8 @@ class ChunkReader:
                 except InvalidArgument:
                     raise
                 except DfsError as e:
+                    if was_interrupted(e) and node not in failures:
+                        candidates.append(node)
                     failures[node] = e
                     if isinstance(e, Corrupt):
                         self._corrupt += 1
