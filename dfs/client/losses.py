@@ -19,7 +19,7 @@ from dfs.volume.check import Findings, Range
 
 PAGE = 4000  # items per page
 ASKED = 100_000  # chunks that are collected before the servers are queried
-REPORTED = 2000  # lost chunks of a volume that the chunkservers are told of
+REPORTED = 2000  # lost chunks of a volume that are reported to the chunkservers
 SHOWN = 5  # servers named in a message
 
 ItemPage = list[tuple[bytes, bytes]]
