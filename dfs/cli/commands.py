@@ -73,6 +73,7 @@ SECTIONS = {
     "Container commands": {
         "mount-service": ("mount_service_cmd", "Run the mount service for Docker and Kubernetes."),
         "csi": ("csi_cmd", "Run the CSI driver for Kubernetes."),
+        "kubernetes-setup": ("kubernetes_setup_cmd", "Set a cluster up inside Kubernetes."),
     },
     "Other commands": {
         "sim": ("check_cmd", "Run the deterministic simulator of the protocols."),

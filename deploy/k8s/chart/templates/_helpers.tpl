@@ -1,0 +1,170 @@
+{{/*
+Completes .Values; every template begins with it. `helm upgrade --reuse-values` replaces this chart's defaults with
+those of the installed chart, which lack the newer keys.
+*/}}
+{{- define "dfs.defaults" -}}
+{{- range $key, $default := .Files.Get "defaults.yaml" | fromYaml -}}
+  {{- if not (hasKey $.Values $key) -}}
+    {{- $_ := set $.Values $key $default -}}
+  {{- else if kindIs "map" $default -}}
+    {{- $given := get $.Values $key -}}
+    {{- range $field, $value := $default -}}
+      {{- if not (hasKey $given $field) }}{{ $_ := set $given $field $value }}{{ end -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- $_ := set .Values "namespace" (.Values.namespace | default .Release.Namespace) -}}
+{{- end -}}
+
+{{/* The metadata of a component's object; `labels` comes last. Takes (list $ NAME). */}}
+{{- define "dfs.metadata" -}}
+name: {{ last . }}
+namespace: {{ (first .).Values.namespace | quote }}
+labels:
+  app.kubernetes.io/name: {{ last . }}
+  app.kubernetes.io/part-of: dfs
+{{- end -}}
+
+{{/* The selector and the start of the pod template, up to the common fields of its spec. Takes (list $ NAME VALUES). */}}
+{{- define "dfs.pods" -}}
+{{- $name := index . 1 -}}
+selector:
+  matchLabels: {app.kubernetes.io/name: {{ $name }}}
+template:
+  metadata:
+    labels: {app.kubernetes.io/name: {{ $name }}}
+    {{- with (last .).podAnnotations }}
+    annotations: {{- toYaml . | nindent 6 }}
+    {{- end }}
+  spec:
+    {{- include "dfs.podSpec" (list (first .) (last .)) | nindent 4 }}
+{{- end -}}
+
+{{/* The fields that every pod has. Takes (list $ VALUES). */}}
+{{- define "dfs.podSpec" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+{{- with (first .).Values.imagePullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- range $field, $value := pick (last .) "nodeSelector" "tolerations" "priorityClassName" }}
+{{- if $value }}
+{{ $field }}: {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* Takes (list $ IMAGE). */}}
+{{- define "dfs.image" -}}
+image: {{ last . | quote }}
+{{- with (first .).Values.imagePullPolicy }}
+imagePullPolicy: {{ . }}
+{{- end }}
+{{- end -}}
+
+{{/* The common fields of a dfs container; `env` comes last. Takes (list $ VALUES). */}}
+{{- define "dfs.container" -}}
+{{ include "dfs.image" (list (first .) (first .).Values.image) }}
+resources: {{ toJson (last .).resources }}
+env:
+  - name: NODE_NAME
+    valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+  {{- range (last .).env }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end -}}
+
+{{/* The common fields of a CSI sidecar; `securityContext` comes last. Takes (list $ KEY). */}}
+{{- define "dfs.sidecar" -}}
+{{- $sidecars := (first .).Values.sidecars -}}
+{{ include "dfs.image" (list (first .) (get $sidecars (last .))) }}
+resources: {{ toJson $sidecars.resources }}
+{{ include "dfs.lockedContainer" . }}
+{{- end -}}
+
+{{- define "dfs.lockedContainer" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end -}}
+
+{{- define "dfs.unprivilegedPod" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 7400
+  runAsGroup: 7400
+  fsGroup: 7400
+  seccompProfile: {type: RuntimeDefault}
+{{- end -}}
+
+{{/* The volume for /etc/dfs. The credential is beside cluster.json, where commands and mounts look for it. */}}
+{{- define "dfs.clusterVolume" -}}
+- name: cluster
+  projected:
+    sources:
+      {{- if .Values.existingSecret }}
+      - secret:
+          name: {{ .Values.existingSecret | quote }}
+          items: [{key: map, path: map}, {key: cluster.json, path: cluster.json}]
+      {{- else }}
+      - configMap: {name: dfs-cluster}
+      {{- end }}
+      - secret:
+          name: {{ .Values.existingSecret | default "dfs-credential" | quote }}
+          items: [{key: credential.pem, path: credential.pem, mode: 0400}]
+{{- end -}}
+
+{{/* The service account's token. Only the containers that call the API server mount it. */}}
+{{- define "dfs.tokenVolume" -}}
+- name: token
+  projected:
+    sources:
+      - serviceAccountToken: {path: token, expirationSeconds: 3607}
+      - configMap: {name: kube-root-ca.crt, items: [{key: ca.crt, path: ca.crt}]}
+      - downwardAPI: {items: [{path: namespace, fieldRef: {fieldPath: metadata.namespace}}]}
+{{- end -}}
+
+{{/* A service account, bound to the Role NAME and the ClusterRole dfs-NAME. Takes (list $ NAME). */}}
+{{- define "dfs.serviceAccount" -}}
+{{- $subject := dict "kind" "ServiceAccount" "name" (last .) "namespace" (first .).Values.namespace -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- include "dfs.metadata" . | nindent 2 }}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "dfs.metadata" . | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ last . }}}
+subjects: [{{ toJson $subject }}]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: dfs-{{ last . }}
+  labels: {app.kubernetes.io/part-of: dfs}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: dfs-{{ last . }}}
+subjects: [{{ toJson $subject }}]
+{{- end -}}
+
+{{/* Not empty if this release owns an object that `lookup` returned. Takes (list $ OBJECT). */}}
+{{- define "dfs.owns" -}}
+{{- $release := (first .).Release -}}
+{{- $marks := dig "metadata" "annotations" dict (last .) -}}
+{{- if eq (get $marks "meta.helm.sh/release-name") $release.Name -}}
+{{- if eq (get $marks "meta.helm.sh/release-namespace") $release.Namespace }}true{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* Annotations that keep Helm and Argo CD from deleting an object. */}}
+{{- define "dfs.keep" -}}
+annotations:
+  helm.sh/resource-policy: keep
+  argocd.argoproj.io/sync-options: Prune=false,Delete=false
+{{- end -}}
+
+{{/* COMPAT(0.2): not empty if `dfs cluster init` has written an identity into the chart's folder. */}}
+{{- define "dfs.hasGenerated" -}}
+{{- if .Files.Glob "generated/*" }}true{{ end -}}
+{{- end -}}

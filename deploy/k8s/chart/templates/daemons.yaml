@@ -1,0 +1,179 @@
+{{- include "dfs.defaults" . -}}
+{{- range $role, $port := dict "metadata" 7401 "chunkserver" 7402 }}
+{{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9100" "kubectl.kubernetes.io/default-container" $role }}
+{{- $values := deepCopy (get $.Values $role) }}
+{{- $_ := merge ($values.podAnnotations | default dict) $scrape | set $values "podAnnotations" }}
+{{- $live := lookup "apps/v1" "StatefulSet" $.Values.namespace $role }}
+{{- /* A StatefulSet that was applied with `replicas` keeps the field, because removing it would scale to one pod. */}}
+{{- $fixed := or (not $.Values.growWithNodes) (include "dfs.hasGenerated" $) (and $live (not (dig "metadata" "annotations" "csi.dfs/replicas" "" $live))) }}
+{{- /* Kubernetes refuses any change of a claim template. NOTES.txt reports values that differ from it. */}}
+{{- if $live }}
+  {{- $claim := (first $live.spec.volumeClaimTemplates).spec }}
+  {{- $_ := set $values "storage" $claim.resources.requests.storage }}
+  {{- $_ := set $values "storageClass" $claim.storageClassName }}
+{{- end }}
+{{- range $.Values.storageClasses }}
+  {{- if or (eq .name (toString $values.storageClass)) (and .default (kindIs "invalid" $values.storageClass)) }}
+    {{- fail (printf "%s would keep its data in dfs's own class %s: set %s.storageClass to another class, or to \"\" for a host directory (see \"Growing the disks\" in docs/kubernetes.md if it is installed)" $role .name $role) }}
+  {{- end }}
+{{- end }}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "dfs.metadata" (list $ $role) | nindent 2 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true  # peers find each other before they are ready
+  selector: {app.kubernetes.io/name: {{ $role }}}
+  ports:
+    - {name: rpc, port: {{ $port }}, targetPort: rpc}
+    - {name: metrics, port: 9100, targetPort: metrics}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "dfs.metadata" (list $ $role) | nindent 2 }}
+spec:
+  maxUnavailable: 1  # two of three replicas stay up through every voluntary eviction
+  selector:
+    matchLabels: {app.kubernetes.io/name: {{ $role }}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "dfs.metadata" (list $ $role) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: {{ $role }}}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector: {}
+      ports:
+        - {port: rpc}
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ $.Values.monitoringNamespace | quote }}}
+      ports:
+        - {port: metrics}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "dfs.metadata" (list $ $role) | nindent 2 }}
+  {{- if not $fixed }}
+  annotations:
+    csi.dfs/replicas: {{ $values.replicas | quote }}  # the setup pod scales up to this number
+  {{- end }}
+spec:
+  {{- if $fixed }}
+  replicas: {{ $values.replicas }}
+  {{- end }}
+  serviceName: {{ $role }}
+  podManagementPolicy: Parallel
+  minReadySeconds: 10  # a rolling update leaves each pod time to catch up before the next one stops
+  {{- include "dfs.pods" (list $ $role $values) | nindent 2 }}
+      terminationGracePeriodSeconds: 30
+      {{- include "dfs.unprivilegedPod" $ | nindent 6 }}
+        fsGroupChangePolicy: OnRootMismatch
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: {{ $role }}}
+      topologySpreadConstraints:
+        - topologyKey: {{ $.Values.zoneLabel | quote }}
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $role }}}
+      initContainers:
+        {{- if and $.Values.hostPath (not $values.storageClass) }}
+        - name: chown  # kubelet creates a host directory for root, and does not apply fsGroup to it
+          {{- include "dfs.container" (list $ $values) | nindent 10 }}
+          args: [find, /data, -maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
+          workingDir: /
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [CHOWN]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+        {{- end }}
+        - name: format
+          {{- include "dfs.container" (list $ $values) | nindent 10 }}
+            - name: POD_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: DATA, value: /data/{{ $role }}}
+            - {name: SETUP, value: /etc/dfs-setup}
+            - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
+          {{- include "dfs.lockedContainer" $ | nindent 10 }}
+          args:
+            - sh
+            - -ec
+            - | {{- $.Files.Get "format.sh" | trim | nindent 14 }}
+            - format.sh
+            - --cluster-map=/etc/dfs/map
+            - --authority=/etc/dfs-authority/authority.pem
+            - --name=$(POD_NAME)
+            - --role={{ $role }}
+            - --join=tcp://$(POD_NAME).{{ list $role $.Values.namespace "svc" $.Values.clusterDomain | compact | join "." }}:{{ $port }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+            - {name: authority, mountPath: /etc/dfs-authority, readOnly: true}
+            - {name: setup, mountPath: /etc/dfs-setup, readOnly: true}
+      containers:
+        - name: {{ $role }}
+          {{- include "dfs.container" (list $ $values) | nindent 10 }}
+            - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}  # for `kubectl exec`
+            {{- if eq $role "chunkserver" }}
+            - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
+            {{- end }}
+          {{- include "dfs.lockedContainer" $ | nindent 10 }}
+          # args, not command: the image's entry point (tini) forwards signals and reaps child processes.
+          args: [python, -m, {{ $role }}, --data, /data/{{ $role }}, --map, /etc/dfs/map, --listen, "tcp://0.0.0.0:{{ $port }}", --metrics, "0.0.0.0:9100"]
+          ports:
+            - {name: rpc, containerPort: {{ $port }}}
+            - {name: metrics, containerPort: 9100}
+          startupProbe:
+            httpGet: {path: /metrics, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 300  # the port opens once the node has recovered from its log
+          # Rolling updates and evictions wait for this; dfs itself ignores it.
+          readinessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          # Checks only that the daemon responds: a restart does not fix a full disk, and the node still serves reads.
+          livenessProbe:
+            httpGet: {path: /metrics, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 10
+            failureThreshold: 6
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        {{- include "dfs.clusterVolume" $ | nindent 8 }}
+        - name: tmp
+          emptyDir: {}
+        - name: authority
+          secret: {secretName: {{ $.Values.existingSecret | default "dfs-authority" | quote }}, defaultMode: 0400}
+        - name: setup
+          configMap: {name: dfs-setup}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- if kindIs "string" $values.storageClass }}
+        storageClassName: {{ $values.storageClass | quote }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ toJson $values.storage }}}
+{{- end }}

@@ -1,3 +1,0 @@
-{{- if .Values.prometheusOperator }}
-{{ .Files.Get "prometheus-operator.yaml" }}
-{{- end }}

@@ -1,0 +1,1 @@
+"""Sets a cluster up inside Kubernetes; see README.md."""
