@@ -1,0 +1,34 @@
+# The first process of a host, in its new namespaces: boot.sh NAME DIRECTORY (see hosts.py).
+set -eu
+hostname "$1"
+cd "$2"
+ip link set lo up
+echo 1 >/proc/sys/net/ipv4/ip_forward
+
+# A new /sys shows only this host's network devices and cgroups.
+umount -l /sys
+mount -t sysfs sysfs /sys
+mount -t fusectl fusectl /sys/fs/fuse/connections
+mount -t tmpfs -o mode=755 cgroup /sys/fs/cgroup
+for controllers in $(cut -d: -f2 /proc/self/cgroup); do
+    mount --mkdir -t cgroup -o "$controllers" cgroup "/sys/fs/cgroup/${controllers#name=}"
+done
+
+mount -t tmpfs -o mode=755 run /run
+for path in var/lib var/log mnt srv; do
+    mkdir -p "$path"
+    mount --bind "$path" "/$path"
+done
+mount --mkdir -t tmpfs images /var/lib/containerd # unpacking to a disk is slow
+if [ -e /etc/resolv.conf ]; then mount --bind /dev/null /etc/resolv.conf; fi
+
+# kubelet changes these settings, which no namespace isolates, so it gets copies.
+for setting in vm/overcommit_memory vm/panic_on_oom kernel/panic kernel/panic_on_oops \
+    kernel/keys/root_maxkeys kernel/keys/root_maxbytes; do
+    cat "/proc/sys/$setting" >"/run/${setting##*/}"
+    mount --bind "/run/${setting##*/}" "/proc/sys/$setting"
+done
+
+mount --make-rshared / # as under systemd
+echo ready
+exec tini -- sleep infinity

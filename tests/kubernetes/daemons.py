@@ -1,0 +1,151 @@
+"""The addresses, certificates and configuration of Kubernetes' own daemons."""
+
+import subprocess
+
+CONTROL = "10.203.0.254"  # also the router and the DNS server
+PODS = "10.204.0.0/16"
+SERVICES, API_SERVICE = "10.96.0.0/16", "10.96.0.1"
+PAUSE = "pause:lab"
+
+
+def node_address(number):
+    return f"10.203.0.{number}"
+
+
+def pod_network(number):
+    return f"10.204.{number}.0/24"
+
+
+def start_api_server(control):
+    """Start etcd and the API server, and write the administrator's `kubeconfig`."""
+    _certify(control.directory / "ca", "/CN=dfs-lab")
+    certificate, key = _identify(
+        control,
+        control,
+        "/O=system:masters/CN=admin",
+        f"IP:{CONTROL},IP:{API_SERVICE},DNS:kubernetes.default.svc",
+    )
+    control.start("etcd", "--data-dir=/run/etcd")
+    control.start(
+        "kube-apiserver",
+        "--etcd-servers=http://127.0.0.1:2379",
+        f"--bind-address={CONTROL}",
+        f"--advertise-address={CONTROL}",
+        f"--service-cluster-ip-range={SERVICES}",
+        f"--client-ca-file={control.directory}/ca.crt",
+        f"--tls-cert-file={certificate}",
+        f"--tls-private-key-file={key}",
+        f"--kubelet-client-certificate={certificate}",
+        f"--kubelet-client-key={key}",
+        "--kubelet-preferred-address-types=InternalIP",
+        "--service-account-issuer=https://kubernetes.default.svc",
+        f"--service-account-key-file={certificate}",
+        f"--service-account-signing-key-file={key}",
+        "--authorization-mode=Node,RBAC",
+        "--enable-admission-plugins=NodeRestriction",
+        "--allow-privileged",
+    )
+
+
+def start_controllers(control):
+    """Start the controller manager, the scheduler and the cluster's DNS server."""
+    kubeconfig = control.directory / "kubeconfig"
+    common = (f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0")
+    control.start("kube-scheduler", *common)
+    control.start("kube-controller-manager", *common, f"--root-ca-file={control.directory}/ca.crt")
+    corefile = f"""\
+. {{
+    bind {CONTROL}
+    kubernetes cluster.local in-addr.arpa {{
+        kubeconfig {kubeconfig} lab
+    }}
+}}
+"""
+    control.start("coredns", "-conf", control.write("Corefile", corefile))
+
+
+def start_containerd(node, number):
+    addresses = {
+        "type": "host-local",
+        "subnet": pod_network(number),
+        "routes": [{"dst": "0.0.0.0/0"}],
+    }
+    bridge = {"type": "bridge", "isGateway": True, "hairpinMode": True, "ipam": addresses}
+    node.write("cni/pods.conflist", {"cniVersion": "0.4.0", "name": "pods", "plugins": [bridge]})
+    config = f"""\
+version = 2
+disabled_plugins = ["io.containerd.internal.v1.opt"]
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "{PAUSE}"
+restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
+disable_apparmor = true
+cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{node.directory}/cni"}}
+"""
+    node.start("containerd", "--config", node.write("containerd.toml", config))
+
+
+def start_kubelet(node, number, control):
+    """Start kubelet and kube-proxy.  The node is in a zone of its own."""
+    subject = f"/O=system:nodes/CN=system:node:{node.name}"
+    certificate, key = _identify(node, control, subject, f"IP:{node_address(number)}")
+    config = {
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": "KubeletConfiguration",
+        "authentication": {"x509": {"clientCAFile": control.directory / "ca.crt"}},
+        "tlsCertFile": certificate,
+        "tlsPrivateKeyFile": key,
+        "clusterDNS": [CONTROL],
+        "clusterDomain": "cluster.local",
+        "resolvConf": "",
+        "failCgroupV1": False,
+        "failSwapOn": False,
+        "oomScoreAdj": 0,
+        "volumePluginDir": "/var/lib/kubelet/volume-plugins",
+        "evictionHard": {"memory.available": "100Mi"},
+        "imageGCHighThresholdPercent": 100,  # a deleted image cannot be pulled again
+    }
+    node.start(
+        "kubelet",
+        f"--config={node.write('kubelet.json', config)}",
+        f"--kubeconfig={node.directory}/kubeconfig",
+        f"--node-ip={node_address(number)}",
+        f"--node-labels=topology.kubernetes.io/zone=zone{number}",
+    )
+    node.start(
+        "kube-proxy",
+        f"--kubeconfig={control.directory}/kubeconfig",
+        f"--cluster-cidr={PODS}",
+        "--conntrack-max-per-core=0",  # the limit belongs to the whole machine
+        "--oom-score-adj=0",
+    )
+
+
+def _identify(host, control, subject, names):
+    """Give a host a `kubeconfig`, and return its certificate and key."""
+    authority = control.directory / "ca"
+    certificate, key = _certify(
+        host.directory / "host",
+        subject,
+        *("-CA", f"{authority}.crt", "-CAkey", f"{authority}.key"),
+        *("-addext", "basicConstraints=CA:FALSE", "-addext", f"subjectAltName={names}"),
+    )
+    entries = {
+        "cluster": {
+            "server": f"https://{CONTROL}:6443",
+            "certificate-authority": f"{authority}.crt",
+        },
+        "user": {"client-certificate": certificate, "client-key": key},
+        "context": {"cluster": "lab", "user": "lab"},
+    }
+    lists = {f"{kind}s": [{"name": "lab", kind: entry}] for kind, entry in entries.items()}
+    config = {"apiVersion": "v1", "kind": "Config", "current-context": "lab", **lists}
+    host.write("kubeconfig", config).chmod(0o600)
+    return certificate, key
+
+
+def _certify(stem, subject, *options):
+    certificate, key = f"{stem}.crt", f"{stem}.key"
+    command = ["openssl", "req", "-x509", "-noenc", "-subj", subject, "-out", certificate]
+    command += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-keyout", key]
+    subprocess.run([*command, *options], check=True, capture_output=True)
+    return certificate, key
