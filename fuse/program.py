@@ -25,6 +25,7 @@ from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
+from dfs.fuse.survive.takeover import request_release
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
@@ -149,8 +150,7 @@ async def mount(
         raise ConfigError(conflict)
     check_system()
     await current_poller().enable()
-    recovery = None if handoff is None else MountRecovery(handoff)
-    if recovery is None or recovery.device < 0:
+    if handoff is None or handoff.device < 0:
         check_mountpoint(options.mountpoint)
     make = FileSystem if arguments.at else BrowsingFileSystem
     where = os.fsencode(options.mountpoint).decode(errors="replace")  # names are any bytes
@@ -162,6 +162,9 @@ async def mount(
         trio.open_nursery() as nursery,
     ):
         nursery.start_soon(trim_heap_periodically)
+        if handoff is not None and handoff.predecessor >= 0:
+            await request_release(handoff.predecessor)
+        recovery = None if handoff is None else MountRecovery(handoff)
         session_file = None if recovery is None else recovery.session_file
         with session_files(sessions_dir, arguments.volume, session_file) as succession:
             async with open_volume(
@@ -204,18 +207,20 @@ def _detach() -> ReadyNotifier:
     return ReadyNotifier(write)
 
 
-def main(argv: list[str] | None = None) -> int:
-    """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line."""
+def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None) -> int:
+    """Exit status 0 after a clean unmount, 1 after an error, 2 for a wrong command line.
+
+    A supervisor passes `handoff` to a process that it forks, and `--held` to one that it executes.
+    """
     trim_environment()
     arguments = parse(argv)
     # Resolve paths now, because `--daemon` changes the working directory.  A supervisor has already
     # resolved the mount point, and accessing it here would wait for this very process.
     for name in ("cluster", "log", "mountpoint", "sessions"):
-        if getattr(arguments, name) and not (arguments.held and name == "mountpoint"):
+        if getattr(arguments, name) and not ((handoff or arguments.held) and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
     ready = ReadyNotifier(arguments.ready_fd)
-    handoff = wait_until_called(arguments.held, ready.close) if arguments.held else None
-    if arguments.held and handoff is None:
+    if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
         return 0
     if arguments.daemon:
         if arguments.ready_fd is not None:

@@ -31,8 +31,8 @@ class Service:
         self.client = MountService(self.socket)
         self.process = None
 
-    def start(self):
-        where = ["--socket", self.socket, "--socket", self.plugin, *self.places()]
+    def start(self, *options):
+        where = ["--socket", self.socket, "--socket", self.plugin, *self.places(), *options]
         with (self.base / "service.log").open("ab") as log:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "dfs.cli.main", "mount-service", *map(str, where)],

@@ -43,6 +43,7 @@ from dfs.daemon.datadir import (
 )
 from dfs.errors import ConfigError, DfsError
 from dfs.system import linux
+from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
 from dfs.system.mountinfo import KIND, canonical, mounts
@@ -96,7 +97,7 @@ class ManagedProcess:
 
     def _is(self, pid: int) -> bool:
         try:
-            arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+            arguments = command_line(pid)
             state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
         except (OSError, IndexError):
             return False

@@ -8,17 +8,41 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Protocol
 
 from dfs.admin.local import STOP_TIMEOUT, ClusterDir, ManagedProcess, locked, spawn, stop
 from dfs.admin.mount_users import pids
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, from_wire
+from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, canonical, mounts_at
 
 NAMES_TIMEOUT = 10.0  # seconds to wait for the lock on mount names
 READY_TIMEOUT = 60.0  # seconds a mount may take
 _MODULE = ("-m", "fuse")
+
+
+class StartedProcess(Protocol):
+    """The part of `subprocess.Popen` that is needed while a mount starts."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...  # noqa: D102 - see `Popen`
+    def wait(self, timeout: float, /) -> int: ...  # noqa: D102 - see `Popen`
+    def send_signal(self, number: int, /) -> None: ...  # noqa: D102 - see `Popen`
+
+
+# Starts a mount process with its arguments, the pipe for its readiness and additional environment
+# variables, and writes its pid file.
+Launcher = Callable[[ManagedProcess, list[str], int, Mapping[str, str]], StartedProcess]
+
+
+def _execute(
+    process: ManagedProcess, arguments: list[str], ready: int, variables: Mapping[str, str]
+) -> StartedProcess:
+    *options, where = arguments
+    return spawn(process, [*options, "--ready-fd", str(ready), where], (ready,), variables)
 
 
 def start_mount(
@@ -31,22 +55,26 @@ def start_mount(
     place: ClusterDir | None = None,
     timeout: float = READY_TIMEOUT,
     variables: Mapping[str, str] | None = None,
+    launch: Launcher = _execute,
+    replacing: ManagedProcess | None = None,
 ) -> int:
     """Start a mount process, wait until it serves, and return its pid.
 
     `place` holds its pid file, log and session records. `variables` are added to its environment.
+    A process that is `replacing` a running one gets the same pid file and log.
     Raises the mount's error, or `DeadlineExceeded` if it reports nothing within `timeout` seconds.
     """
     directory = place or runtime_dir_of(file)
     reader, writer = os.pipe()
     try:
         arguments = ["--cluster", str(file.absolute()), "--volume", volume, *options]
-        arguments += ["--sessions", str(directory.run), "--ready-fd", str(writer), str(where)]
+        arguments += ["--sessions", str(directory.run), str(where)]
         with _name_lock(directory):
-            process = _process(directory, volume, pid_file)
+            process = replacing or _process(directory, volume, pid_file)
             log_start = process.log.stat().st_size if process.log.exists() else 0
-            child = spawn(process, arguments, (writer,), variables)
-            process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
+            child = launch(process, arguments, writer, variables or {})
+            if replacing is None:
+                process.pid_file.with_suffix(".mountpoint").write_bytes(os.fsencode(where) + b"\n")
         os.close(writer)
         writer = -1
         end = time.monotonic() + timeout
@@ -62,6 +90,8 @@ def start_mount(
             os.close(writer)
     if said == "ready":
         return child.pid
+    if replacing is not None and replacing.pid() == child.pid:
+        return child.pid  # it has the mount, which must not end because it is slow to respond
     with _name_lock(directory):
         if process.pid() in (child.pid, None):  # else the name is another mount's by now
             forget(process)
@@ -70,12 +100,12 @@ def start_mount(
             child.wait(max(0.0, end - time.monotonic()))
     status = child.poll()
     code, reason = parse_failure(said) or _unreported_failure(status, process.log, log_start)
-    if status is None:  # the mount must not appear after the error
-        child.terminate()
+    if status is None and replacing is None:  # the mount must not appear after the error
+        child.send_signal(signal.SIGTERM)
         try:
             child.wait(STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
-            child.kill()
+            child.send_signal(signal.SIGKILL)
     raise from_wire(code, f"mounting {volume} on {where} failed: {reason}", ())
 
 
@@ -110,7 +140,7 @@ def upgrade_mount(where: Path) -> None:
     path = canonical(where)
     supervisor = next((pid for pid in pids() if mount_point(pid) == str(path)), 0)
     servers = servers_of(supervisor)
-    if not supervisor or b"--survive" not in _arguments(supervisor) or not servers:
+    if not supervisor or b"--survive" not in command_line(supervisor) or not servers:
         raise ConfigError(f"no mount on {path} was made with --survive: unmount and mount it again")
     os.kill(supervisor, signal.SIGUSR1)
     end = time.monotonic() + READY_TIMEOUT
@@ -237,12 +267,12 @@ def _process(directory: ClusterDir, volume: str, pid_file: Path | None) -> Manag
         number += 1
 
 
-def _wait_ready(reader: int, child: subprocess.Popen[bytes], end: float) -> str:
+def _wait_ready(reader: int, child: StartedProcess, end: float) -> str:
     """The line that the mount wrote when it was ready or failed; "" if it ended or time is up."""
-    line = b""
+    line, poll = b"", select.poll()
+    poll.register(reader, select.POLLIN)
     while time.monotonic() < end and not line.endswith(b"\n"):
-        readable, _, _ = select.select([reader], [], [], 0.1)
-        if readable:
+        if poll.poll(100):
             part = os.read(reader, 4096)
             if not part:
                 break
@@ -253,21 +283,15 @@ def _wait_ready(reader: int, child: subprocess.Popen[bytes], end: float) -> str:
 
 
 def forget(process: ManagedProcess) -> None:
-    """Release a mount's name by removing its pid file and mount point file."""
+    """Release a mount's name by removing its pid file, mount point file and takeover socket."""
     process.pid_file.unlink(missing_ok=True)
-    process.pid_file.with_suffix(".mountpoint").unlink(missing_ok=True)
-
-
-def _arguments(pid: int) -> list[bytes]:
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")[:-1]
-    except OSError:
-        return []
+    for suffix in (".mountpoint", ".sock"):
+        process.pid_file.with_suffix(suffix).unlink(missing_ok=True)
 
 
 def mount_point(pid: int) -> str | None:
     """The mount point of a mount process of ours, from its command line; None for any other."""
-    arguments = _arguments(pid)
+    arguments = command_line(pid)
     for i in range(len(arguments) - 2):
         if arguments[i : i + 2] == [b"-m", b"fuse"]:
             return os.fsdecode(arguments[-1])

@@ -1,5 +1,7 @@
 """`dfs mount-service`, which runs the mount service for Docker and Kubernetes."""
 
+import os
+from functools import partial
 from pathlib import Path
 
 import click
@@ -43,12 +45,26 @@ _PATH = click.Path(path_type=Path)
     is_flag=True,
     help="Unmount all mounts that a stopped service left behind, and exit.",
 )
+@click.option(
+    "--container",
+    is_flag=True,
+    help="Run as the main process of a container: take over the mounts of an older container, and "
+    "on SIGTERM hand them on, or commit and unmount them. Needs the host's PID namespace.",
+)
+@click.option(
+    "--ready-file",
+    type=_PATH,
+    metavar="FILE",
+    help="With --container, create this file when older containers can be stopped.",
+)
 def mount_service(
     cluster_path: str | None,
     sockets: tuple[Path, ...],
     state: Path,
     secrets: Path,
     unmount_all: bool,
+    container: bool,
+    ready_file: Path | None,
 ) -> None:
     """Run the service that mounts volumes for Docker and Kubernetes.
 
@@ -59,9 +75,12 @@ def mount_service(
     Example:
       dfs mount-service --socket /run/dfs/mounts.sock --socket /run/docker/plugins/dfs.sock
     """
+    from dfs.mountservice.container_main import ServiceContainer
     from dfs.mountservice.service import run, unmount_all_mounts
     from dfs.system.logs import start_logging
 
+    if ready_file and not container:
+        raise click.UsageError("--ready-file needs --container")
     start_logging("info")
     if unmount_all:
         unmount_all_mounts(state.absolute(), secrets.absolute())
@@ -72,4 +91,10 @@ def mount_service(
         if cluster_path:
             raise
         cluster = None  # each request names one
-    run([path.absolute() for path in sockets], state.absolute(), secrets.absolute(), cluster)
+    addresses, state = [path.absolute() for path in sockets], state.absolute()
+    service = partial(run, addresses, state, secrets.absolute(), cluster)
+    if container:
+        service = partial(service, container=os.getpid())
+        ServiceContainer(service, state, addresses[0], ready_file).run()
+    else:
+        service()

@@ -15,22 +15,25 @@ import subprocess
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Protocol, TypeVar
 
 import trio
 
 from dfs.admin.fstab import program_arguments
-from dfs.admin.local import ClusterDir
+from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
+from dfs.mountservice.forking import ForkServerClient
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
+from dfs.system.forks import is_descendant
 from dfs.system.mountinfo import KIND, canonical, mounts_at
 from dfs.system.mountinfo import MountEntry as MountedThere
 from dfs.system.usertext import split_pem, with_cluster
@@ -45,6 +48,8 @@ PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
 EXIT_TIMEOUT = 60.0  # seconds for a mount process to commit and exit
 THREADS = 64  # mounts that start or end at once
 MAX_ENCRYPTED_STARTS = 8  # at once, because each process needs 32 MiB more for scrypt
+MAX_TAKEOVERS = 4  # at once, so that the pause of each mount stays short
+TAKEOVER_TIMEOUT = 90.0  # seconds; the new supervisor gives up earlier
 GONE = "nothing is mounted there"
 DEAD = "its process has ended"
 _DEAD = (os.strerror(errno.ENOTCONN), os.strerror(errno.ECONNABORTED))
@@ -89,7 +94,9 @@ class MountProcess:
         """
         with contextlib.suppress(ProcessLookupError):
             linux.pidfd_send_signal(self._descriptor, signal.SIGTERM)
-        if not select.select([self._descriptor], [], [], EXIT_TIMEOUT)[0]:
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLIN)
+        if not poll.poll(EXIT_TIMEOUT * 1000):
             raise DfsError(f"process {self.pid} still serves an unmounted volume and does not exit")
 
     def __del__(self) -> None:
@@ -124,6 +131,9 @@ class LocalMountBackend:
         self._containers = ContainerMounts(state / "nested.json")
         self._limiter = trio.CapacityLimiter(THREADS)
         self._encrypted_starts = trio.Semaphore(MAX_ENCRYPTED_STARTS)
+        self._takeovers = trio.Semaphore(MAX_TAKEOVERS)
+        self._own_supervisors: dict[str, int] = {}  # process IDs by target, which save a search
+        self._fork_server = ForkServerClient()
 
     async def watch_containers(self) -> None:
         """Keep the record of nested mounts current, until cancelled."""
@@ -166,6 +176,7 @@ class LocalMountBackend:
                     arguments,
                     place=self._runtime_dir,
                     timeout=timeout,
+                    launch=self._fork_server.launch,
                     variables=self._key(target),
                 )
             except BaseException:
@@ -187,6 +198,48 @@ class LocalMountBackend:
             return await self._run(run)
         finally:
             self._encrypted_starts.release()
+
+    async def take_over(self, container: int, target: str, mount: MountRequest) -> None:
+        """Move a running mount into the container with this main process, unless it is there.
+
+        Raises `DfsError`, after which the other container continues to serve the mount.
+        """
+
+        def find_elsewhere() -> ManagedProcess | None:
+            if is_descendant(self._own_supervisors.get(target, 0), container):
+                return None
+            for process in self._supervisors(target):
+                if pid := process.pid():
+                    if not is_descendant(pid, container):
+                        return process
+                    self._own_supervisors[target] = pid
+            return None
+
+        def run(process: ManagedProcess) -> None:
+            file, volume, arguments = self._command_line(target, mount)
+            start_mount(
+                file,
+                volume,
+                Path(target),
+                arguments,
+                place=self._runtime_dir,
+                timeout=TAKEOVER_TIMEOUT,
+                variables=self._key(target),
+                launch=partial(self._fork_server.launch, take_over=True),
+                replacing=process,
+            )
+
+        if elsewhere := await self._run(find_elsewhere):
+            async with self._takeovers:
+                await self._run(run, elsewhere)
+            log.info("took over %r", mount)
+
+    def _supervisors(self, target: str) -> list[ManagedProcess]:
+        return [
+            process
+            for process, where in self._runtime_dir.mounts()
+            if where == target and process.pid() is not None
+        ]
 
     def _replace_in_containers(self, target: str) -> None:
         """Replace the target's earlier mounts in containers with the new one.
@@ -262,11 +315,7 @@ class LocalMountBackend:
 
     def _with_cause(self, target: str, symptom: str) -> str:
         """Add what the mount process has logged, because the kernel passes on only an errno."""
-        logs = [
-            process.log
-            for process, where in self._runtime_dir.mounts()
-            if where == target and process.pid() is not None
-        ]
+        logs = [process.log for process in self._supervisors(target)]
         return "; ".join([symptom, *map(describe_log, logs)])
 
     async def end(self, target: str, *, lazy: bool = False) -> None:
@@ -277,6 +326,7 @@ class LocalMountBackend:
 
         def run() -> None:
             self._dead.pop(target, None)
+            self._own_supervisors.pop(target, None)
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
                 try:  # a lazy unmount would not wait for a slow commit

@@ -8,7 +8,7 @@ each target in the list.
 
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import fields, replace
 from typing import Protocol
@@ -47,8 +47,18 @@ class MountBackend(Protocol):
 class MountManager:
     """Attaches and detaches the mounts of a machine, and restores those that die."""
 
-    def __init__(self, backend: MountBackend, mount_list: MountList, clock: Clock) -> None:
-        """No mount is watched until `run` is called."""
+    def __init__(
+        self,
+        backend: MountBackend,
+        mount_list: MountList,
+        clock: Clock,
+        take_over: Callable[[str, MountRequest], Awaitable[None]] | None = None,
+    ) -> None:
+        """No mount is watched until `run` is called.
+
+        In a container, `take_over` moves a mount there if another container serves it.
+        """
+        self._take_over = take_over
         self._backend = backend
         self._mount_list = mount_list
         self._clock = clock
@@ -264,6 +274,12 @@ class MountManager:
         except DfsError as e:
             self._note(target, str(e))
             return False
+        if self._take_over is not None:
+            try:
+                await self._take_over(target, entry.mount)
+            except DfsError as e:
+                log.warning("cannot take over %r yet: %s", entry.mount, e)
+                return False
         return True
 
     async def _watch_process(self, target: str) -> None:

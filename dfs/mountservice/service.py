@@ -1,8 +1,10 @@
 """The mount service as a program: its HTTP API, its start-up and its shutdown."""
 
 import logging
+import math
 import signal
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -91,14 +93,23 @@ def _wait(value: Any, default: float) -> float:
 
 
 def run(
-    sockets: Sequence[Path], state: Path, secrets: Path = SECRETS, cluster: Path | None = None
+    sockets: Sequence[Path],
+    state: Path,
+    secrets: Path = SECRETS,
+    cluster: Path | None = None,
+    *,
+    container: int | None = None,
 ) -> None:
-    """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`."""
+    """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`.
+
+    `container` is the ID of the container's main process (`dfs.mountservice.container_main`).
+    """
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with locked(state, LOCK_TIMEOUT, "mount service"):
+    with locked(state, math.inf if container else LOCK_TIMEOUT, "mount service"):
         machine, clock = LocalMountBackend(state, secrets, cluster), SystemClock()
-        manager = MountManager(machine, MountList(state / "mounts.json"), clock)
+        take_over = partial(machine.take_over, container) if container else None
+        manager = MountManager(machine, MountList(state / "mounts.json"), clock, take_over)
         volumes = DockerVolumeList(state / "docker.json")
         docker_backend = DockerBackend(
             lambda wanted: create(machine.cluster_file(wanted.cluster), wanted),

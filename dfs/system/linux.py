@@ -11,6 +11,7 @@ import os
 
 TCP_NOTSENT_LOWAT = 25  # <linux/tcp.h>
 RWF_NOWAIT = 8  # <linux/fs.h>
+_PR_SET_CHILD_SUBREAPER = 36  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
@@ -37,6 +38,11 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(pidfd: int, signal: int) -> None:
     """Signal the process of a `pidfd_open` descriptor; raises `OSError` as `os.kill` does."""
     _syscall(_PIDFD_SEND_SIGNAL, pidfd, signal, 0, 0)
+
+
+def become_subreaper() -> None:
+    """Make the orphaned descendants of this process its children."""
+    _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def memfd_create(name: str) -> int:

@@ -41,7 +41,11 @@ def mounts(pid: int | str = "self") -> list[MountEntry]:
 def mounts_at(path: str | os.PathLike[str]) -> list[MountEntry]:
     """What is mounted at exactly this path, absolute and without links; the visible one last."""
     wanted = os.fspath(path)
-    return [mount for mount in mounts() if mount.point == wanted]
+    # Parsing every line would take milliseconds on a node with hundreds of volumes.
+    part = max(re.split(rb"[ \t\n\\#]", os.fsencode(wanted)), key=len)
+    lines = Path("/proc/self/mountinfo").read_bytes().split(b"\n")
+    candidates = parse(b"\n".join(line for line in lines if part in line))
+    return [mount for mount in candidates if mount.point == wanted]
 
 
 def canonical(path: Path) -> Path:

@@ -43,6 +43,7 @@ from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.fuse.survive.spares import SupervisorHandoff, exit_with_supervisor
 from dfs.fuse.survive.supervisor import END, MOUNTED, SERVING, SESSION_FILE
+from dfs.fuse.survive.takeover import cancel_recovery_timeout
 
 log = logging.getLogger(__name__)
 
@@ -166,6 +167,8 @@ class MountRecovery:
 
     def serving(self) -> None:
         """Notify the supervisor that this process answers requests from now on."""
+        if self._supervisor.predecessor >= 0:
+            cancel_recovery_timeout()
         self._socket.send(SERVING)
 
     def guarded(self, device_number: str) -> contextlib.AbstractContextManager[None]:

@@ -34,6 +34,7 @@ class SupervisorHandoff(NamedTuple):
     device: int  # -1: nothing is mounted yet
     session_file: int  # also -1 in that case
     supervisor: int
+    predecessor: int = -1  # in a takeover, the connection to the supervisor that has the mount
 
 
 def wait_until_called(held: str, on_spare: Callable[[], None]) -> SupervisorHandoff | None:
@@ -59,10 +60,15 @@ def wait_until_called(held: str, on_spare: Callable[[], None]) -> SupervisorHand
             if not message:
                 return None
             handoff = handoff._replace(device=passed[0], session_file=passed[1])
+    return handoff if become_mount_process(handoff) else None
+
+
+def become_mount_process(handoff: SupervisorHandoff) -> bool:
+    """Prepare this process to serve; returns False if the supervisor has died."""
     _prctl(_SET_NAME, PROCESS_NAME)
-    if os.getppid() == supervisor:
+    if os.getppid() == handoff.supervisor:
         _prctl(_PDEATHSIG, signal.SIGKILL)  # without a supervisor, no process could take over
-    return handoff if _supervisor_alive(handoff) else None
+    return _supervisor_alive(handoff)
 
 
 def _supervisor_alive(handoff: SupervisorHandoff) -> bool:

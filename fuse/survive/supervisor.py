@@ -14,7 +14,6 @@ This module imports only the standard library and `dfs.system.linux`, and never 
 """
 
 import contextlib
-import ctypes
 import os
 import re
 import select
@@ -42,10 +41,9 @@ SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
 MOUNTED, SESSION_FILE, SERVING, END, LOADED = b"m", b"t", b"s", b"e", b"l"
 PROCESS_NAME = b"dfs-serves"  # of the serving process, as `ps` shows it
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
-_SUBREAPER = 36  # of prctl(2): orphaned descendants become our children
 
 
-def command(arguments: list[str]) -> tuple[list[str], int]:
+def command(arguments: list[str], *, resolved: bool = False) -> tuple[list[str], int]:
     """The mount process's command line without `--ready-fd`, and that descriptor or -1."""
     *options, mountpoint = arguments
     ready = -1
@@ -53,7 +51,8 @@ def command(arguments: list[str]) -> tuple[list[str], int]:
         at = options.index("--ready-fd")
         ready = int(options[at + 1])
         del options[at : at + 2]
-    mountpoint = os.path.realpath(mountpoint)
+    if not resolved:
+        mountpoint = os.path.realpath(mountpoint)
     return [sys.executable, "-P", "-m", "dfs.fuse", *options, mountpoint], ready
 
 
@@ -105,8 +104,9 @@ class SpareProcess:
 class MountSupervisor:
     """Runs the processes of one mount, one after another."""
 
-    def __init__(self, arguments: list[str]) -> None:
-        self._command, self._ready = command(arguments)
+    def __init__(self, arguments: list[str], *, resolved: bool = False) -> None:
+        """If the mount point is `resolved`, it has no symbolic links and is not accessed."""
+        self._command, self._ready = command(arguments, resolved=resolved)
         self._handoff_log = linux.memfd_create("dfs-slate")
         self._socket, self._child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._device = self._session_file = -1
@@ -116,6 +116,7 @@ class MountSupervisor:
         self._spare = SpareProcess()
         self._upgrade: SpareProcess | None = None  # during an upgrade: the spare of the new release
         self._upgrade_pid = 0  # the process that was started for it
+        self._upgraded = False  # whether an upgrade has succeeded
         self._spare_due = 0.0  # when a dead spare is replaced
         self._stop_requested = self._upgrade_requested = False
         self._stop_sent = False  # whether `_child` has got SIGTERM
@@ -123,7 +124,7 @@ class MountSupervisor:
         self._serving_since: float | None = None
         self._down_since: float | None = None  # when the last serving process ended
         self._short_runs = 0  # processes in a row that served for less than STABLE
-        ctypes.CDLL(None).prctl(_SUBREAPER, 1)
+        linux.become_subreaper()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
         for number in (signal.SIGCHLD, signal.SIGUSR1, *STOP_SIGNALS):
@@ -143,7 +144,7 @@ class MountSupervisor:
                 break
             if self._uptime() < 0:
                 time.sleep(RESTART_PAUSE)
-            _report(
+            report(
                 f"the mount process exited with status {status}, after a failure or for an upgrade;"
                 " starting a new one"
             )
@@ -155,7 +156,7 @@ class MountSupervisor:
             cause = "no mount process started in time"
             if self._short_runs >= CRASH_LOOP and self._timed_out(RESTART_TIMEOUT):
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
-            _report(f"error: {cause}, so the mount has ended")
+            report(f"error: {cause}, so the mount has ended")
         return status
 
     def _timed_out(self, limit: float) -> bool:
@@ -171,7 +172,9 @@ class MountSupervisor:
         self._exited.clear()
         self._child = self._call_spare() or self._start(self._spare, serves=True)
         while self._child and (status := self._status(self._child)) is None:
-            select.select([self._socket.fileno(), self._woken], [], [], POLL_INTERVAL)
+            select.select(
+                [self._woken, *(s.fileno() for s in self._sockets())], [], [], POLL_INTERVAL
+            )
             self._receive()
             # A process that does not serve yet may first have to commit inherited changes.
             may_stop = self._uptime() >= 0 or self._device < 0
@@ -179,7 +182,7 @@ class MountSupervisor:
                 self._stop_sent = True
                 self._signal(signal.SIGTERM)
             if self._uptime() >= 0:
-                self._maintain_spare()
+                self._while_serving()
             elif self._timed_out(START_TIMEOUT):
                 self._signal(signal.SIGKILL)
                 self._given_up = True
@@ -215,7 +218,7 @@ class MountSupervisor:
                 pass_fds=[fd for fd in (*passed, ready) if fd >= 0],
             )
         except OSError as e:  # no memory, or the program is just being replaced
-            _report(f"cannot start a mount process: {e}")
+            report(f"cannot start a mount process: {e}")
             return 0
         finally:
             if ready >= 0:  # the reader must see EOF if the child dies
@@ -228,7 +231,7 @@ class MountSupervisor:
         with contextlib.suppress(ProcessLookupError):
             os.kill(self._child, number)
 
-    def _maintain_spare(self) -> None:
+    def _while_serving(self) -> None:
         """Advance an upgrade, or replace a dead spare."""
         now = time.monotonic()
         if self._upgrade_requested:
@@ -240,14 +243,12 @@ class MountSupervisor:
         if self._upgrade is not None:
             if self._upgrade.pid:
                 self._spare.close()
-                self._spare, self._upgrade = self._upgrade, None
+                self._spare, self._upgrade, self._upgraded = self._upgrade, None, True
                 self._signal(signal.SIGUSR1)
             elif not self._upgrade_pid or self._status(self._upgrade_pid) is not None:
                 self._upgrade.close()
                 self._upgrade = None
-                _report(
-                    "the installed version does not start, so the running mount process is kept"
-                )
+                report("the installed version does not start, so the running mount process is kept")
         elif self._spare.is_alive() or not self._spare.pid:
             self._spare_due = now + SPARE_DELAY
         elif now > self._spare_due:
@@ -273,6 +274,13 @@ class MountSupervisor:
 
     # ------------------------------------------------------------------ messages
 
+    def _sockets(self) -> list[socket.socket]:
+        """The sockets on which a message is expected."""
+        return [self._socket]
+
+    def _on_serving(self) -> None:
+        self._serving_since = time.monotonic()
+
     def _receive(self) -> None:
         with contextlib.suppress(BlockingIOError):
             while os.read(self._woken, 4096):
@@ -284,7 +292,7 @@ class MountSupervisor:
             elif message == SESSION_FILE:
                 self._session_file = descriptors[0]
             elif message == SERVING:
-                self._serving_since = time.monotonic()
+                self._on_serving()
             elif message == END:
                 self._given_up = True
             elif message[:1] == LOADED:
@@ -310,7 +318,8 @@ class MountSupervisor:
         return True
 
 
-def _report(line: str) -> None:
+def report(line: str) -> None:
+    """Write a line to the mount's log."""
     sys.stderr.write(line + "\n")
     sys.stderr.flush()
 

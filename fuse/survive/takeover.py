@@ -1,0 +1,115 @@
+"""The protocol by which a supervisor in another container takes over a running mount.
+
+Each supervisor of the mount service listens on a Unix socket beside its pid file.
+
+1. The successor connects, and receives OFFER with the mount's descriptors.
+2. Its mount process connects to the cluster, and only then sends RELEASE.
+3. The predecessor's mount process commits and exits, and the predecessor sends RELEASED.
+4. The new mount process recovers from the handoff log, as after a crash.
+5. When that process serves, the successor sends DONE, and the predecessor exits.
+
+At most one mount process uses the handoff log at any time.  If the connection closes before DONE,
+the predecessor keeps the mount, and starts a mount process again if necessary.
+"""
+
+import contextlib
+import os
+import signal
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from dfs.errors import ConfigError, DfsError
+from dfs.fuse.survive.handoff_log import readable
+
+# Different releases exchange these messages.  OFFER has the protocol's version.
+OFFER, RELEASE, RELEASED, DONE = b"dfs-takeover 1 ", b"release", b"released", b"done"
+OFFER_TIMEOUT = 10.0  # seconds
+# Seconds from RELEASED until the new process must serve.  The predecessor needs the rest of the
+# 15 s for which the leader keeps a silent session.
+RECOVERY_TIMEOUT = 8
+
+
+class MountOffer(NamedTuple):
+    """What a supervisor holds of its mount."""
+
+    device_number: str
+    log: int
+    device: int
+    session_file: int = -1
+
+    def send(self, successor: socket.socket) -> None:
+        """Send OFFER; raises `OSError`."""
+        descriptors = [fd for fd in (self.log, self.device, self.session_file) if fd >= 0]
+        socket.send_fds(successor, [OFFER + self.device_number.encode()], descriptors)
+
+
+@contextlib.contextmanager
+def _short_path(path: Path) -> Iterator[str]:
+    """Yield a path to the same file that fits into the 108 bytes of a socket address."""
+    descriptor = os.open(path, os.O_PATH)
+    try:
+        yield f"/proc/self/fd/{descriptor}"
+    finally:
+        os.close(descriptor)
+
+
+def listen(pid_file: Path) -> socket.socket:
+    """Listen for successors, in place of any predecessor; raises `OSError`."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    new = pid_file.with_name(f".{os.getpid()}.sock")
+    new.unlink(missing_ok=True)
+    with _short_path(new.parent) as directory:
+        listener.bind(f"{directory}/{new.name}")
+    new.chmod(0o600)
+    listener.listen()
+    new.rename(pid_file.with_suffix(".sock"))
+    return listener
+
+
+def receive(connection: socket.socket) -> bytes:
+    """Wait for the next message, which is empty if the peer has gone."""
+    try:
+        return connection.recv(64)
+    except ConnectionError:
+        return b""
+
+
+def request_offer(pid_file: Path) -> tuple[socket.socket, MountOffer]:
+    """Connect to the supervisor of a mount, which continues to serve; raises `DfsError`."""
+    connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    connection.settimeout(OFFER_TIMEOUT)
+    try:
+        with _short_path(pid_file.with_suffix(".sock")) as address:
+            connection.connect(address)
+        message, descriptors, _, _ = socket.recv_fds(connection, 256, 3)
+    except OSError as e:
+        raise DfsError(f"its supervisor process does not offer it ({e})") from e
+    if not message.startswith(OFFER) or not readable(descriptors[0]):
+        raise ConfigError(
+            "it runs a release that cannot hand it to this one: stop the containers that use it"
+        )
+    connection.settimeout(None)
+    return connection, MountOffer(message.removeprefix(OFFER).decode(), *descriptors)
+
+
+async def request_release(predecessor: int) -> None:
+    """Make the predecessor stop serving; raises `DfsError` if it has ended the mount instead.
+
+    The calling process is killed unless it calls `cancel_recovery_timeout` in time.
+    """
+    with socket.socket(fileno=predecessor) as connection:
+        with contextlib.suppress(ConnectionError):  # the missing answer reports it
+            connection.send(RELEASE)
+        await trio.lowlevel.wait_readable(connection)
+        if receive(connection) != RELEASED:
+            raise DfsError("the mount ended during the takeover")
+    signal.alarm(RECOVERY_TIMEOUT)
+
+
+def cancel_recovery_timeout() -> None:
+    """Note that this process serves."""
+    signal.alarm(0)

@@ -1,0 +1,189 @@
+"""A newer container of the mount service takes over running mounts, with their files open."""
+
+import contextlib
+import fcntl
+import json
+import os
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from localcluster import wait_gone, wait_until
+from mountservice import Service
+
+from dfs.admin.mounts import servers_of, serving, upgrade_mount
+from dfs.errors import RemoteProtocolError
+from dfs.fuse.survive import takeover
+from dfs.mountservice.client import MountRequest
+from dfs.system.command_line import command_line
+from dfs.system.forks import is_descendant
+from dfs.system.mountinfo import mounts_at
+
+pytestmark = [pytest.mark.mount, pytest.mark.full]
+PATIENCE = 180  # seconds
+
+
+class Container(Service):
+    """A `--container` process.  Those with the same `base` are on the same node."""
+
+    def begin(self, *options):
+        self.ready = self.base / f"ready-{id(self)}"
+        return self.start("--container", "--ready-file", self.ready, *options)
+
+    def answers(self):
+        with contextlib.suppress(RemoteProtocolError):  # the older service stopped just then
+            return super().answers()
+
+    def wait_ready(self):
+        wait_until(self.ready.exists, PATIENCE, self.log)
+        return self
+
+    def serves(self, target):
+        return [is_descendant(pid, self.process.pid) for pid in serving(target)] == [True]
+
+    def end(self, sig=signal.SIGTERM):
+        self.process.send_signal(sig)
+        return self.process.wait(PATIENCE)
+
+    def mount(self, name, **how):
+        self.cluster.dfs("volume", "create", name)
+        self.ask("attach", MountRequest(name, str(self.base / name), **how), wait=PATIENCE)
+        return self.base / name
+
+
+@pytest.fixture
+def container(shared_cluster, tmp_path_factory):
+    base, made = tmp_path_factory.mktemp("node"), []
+
+    def make():
+        made.append(Container(base, shared_cluster))
+        return made[-1]
+
+    yield make
+    for one in made:
+        one.end()
+    for one in made:
+        one.close()
+
+
+@contextlib.contextmanager
+def in_use(target):
+    """Append and rename all the time, with a lock and a deleted file held."""
+    stop = threading.Event()
+
+    def work():
+        count = 0
+        while not stop.wait(0.01):
+            log.write(b"%8d" % count)
+            (target / f"name{count}").rename(target / f"name{count + 1}")
+            count += 1
+        return count
+
+    (target / "name0").touch()
+    with (
+        open(target / "log", "ab", buffering=0) as log,
+        open(target / "deleted", "w+b", buffering=0) as deleted,
+        ThreadPoolExecutor() as pool,
+    ):
+        fcntl.flock(log, fcntl.LOCK_EX)
+        deleted.write(b"still here")
+        (target / "deleted").unlink()
+        worker = pool.submit(work)
+        try:
+            yield
+        finally:
+            stop.set()
+        count = worker.result()
+        os.fsync(log.fileno())
+        assert os.pread(deleted.fileno(), 99, 0) == b"still here"
+        with open(target / "log", "rb") as other:
+            os.posix_fadvise(other.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            assert other.read() == b"".join(b"%8d" % n for n in range(count))
+            with pytest.raises(BlockingIOError):
+                fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
+    old = container().begin().wait_ready()
+    targets = old.mount("moved-shared"), old.mount("moved-exclusive", exclusive=True)
+    with in_use(targets[0]), in_use(targets[1]):
+        withdrawn = container().begin().wait_ready()
+        wait_until(lambda: all(map(withdrawn.serves, targets)), PATIENCE, old.log)
+        assert withdrawn.end() == 0
+        assert all(map(old.serves, targets))
+
+        new = container().begin().wait_ready()
+        assert old.end() == 0
+        assert all(map(new.serves, targets))
+        for target in targets:  # the new supervisors recover from a crash
+            os.kill(*servers_of(new.holder(target)), signal.SIGKILL)
+
+    for target in targets:
+        (target / "last").write_text("not synced")
+    assert new.end() == 0
+    for target in targets:
+        assert not mounts_at(target)
+        assert shared_cluster.dfs("cat", f"{target.name}:/last").stdout == "not synced"
+
+
+def test_a_container_that_cannot_reach_the_cluster_interrupts_nothing(container, tmp_path):
+    old = container().begin().wait_ready()
+    target = old.mount("kept", exclusive=True)
+    server = servers_of(old.holder(target))
+    wrong = tmp_path / "cluster.json"
+    seeds = [f"unix://{tmp_path}/none"]
+    wrong.write_text(json.dumps({"format": 1, "cluster_id": "00" * 16, "seeds": seeds}))
+    with in_use(target):
+        broken = container().begin("--cluster", wrong)
+        wait_until(lambda: "cannot take over" in old.log(), PATIENCE, old.log)
+        assert not broken.ready.exists()
+        assert broken.end() == 0
+    assert servers_of(old.holder(target)) == server
+
+
+def test_the_mount_continues_if_the_successor_dies_after_the_release(container):
+    old = container().begin().wait_ready()
+    target = old.mount("returned", exclusive=True)
+    (server,) = servers_of(old.holder(target))
+    with in_use(target):
+        connection, offer = takeover.request_offer(old.state / "run/mount-returned.pid")
+        with connection:
+            for descriptor in offer[1:]:
+                os.close(descriptor)
+            connection.send(takeover.RELEASE)
+            assert takeover.receive(connection) == takeover.RELEASED
+        wait_gone(server)
+    assert old.serves(target)
+
+
+def test_a_service_that_cannot_hand_over_must_be_drained(container):
+    old = container().start()  # without --container, as release 0.2 runs it
+    target = old.mount("drained")
+    new = container().begin()
+    wait_until(lambda: [*old.state.glob("containers/*.lock")], PATIENCE)
+    with in_use(target):
+        upgrade_mount(target)  # which also works for a forked mount
+    assert not new.ready.exists()
+    old.ask("detach", str(target))
+    new.wait_ready()
+    old.end()
+    wait_until(new.answers, PATIENCE)
+    assert new.serves(new.mount("after-the-drain"))
+
+
+def test_mounts_share_memory_and_outlive_the_fork_server(container):
+    service = container().begin().wait_ready()
+    target = service.mount("forked")
+    supervisor = service.holder(target)
+    (server,) = servers_of(supervisor)
+    memory = Path(f"/proc/{server}/smaps_rollup").read_text().split()
+    assert int(memory[memory.index("Shared_Dirty:") + 1]) > 8 << 10  # KiB
+    fork_server = int(Path(f"/proc/{supervisor}/stat").read_text().split()[3])
+    assert command_line(fork_server)[-1] == b"dfs.fuse.fork_server"
+    with in_use(target):
+        os.kill(fork_server, signal.SIGKILL)
+        wait_gone(fork_server)
+        assert service.serves(service.mount("forked-later"))
+    assert servers_of(supervisor) == [server]
