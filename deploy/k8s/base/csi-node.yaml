@@ -1,5 +1,4 @@
-# On each machine, `mounts` owns the mounts, and the stateless `csi-node` publishes them to pods. The driver can
-# therefore be upgraded while pods run. `mounts` is upgraded only when the operator deletes its pod.
+# On each machine, `mounts` owns the mounts, and the stateless `csi-node` publishes them to pods.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -8,13 +7,15 @@ metadata:
 spec:
   selector:
     matchLabels: {app.kubernetes.io/name: mounts}
-  updateStrategy: {type: OnDelete}  # a restart interrupts open files: drain the machine first
+  updateStrategy:  # a new pod becomes ready when it has taken over the mounts, and only then does the old pod stop
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   template:
     metadata:
       labels: {app.kubernetes.io/name: mounts}
     spec:
-      hostPID: true  # needed to replace a dead mount inside the containers that use it
-      terminationGracePeriodSeconds: 130  # dirty data gets up to two minutes to reach the cluster
+      hostPID: true  # needed for takeovers, and to replace a dead mount inside the containers that use it
+      terminationGracePeriodSeconds: 130  # a minute for another pod to take the mounts, and one for dirty data
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -23,42 +24,19 @@ spec:
       containers:
         - name: mounts
           image: dfs:0.3
-          # Mounts outlive the service but not the container, so this loop restarts the service. When the pod
-          # terminates, each mount gets SIGTERM and commits its data before the container exits.
-          args:
-            - sh
-            - -c
-            - |
-              end() {
-                kill $!
-                mounts=
-                for file in /var/lib/dfs-mounts/run/mount*.pid; do
-                  pid=$(cat "$file")
-                  if grep -qas /var/lib/dfs-mounts "/proc/$pid/cmdline"; then kill "$pid"; mounts="$mounts $pid"; fi
-                done
-                for pid in $mounts; do
-                  while kill -0 "$pid" 2>/dev/null; do sleep 0.2; done
-                done
-                exit 0
-              }
-              trap end TERM
-              while :; do
-                dfs --cluster /etc/dfs/cluster.json mount-service &
-                wait $!
-                sleep 1
-              done
+          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready]
           env:
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true, runAsUser: 0}
           readinessProbe:
-            exec: {command: [python, -c, "import socket; socket.socket(socket.AF_UNIX).connect('/run/dfs/mounts.sock')"]}
-            periodSeconds: 10
+            exec: {command: [test, -e, /tmp/ready]}
+            periodSeconds: 5
             timeoutSeconds: 5
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            limits: {memory: 4Gi}  # shared by all mounts on the machine
+            limits: {memory: 6Gi}  # shared by all mounts on the machine
           volumeMounts:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: state, mountPath: /var/lib/dfs-mounts}

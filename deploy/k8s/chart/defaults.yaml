@@ -75,7 +75,7 @@ mounts:
       cpu: 100m
       memory: 256Mi
     limits:
-      memory: 4Gi
+      memory: 6Gi
 mountDefault:
   enabled: null
   priorityClassName: system-node-critical

@@ -50,7 +50,7 @@ csiNode:
 mounts:
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
-  resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 4Gi}}  # shared by all mounts of a node
+  resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 6Gi}}  # shared by all mounts of a node
 # Mounts the volume `default` on every node, without the CSI driver.
 mountDefault:
   enabled: null  # null: only if the installation has it already

@@ -20,7 +20,7 @@ SUPERVISOR = """
 import sys
 from dfs.fuse.survive import supervisor
 supervisor.RESTART_TIMEOUT, supervisor.CRASH_LOOP, supervisor.STABLE = 2.0, 2, 60.0
-supervisor.command = lambda words: ([sys.executable, "-S", "-c", *words], -1)
+supervisor.command = lambda words, **_: ([sys.executable, "-S", "-c", *words], -1)
 supervisor.MountSupervisor._unmount = lambda _self: True
 sys.exit(supervisor.main(sys.argv[1:]))
 """
