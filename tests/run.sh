@@ -23,7 +23,7 @@ case "$*" in
 esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
-tools=(age git rsync sqlite3 tar attr curl iptables ip:iproute2 fio stress-ng)
+tools=(age git rsync sqlite3 tar attr curl openssl iptables ip:iproute2 fio stress-ng)
 tools+=(chromium) # for the tests of the dashboard
 # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
 [ ! -x /usr/sbin/policy-rc.d ] ||
@@ -38,6 +38,13 @@ if [ ! -x "$VENV/minio/bin/minio" ] && command -v micromamba >/dev/null; then
     micromamba create -q -y -p "$VENV/minio" -c conda-forge "minio-server>=2025" </dev/null ||
         say "MinIO could not be installed"
 fi
+# The same goes for Helm and actionlint, which check the chart and the release workflow.
+if [ ! -x "$VENV/helm/bin/helm" ] && command -v micromamba >/dev/null; then
+    say "installing Helm and actionlint into $VENV/helm"
+    micromamba create -q -y -p "$VENV/helm" -c conda-forge "kubernetes-helm=4.2" actionlint </dev/null ||
+        say "Helm and actionlint could not be installed"
+fi
+export PATH="$PATH:$VENV/helm/bin"
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 
 linters() {

@@ -41,7 +41,7 @@ class DaemonGroup:
     def grow(self) -> None:
         """Add the pods for which there are nodes or data. Never remove a pod."""
         wanted = int(self._set["metadata"].get("annotations", {}).get(WANTED, 0))
-        target = min(wanted, len(self.eligible))
+        target = min(wanted, len(self._taken() | {node.hostname for node in self.eligible}))
         if target < min(wanted, COPIES):
             target = min(wanted, 1)  # with two copies, the failure of either node stops writes
         for ordinal in range(target, wanted):  # after a reinstallation, a member's node may be down
@@ -103,10 +103,14 @@ class DaemonGroup:
         uid = self._volumes[claim]["spec"].get("claimRef", {}).get("uid")
         return claim in self._claims and uid == self._claims[claim]["metadata"]["uid"]
 
+    def _taken(self) -> set[str]:
+        """Return the host names of the nodes that have a pod or a volume of this role."""
+        running = {node.hostname for node in self.placement().values() if node}
+        return running | {_hostname(volume) for volume in self._volumes.values()}
+
     def _free_node(self) -> KubernetesNode | None:
         """Choose a node without a daemon of this role, in the zone that has the fewest."""
-        taken = {_hostname(volume) for volume in self._volumes.values()}
-        taken |= {node.hostname for node in self.placement().values() if node}
+        taken = self._taken()
         used = Counter(node.zone for node in self._nodes if node.hostname in taken)
         free = (node for node in self.eligible if node.hostname not in taken)
         return min(free, key=lambda node: (used[node.zone], node.name), default=None)

@@ -1,0 +1,112 @@
+"""A Kubernetes API in memory, and an HTTPS server for it on loopback."""
+
+import contextlib
+import copy
+import itertools
+import json
+import ssl
+import subprocess
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qsl
+
+from dfs.kubernetes.api import WriteConflict
+
+TOKEN = "dummy-token"
+
+
+def merge(target, changes):
+    for key, value in changes.items():
+        if value is None:
+            target.pop(key, None)
+        elif isinstance(value, dict):
+            merge(target.setdefault(key, {}), value)
+        else:
+            target[key] = value
+
+
+class MemoryApi:
+    """A `KubernetesApi` with unique names and optimistic concurrency."""
+
+    def __init__(self):
+        self.objects = {}  # by path
+        self._versions = map(str, itertools.count(1))
+
+    def get(self, path):
+        return copy.deepcopy(self.objects.get(path))
+
+    def items(self, path, selector=""):
+        key, _, value = selector.partition("=")
+        found = [self.get(name) for name in self.objects if name.rpartition("/")[0] == path]
+        return [x for x in found if not key or x["metadata"].get("labels", {}).get(key) == value]
+
+    def create(self, path, resource):
+        path += "/" + resource["metadata"]["name"]
+        if path in self.objects:
+            raise WriteConflict(path)
+        self.objects[path], version = copy.deepcopy(resource), next(self._versions)
+        self.objects[path]["metadata"] |= {"uid": version, "resourceVersion": version}
+
+    def patch(self, path, seen, changes):
+        stored = self.objects[path.removesuffix("/scale")]
+        if seen["metadata"]["resourceVersion"] != stored["metadata"]["resourceVersion"]:
+            raise WriteConflict(path)
+        merge(stored, changes)
+        stored["metadata"]["resourceVersion"] = next(self._versions)
+
+
+class ApiHandler(BaseHTTPRequestHandler):
+    def answer(self):
+        api, (path, _, query) = self.server.api, self.path.partition("?")
+        query = dict(parse_qsl(query))
+        body = json.loads(self.rfile.read(int(self.headers.get("Content-Length", 0))) or "{}")
+        if self.headers["Authorization"] != f"Bearer {TOKEN}":
+            return 401, {"message": "Unauthorized"}
+        if self.command == "POST":
+            api.create(path, body)
+        elif self.command == "PATCH":
+            assert self.headers["Content-Type"] == "application/merge-patch+json"
+            api.patch(path, body, body)
+        elif "limit" in query:
+            items = api.items(path, query.get("labelSelector", ""))
+            start = int(query.get("continue", 0))
+            end = start + int(query["limit"])
+            more = {"continue": str(end)} if end < len(items) else {}
+            body = {"items": items[start:end], "metadata": more}
+        elif (body := api.get(path)) is None:
+            return 404, {}
+        return 200, body
+
+    def respond(self):
+        try:
+            status, body = self.answer()
+        except WriteConflict:
+            status, body = 409, {}
+        content = json.dumps(body).encode()
+        self.send_response_only(status)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content)
+
+    do_GET = do_POST = do_PATCH = respond  # noqa: N815 - the names that the base class calls
+
+
+@contextlib.contextmanager
+def serving(api, account):
+    """Serve `api` and yield the port. The folder `account` gets the files of a service account."""
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api"
+    command += " -addext subjectAltName=IP:127.0.0.1 -keyout key -out ca.crt"
+    subprocess.run(command.split(), cwd=account, check=True, capture_output=True)
+    (account / "token").write_text(TOKEN)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(account / "ca.crt", account / "key")
+    with ThreadingHTTPServer(("127.0.0.1", 0), ApiHandler) as server:
+        server.api, server.socket = api, tls.wrap_socket(server.socket, server_side=True)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield server.server_port
+        finally:
+            server.shutdown()
+            thread.join()

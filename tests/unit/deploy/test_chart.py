@@ -1,0 +1,245 @@
+"""The Helm chart, rendered by Helm: new installations, every value, and upgrades."""
+
+import json
+import os
+import runpy
+import shutil
+import subprocess
+from pathlib import Path
+
+import kubernetes_validate
+import pytest
+import yaml
+from kubernetes_api import TOKEN, MemoryApi, serving
+
+from dfs.cli.kubernetes_setup_cmd import kubernetes_setup
+from dfs.daemon.datadir import MARKER
+from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
+from dfs.kubernetes.daemons import WANTED
+
+K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
+CHART = K8S / "chart"
+OPTIONAL = ("dashboard", "mountDefault", "serviceMonitor", "prometheusRule")
+EVERYTHING = {name: {"enabled": True} for name in OPTIONAL} | {"snapshots": True}
+COMPONENTS = (*PORTS, "setup", "csiController", "csiNode", "mounts", "mountDefault", "dashboard")
+KINDS = {
+    "v1": "Namespace Node ConfigMap Secret Service ServiceAccount Pod",
+    "apps/v1": "StatefulSet DaemonSet Deployment",
+    "policy/v1": "PodDisruptionBudget",
+    "networking.k8s.io/v1": "NetworkPolicy",
+    "rbac.authorization.k8s.io/v1": "Role RoleBinding ClusterRole ClusterRoleBinding",
+    "storage.k8s.io/v1": "CSIDriver StorageClass",
+    "snapshot.storage.k8s.io/v1": "VolumeSnapshotClass",
+}
+
+
+def by_name(text):
+    documents = filter(None, yaml.load_all(text, yaml.CSafeLoader))
+    return {f"{d['kind']}/{d['metadata']['name']}": d for d in documents}
+
+
+def render(values=None, *options, chart=CHART, **environment):
+    if not shutil.which("helm"):
+        assert not os.environ.get("CI"), "tests/run.sh did not install Helm"
+        pytest.skip("needs the program helm, which tests/run.sh installs with micromamba")
+    done = subprocess.run(
+        ["helm", "template", "dfs", chart, "--namespace=default", "--values=-", *options],
+        input=json.dumps(values or {}),
+        env={"PATH": os.environ["PATH"], "KUBECONFIG": os.devnull, **environment},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if done.returncode:
+        raise ValueError(done.stderr)
+    return by_name(done.stdout)
+
+
+def render_over(installed, folder, values=None, chart=CHART):
+    """Render for a cluster in which the release has installed these objects."""
+    api = MemoryApi()
+    groups = [
+        {"name": v.removesuffix("/v1"), "versions": [{"groupVersion": v, "version": "v1"}]}
+        for v in KINDS
+        if v != "v1"
+    ]
+    api.objects = {"/api": {"versions": ["v1"]}, "/apis": {"groups": groups}}
+    api.objects["/version"] = {"major": "1", "minor": "33", "gitVersion": "v1.33.0"}
+    api.objects["/api/v1/nodes"] = {"apiVersion": "v1", "kind": "NodeList", "items": []}
+    owner = {"meta.helm.sh/release-name": "dfs", "meta.helm.sh/release-namespace": "default"}
+    for version, kinds in KINDS.items():
+        root = "/api/v1" if version == "v1" else f"/apis/{version}"
+        api.objects[root] = {"groupVersion": version, "resources": []}
+        for kind in kinds.split():
+            plural, namespaced = f"{kind.lower()}s", kind not in ("Namespace", "Node")
+            resource = {"name": plural, "kind": kind, "namespaced": namespaced}
+            api.objects[root]["resources"].append(resource)
+            for found in (d for d in installed.values() if d["kind"] == kind):
+                marks = {"annotations": found["metadata"].get("annotations", {}) | owner}
+                marks["labels"] = {"app.kubernetes.io/managed-by": "Helm"}
+                path = f"{root}{'/namespaces/dfs' * namespaced}/{plural}"
+                api.create(path, found | {"metadata": found["metadata"] | marks})
+    with serving(api, folder) as port:
+        server = f"--kube-apiserver=https://127.0.0.1:{port}", f"--kube-ca-file={folder}/ca.crt"
+        options = "--dry-run=server", "--disable-openapi-validation", f"--kube-token={TOKEN}"
+        return render(values, *options, *server, chart=chart, HOME=folder)
+
+
+def pods(objects):
+    templates = {name: d.get("spec", {}).get("template") for name, d in objects.items()}
+    return {name: template["spec"] for name, template in templates.items() if template}
+
+
+def test_the_copies_in_the_chart_are_current():
+    for name, text in runpy.run_path(str(K8S / "chart.py"))["make"]().items():
+        assert (CHART / name).read_text() == text, "run: python deploy/k8s/chart.py"
+
+
+def test_a_new_installation_is_deterministic_and_has_no_secret_or_job(tmp_path):
+    objects = render()
+    assert objects == render() == render_over({}, tmp_path) == render_over(objects, tmp_path)
+    assert not {d["kind"] for d in objects.values()} & {"Secret", "ConfigMap", "Job"}
+    assert "DaemonSet/mount-default" not in objects
+    assert objects["Namespace/dfs"]["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+    for role in PORTS:
+        assert "replicas" not in objects[f"StatefulSet/{role}"]["spec"]
+        assert objects[f"StatefulSet/{role}"]["metadata"]["annotations"][WANTED] == "3"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", ["1.29", "1.33"])
+def test_the_objects_fit_the_kubernetes_schemas(version):
+    for found in render(EVERYTHING).values():
+        if not found["apiVersion"].startswith(("monitoring.", "snapshot.")):
+            kubernetes_validate.validate(found, version, strict=True)
+
+
+def test_the_chart_runs_the_same_containers_as_the_manifests():
+    chart = render(EVERYTHING)
+    files = (*PORTS, "csi-node", "csi-controller", "mount")
+    base = by_name("\n---\n".join((K8S / f"base/{name}.yaml").read_text() for name in files))
+    for name, pod in pods(base).items():
+        assert chart[name]["spec"].get("updateStrategy") == base[name]["spec"].get("updateStrategy")
+        ours = pods(chart)[name]
+        for field in pod.keys() - {"containers", "initContainers", "volumes"}:
+            assert ours[field] == pod[field], name
+        assert all(volume in ours["volumes"] for volume in pod["volumes"] if "hostPath" in volume)
+        for expected, container in zip(pod["containers"], ours["containers"], strict=False):
+            variables = container.pop("env", [])
+            assert all(variable in variables for variable in expected.pop("env", [])), name
+            expected["args"] = [a for a in expected["args"] if a != "--insecure-listen-any"]
+            assert container == expected, name
+
+
+def test_the_values_reach_every_pod():
+    placement = {
+        "nodeSelector": {"a": "1"},
+        "tolerations": [{"key": "b"}],
+        "priorityClassName": "c",
+    }
+    settings = placement | {"resources": {"limits": None}, "env": [{"name": "D", "value": "e"}]}
+    sidecars = ("provisioner", "resizer", "snapshotter", "registrar", "livenessProbe")
+    objects = render(
+        EVERYTHING
+        | {name: EVERYTHING.get(name, {}) | settings for name in COMPONENTS}
+        | {"image": "own/dfs", "sidecars": {name: f"own/{name}" for name in sidecars}}
+        | {"imagePullSecrets": [{"name": "f"}], "imagePullPolicy": "Never", "kubeletDir": "/k/"}
+        | {"namespace": "123", "existingSecret": "own", "clusterDomain": "seoul.example"}
+    )
+    assert {d["metadata"].get("namespace") for d in objects.values()} == {None, "123"}
+    assert len(pods(objects)) == len(COMPONENTS)
+    for pod in pods(objects).values():
+        assert pod == pod | placement | {"imagePullSecrets": [{"name": "f"}]}
+        assert not pod["containers"][0]["resources"].get("limits")
+        assert settings["env"][0] in pod["containers"][0]["env"]
+        for container in pod["containers"] + pod.get("initContainers", []):
+            assert (container["image"][:4], container["imagePullPolicy"]) == ("own/", "Never")
+        for default in ("/var/lib/kubelet", "/k//", "dfs-cluster", "dfs-credential"):
+            assert default not in json.dumps(pod)
+    arguments = pods(objects)["Deployment/setup"]["containers"][0]["args"][2:]
+    options = kubernetes_setup.make_context("setup", arguments).params
+    del options["ready_file"]
+    for role in PORTS:
+        join = f"--join={SetupOptions(**options).address(role, '$(POD_NAME)')}"
+        assert join in pods(objects)[f"StatefulSet/{role}"]["initContainers"][-1]["args"]
+    alerts = yaml.safe_load((K8S.parent / "monitoring/alerts.yaml").read_text())
+    assert objects["PrometheusRule/dfs"]["spec"] == alerts
+
+
+def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
+    own = {"name": "own", "default": True, "parameters": {"files": 10**7, "compress": False}}
+    objects = render({role: {"storageClass": "ssd"} for role in PORTS} | {"storageClasses": [own]})
+    assert objects["StorageClass/own"]["parameters"] == {"files": "10000000", "compress": "false"}
+    assert [rule["verbs"] for rule in objects["ClusterRole/dfs-setup"]["rules"]] == [["list"]]
+    assert len(pods(objects)["StatefulSet/metadata"]["initContainers"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("values", "message"),
+    [
+        ({"imag": "dfs"}, "imag"),
+        ({"metadata": {"replica": 3}}, "replica"),
+        ({"hostPath": "relative"}, "hostPath"),
+        ({"dashboard": {"url": "http://dfs.example"}}, "url"),
+        ({"metadata": {"storageClass": "dfs"}}, "own class"),
+        ({"storageClasses": [{"name": "dfs", "default": True}]}, "own class"),
+    ],
+)
+def test_bad_values_are_refused(values, message):
+    with pytest.raises(ValueError, match=message):
+        render(values)
+
+
+@pytest.mark.full
+def test_an_upgrade_never_changes_a_claim_template(tmp_path):
+    installed = render({"metadata": {"storageClass": ""}})
+    changed = {"metadata": {"storage": "1Ti"}, "chunkserver": {"storageClass": "ssd"}}
+    assert render_over(installed, tmp_path, changed) == installed
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("reuse_values", [False, True])
+@pytest.mark.parametrize("generated", [False, True])
+def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, generated, reuse_values):
+    command = ["git", "archive", "--prefix=old/", "7bc1a43:deploy/k8s/chart"]
+    archive = subprocess.check_output(command, cwd=K8S.parents[1])
+    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
+    old, new = tmp_path / "old", shutil.copytree(CHART, tmp_path / "new")
+    (old / "generated").mkdir()
+    for name in ("map", "cluster.json", "credential.pem", "authority.pem"):
+        (old / "generated" / name).write_bytes(b"\xff\0" + name.encode())
+    values = {"chunkserver": {"replicas": 5, "storageClass": "ssd"}, "snapshots": True}
+    before = render(values, chart=old)
+    if reuse_values:
+        shutil.copy(old / "values.yaml", new)
+    if generated:  # without `lookup`, as under Argo CD
+        shutil.copytree(old / "generated", new / "generated")
+        after = render(values, chart=new)
+    else:
+        after = render_over(before, tmp_path, values, new)
+        assert render_over(after, tmp_path, values, new) == after
+    del before["Job/bootstrap"]
+    del before["StatefulSet/metadata"]["spec"]["volumeClaimTemplates"][0]["spec"][
+        "storageClassName"
+    ]
+    for name, found in before.items():
+        for field in found.keys() - {"metadata", "spec", "rules"}:
+            assert after[name][field] == found[field], name
+        for field in found.get("spec", {}).keys() - {"template", "updateStrategy", "ports"}:
+            assert after[name]["spec"][field] == found["spec"][field], name
+
+
+@pytest.mark.parametrize(
+    ("has_data", "in_use", "answers", "zone"),
+    [(0, 0, 0, "x y"), (0, 1, 1, "x y"), (0, 1, 0, None), (1, 1, 0, "")],
+)
+def test_an_empty_pod_of_a_used_cluster_needs_its_answer(tmp_path, has_data, in_use, answers, zone):
+    (tmp_path / "dfs").write_text(f'#!/bin/sh\n[ $1 = node ] || exit {1 - answers}\necho "$5"')
+    (tmp_path / "dfs").chmod(0o755)
+    (tmp_path / (MARKER if has_data else "node-a")).write_text("x y")
+    if in_use:
+        (tmp_path / IN_USE).touch()
+    env = {"DATA": tmp_path, "SETUP": tmp_path, "NODE_NAME": "node-a", "PATH": f"{tmp_path}:/bin"}
+    command = ["sh", "-e", CHART / "format.sh"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == ((1, "") if zone is None else (0, f"--zone={zone}\n"))

@@ -1,0 +1,42 @@
+"""The client of the Kubernetes API, against a server on loopback."""
+
+import pytest
+from kubernetes_api import MemoryApi, serving
+
+from dfs.errors import ConfigError, Unreachable
+from dfs.kubernetes.api import PAGE, ApiServerClient, WriteConflict
+
+
+def test_writes_are_conditional_and_lists_are_complete(tmp_path):
+    api = MemoryApi()
+    for i in range(4 * PAGE + 2):
+        api.create("/things", {"metadata": {"name": str(i), "labels": {"a/odd": str(i % 2)}}})
+    with serving(api, tmp_path) as port:
+        client = ApiServerClient("127.0.0.1", port, tmp_path)
+        assert len(list(client.items("/things", "a/odd=1"))) == 2 * PAGE + 1
+        assert client.get("/things/new") is None
+        client.create("/things", {"metadata": {"name": "new"}})
+        seen = client.get("/things/new")
+        client.patch("/things/new", seen, {"value": 1})
+        with pytest.raises(WriteConflict):
+            client.patch("/things/new", seen, {"value": 2})
+        with pytest.raises(WriteConflict):
+            client.create("/things", seen)
+        assert client.get("/things/new")["value"] == 1
+
+
+def test_a_failure_is_not_mistaken_for_a_missing_object(tmp_path):
+    (other := tmp_path / "other").mkdir()
+    with serving(MemoryApi(), tmp_path) as port, serving(MemoryApi(), other):
+        with pytest.raises(Unreachable, match="CERTIFICATE_VERIFY_FAILED"):
+            ApiServerClient("127.0.0.1", port, other).get("/things/a")
+        client = ApiServerClient("127.0.0.1", port, tmp_path)
+        (tmp_path / "token").write_text("expired")
+        with pytest.raises(ConfigError, match="GET /things/a with status 401: Unauthorized"):
+            client.get("/things/a")
+
+
+def test_outside_a_pod_there_is_no_default_server(monkeypatch):
+    monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+    with pytest.raises(ConfigError, match="runs in a pod"):
+        ApiServerClient.in_pod()

@@ -1,0 +1,312 @@
+"""The setup controller against a model of Kubernetes, with crashes and concurrent controllers."""
+
+import contextlib
+import copy
+import json
+from base64 import b64encode
+from random import Random
+
+import pytest
+from kubernetes_api import MemoryApi
+
+from dfs.auth.authority import CertificateAuthority
+from dfs.cluster.map import ROLES, ClusterMap
+from dfs.errors import ConfigError, Unreachable
+from dfs.kubernetes.api import WriteConflict, collection
+from dfs.kubernetes.controller import PORTS, SetupController, SetupOptions
+from dfs.kubernetes.daemons import VOLUMES, WANTED
+from dfs.kubernetes.identity import IdentityStore
+from dfs.kubernetes.nodes import HOSTNAME, KubernetesNode
+
+SETS, CLAIMS, PODS, SECRETS, CONFIGMAPS = (
+    collection("dfs", kind)
+    for kind in ("statefulsets", "persistentvolumeclaims", "pods", "secrets", "configmaps")
+)
+IDENTITY = (f"{SECRETS}/dfs-authority", f"{SECRETS}/dfs-credential", f"{CONFIGMAPS}/dfs-cluster")
+
+
+def node(name, zone="", ready="True", **spec):
+    return {
+        "metadata": {"name": name, "labels": {HOSTNAME: f"host-{name}", "zone": zone}},
+        "spec": spec,
+        "status": {"conditions": [{"type": "Ready", "status": ready}]},
+    }
+
+
+def pinned_to(volume):
+    (term,) = volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"]
+    return term["matchExpressions"][0]["values"][0].removeprefix("host-")
+
+
+class KubernetesModel(MemoryApi):
+    """Adds the StatefulSet controller, the volume binder and the scheduler to the API."""
+
+    def __init__(self, storage_class=None, **zones):
+        super().__init__()
+        self.storage_class, self.bootstrapped = storage_class, []
+        self.add_nodes(**zones)
+        self.install()
+
+    def add_nodes(self, **zones):
+        for name, zone in zones.items():
+            self.create("/api/v1/nodes", node(name, zone))
+
+    def install(self):
+        for name in PORTS:
+            metadata = {"name": name, "annotations": {WANTED: "3"}}
+            spec = {"replicas": 1, "template": {"spec": {}}}
+            self.create(SETS, {"metadata": metadata, "spec": spec})
+
+    def delete(self, *prefixes):
+        return {p: self.objects.pop(p) for p in list(self.objects) if p.startswith(prefixes)}
+
+    def step(self):
+        for name in PORTS:
+            for ordinal in range(self.objects[f"{SETS}/{name}"]["spec"]["replicas"]):
+                self._schedule(name, ordinal)
+
+    def _schedule(self, group, ordinal):
+        pod, labels = f"{group}-{ordinal}", {"app.kubernetes.io/name": group}
+        request = {"accessModes": [], "resources": {"requests": {}}}
+        request["storageClassName"] = self.storage_class
+        for path, name, spec in ((CLAIMS, f"data-{pod}", request), (PODS, pod, {})):
+            if f"{path}/{name}" not in self.objects:
+                self.create(path, {"metadata": {"name": name, "labels": labels}, "spec": spec})
+        claim, spec = self.objects[f"{CLAIMS}/data-{pod}"], self.objects[f"{PODS}/{pod}"]["spec"]
+        volume = self.objects.get(f"{VOLUMES}/dfs.data-{pod}")
+        if self.storage_class:
+            spec["nodeName"] = self.items("/api/v1/nodes")[~ordinal]["metadata"]["name"]
+        elif volume and volume["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"]:
+            claim["spec"]["volumeName"] = volume["metadata"]["name"]
+            spec["nodeName"] = pinned_to(volume)
+
+    def controller(self, api=None, **options):
+        options = SetupOptions("dfs", "zone", "/var/lib/dfs", **options)
+        return SetupController(api or self, options, self.bootstrapped.append)
+
+    def settle(self, **options):
+        for _ in range(5):
+            self.step()
+            progress = self.controller(**options).reconcile()
+        return progress
+
+    def hosts(self, group="metadata"):
+        pods = self.items(PODS, f"app.kubernetes.io/name={group}")
+        return [pod["spec"].get("nodeName") for pod in pods]
+
+    def first_map(self):
+        return ClusterMap.decode(self.bootstrapped[0]["map"])
+
+
+def test_three_zones_are_used_and_a_further_pass_writes_nothing():
+    model = KubernetesModel(a="x", b="x", c="y", d="z")
+    assert model.settle(cluster_domain="seoul.example") == (True, [])
+    first = model.first_map()
+    assert [n.host + n.zone for n in first.nodes] == ["ax", "cy", "dz"] * 2
+    assert [first.copies(role) for role in ROLES] == [3, 3]
+    assert first.nodes[0].metadata_addr == "tcp://metadata-0.metadata.dfs.svc.seoul.example:7401"
+    before = copy.deepcopy(model.objects)
+    model.settle()
+    assert (model.objects, len(model.bootstrapped)) == (before, 1)
+
+
+def test_with_a_storage_class_the_scheduler_chooses_the_nodes():
+    model = KubernetesModel("fast", a="", b="", c="", d="")
+    assert model.settle().ready
+    assert [n.zone for n in model.first_map().nodes] == list("dcbdcb")
+    assert not model.items(VOLUMES)
+
+
+def test_one_node_warns_and_grows_when_there_are_three():
+    model = KubernetesModel(m="x")
+    ready, warnings = model.settle()
+    assert ready
+    assert "NO FAULT TOLERANCE" in warnings[0]
+    assert model.first_map().n == 3
+    assert len(json.loads(model.bootstrapped[0]["cluster.json"])["seeds"]) == 3
+    model.add_nodes(a="y")
+    model.settle()
+    assert model.hosts() == ["m"]
+    model.add_nodes(b="z")
+    assert model.settle() == (True, [])
+    assert model.hosts() == model.hosts("chunkserver") == ["m", "a", "b"]
+    assert model.get(f"{CONFIGMAPS}/dfs-setup")["data"]["b"] == "z"
+
+
+def test_a_dead_node_keeps_its_pod_and_does_not_prevent_scaling():
+    model = KubernetesModel(a="", b="", c="")
+    model.settle()
+    model.objects["/api/v1/nodes/a"] = node("a", ready="Unknown")
+    model.add_nodes(d="")
+    model.objects[f"{SETS}/metadata"]["metadata"]["annotations"][WANTED] = "5"
+    model.settle()
+    assert model.hosts() == ["a", "b", "c", "d"]
+
+
+def test_a_stateful_set_with_fixed_replicas_is_not_scaled():
+    model = KubernetesModel(a="", b="", c="")
+    del model.objects[f"{SETS}/metadata"]["metadata"]["annotations"]
+    model.settle()
+    assert model.hosts() == ["a"]
+
+
+def test_no_identity_is_created_while_a_pod_has_no_node():
+    model = KubernetesModel(a="")
+    model.objects[f"{SETS}/metadata"]["spec"]["replicas"] = 3
+    ready, warnings = model.settle()
+    assert not ready
+    assert "no node is free for data-metadata-1" in warnings[0]
+    assert not any(map(model.get, IDENTITY))
+
+
+@pytest.mark.parametrize("deleted", [(SETS, PODS), (SETS, PODS, CLAIMS)])
+def test_after_a_reinstallation_pods_return_to_their_data_even_if_a_node_is_gone(deleted):
+    model = KubernetesModel(b="", c="", d="")
+    model.settle()
+    identity = list(map(model.get, IDENTITY))
+    model.delete(*deleted, "/api/v1/nodes/b", "/api/v1/nodes/c")
+    model.add_nodes(a="")
+    model.install()
+    assert model.settle().ready
+    assert model.hosts() == ["b", "c", "d"]
+    assert (list(map(model.get, IDENTITY)), len(model.bootstrapped)) == (identity, 1)
+
+
+@pytest.mark.parametrize(
+    "lost", [*((path,) for path in IDENTITY), IDENTITY, (SECRETS, CONFIGMAPS, CLAIMS, PODS)]
+)
+def test_a_lost_identity_must_be_restored(lost):
+    model = KubernetesModel(a="")
+    model.settle()
+    backup = {path: model.get(path) for path in IDENTITY}
+    gone = model.delete(*lost).keys() & backup.keys()
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="Restoring the identity"):
+            model.settle()
+    assert not gone & model.objects.keys()
+    model.objects |= backup
+    assert model.settle().ready
+
+
+def test_an_existing_secret_must_be_complete_and_match_the_data():
+    source, new, used = (KubernetesModel(a="") for _ in range(3))
+    source.settle()
+    used.settle()
+    data = {name: b64encode(content).decode() for name, content in source.bootstrapped[0].items()}
+    for model, content, message in (
+        (new, None, "has no secrets/own"),
+        (new, {"data": data | {"authority.pem": ""}}, "lacks authority"),
+        (new, {"data": data | {"map": "AAAA"}}, "is damaged"),
+        (used, {"data": data}, "the data belongs to cluster"),
+    ):
+        model.objects[f"{SECRETS}/own"] = content
+        with pytest.raises(ConfigError, match=message):
+            model.settle(existing_secret="own")
+    new.objects[f"{SECRETS}/own"] = {"data": data}
+    assert new.settle(existing_secret="own").ready
+    assert new.bootstrapped == source.bootstrapped
+    assert not any(map(new.get, IDENTITY))
+
+
+class FaultyApi:
+    """Around each request, the controller may crash, and Kubernetes or a rival may act."""
+
+    def __init__(self, model, random, rivals=1):
+        self.model, self.random, self.rivals = model, random, rivals
+
+    def attempt(self):
+        with contextlib.suppress(Unreachable, WriteConflict):
+            self.model.controller(self).reconcile()
+
+    def disturb(self, chance):
+        if self.random.random() < chance:
+            self.model.step()
+        if self.random.random() < chance / 4:  # the new node would be chosen first
+            self.model.add_nodes(**{f"n{999 - len(self.model.objects)}": ""})
+        while self.rivals and self.random.random() < 2 * chance:
+            FaultyApi(self.model, self.random, self.rivals - 1).attempt()
+        if self.random.random() < chance / 2:
+            raise Unreachable("crashed")
+
+    def __getattr__(self, verb):
+        def request(*arguments):
+            chance = 0.25 if verb in ("create", "patch") else 0.01
+            self.disturb(chance)
+            reply = getattr(self.model, verb)(*arguments)
+            self.disturb(chance)
+            return reply
+
+        return request
+
+
+def check_faulty_run(seed):
+    model, random = KubernetesModel(**dict.fromkeys("xyz"[: 1 + seed % 3], "")), Random(seed)
+    while not model.bootstrapped:
+        FaultyApi(model, random).attempt()
+    assert model.settle().ready
+    files, first = IdentityStore(model, "dfs").load(), model.first_map()
+    assert all(seen == files for seen in model.bootstrapped), "mixed identities"
+    certificate = CertificateAuthority(files["authority.pem"]).certificate
+    assert certificate in files["credential.pem"], "mixed identities"
+    assert json.loads(files["cluster.json"])["cluster_id"] == first.cluster_id.hex()
+    assert all(model.get(f"{PODS}/{n.name}")["spec"]["nodeName"] == n.host for n in first.nodes)
+    for hosts in map(model.hosts, PORTS):
+        assert len(set(hosts) - {None}) == len(hosts) in (1, 3)
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.full)])
+def test_crashes_and_races_leave_one_identity_and_one_daemon_of_a_role_per_node(seeds):
+    for seed in seeds:
+        check_faulty_run(seed)
+
+
+@pytest.mark.full
+def test_the_races_expose_a_controller_that_overwrites(monkeypatch):
+    def overwrite(self, path, resource):
+        if path == SECRETS:
+            self.delete(f"{path}/{resource['metadata']['name']}")
+        MemoryApi.create(self, path, resource)
+
+    monkeypatch.setattr(KubernetesModel, "create", overwrite)
+    with pytest.raises((AssertionError, ConfigError), match=r"mixed identities|belongs to"):
+        list(map(check_faulty_run, range(30)))
+
+
+def test_the_pod_is_ready_only_after_the_bootstrap_and_logs_a_problem_once(tmp_path, caplog):
+    model, ready, attempts = KubernetesModel(a=""), tmp_path / "ready", []
+
+    def bootstrap(_identity):
+        attempts.append(ready.exists())
+        if len(attempts) < 3:
+            raise Unreachable("no answer")
+
+    def sleep(_seconds):
+        model.step()
+        if ready.exists():
+            raise SystemExit
+
+    with pytest.raises(SystemExit):
+        SetupController(model, SetupOptions("dfs", "zone", "/d"), bootstrap).run(ready, sleep)
+    assert attempts == [False] * 3
+    assert caplog.messages.count("waiting for the metadata pods: no answer") == 1
+
+
+TAINT = {"key": "disk", "value": "ssd", "effect": "NoSchedule"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "pod", "admitted"),
+    [
+        ({"ready": "Unknown"}, {}, False),
+        ({"unschedulable": True}, {}, False),
+        ({"zone": "x"}, {"nodeSelector": {"zone": "x"}}, True),
+        ({"zone": "x"}, {"nodeSelector": {"zone": "y"}}, False),
+        ({"taints": [TAINT]}, {}, False),
+        ({"taints": [TAINT | {"effect": "PreferNoSchedule"}]}, {}, True),
+        ({"taints": [TAINT]}, {"tolerations": [TAINT]}, True),
+        ({"taints": [TAINT]}, {"tolerations": [{"operator": "Exists"}]}, True),
+        *(({"taints": [TAINT]}, {"tolerations": [TAINT | {k: "other"}]}, False) for k in TAINT),
+    ],
+)
+def test_which_nodes_admit_a_pod(fields, pod, admitted):
+    assert KubernetesNode.parse(node("a", **fields), "zone").admits(pod) == admitted
