@@ -1,5 +1,5 @@
 # The pods of base/, with authentication required. Create base/generated/ with `dfs cluster init --secure`
-# (docs/kubernetes.md), then run: kubectl apply -k deploy/k8s
+# (docs/kubernetes-kustomize.md), then run: kubectl apply -k deploy/k8s
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: dfs

@@ -266,7 +266,7 @@ class Kubernetes:
 
 
 def generate(tmp_path, *options):
-    """The folder deploy/k8s after the first steps of docs/kubernetes.md."""
+    """The folder deploy/k8s after the first steps of docs/kubernetes-kustomize.md."""
     if not shutil.which("kubectl"):
         pytest.skip("kubectl is not installed")
     copy = tmp_path / "k8s"
@@ -286,7 +286,7 @@ def render(folder):
 
 
 def test_kubernetes_is_given_credentials(tmp_path):
-    """As docs/kubernetes.md says."""
+    """As docs/kubernetes-kustomize.md says."""
     folder = generate(tmp_path)
     generated = folder / "base/generated"
     with Machine(tmp_path / "machine", spec_hosts(folder / "base/cluster.yaml")) as machine:
@@ -309,7 +309,7 @@ def test_kubernetes_is_given_credentials(tmp_path):
         dfs = ("dfs", "--cluster", "/etc/dfs/cluster.json")
         exec_(*dfs, "cluster", "bootstrap")
         exec_(*dfs, "volume", "create", "default")
-        manual = MANUAL.read_text()
+        manual = MANUAL.with_stem("kubernetes-kustomize").read_text()
         steps = re.findall(r"kubectl -n dfs exec metadata-0 -- (.*secure.*|cat .*)", manual)
         assert len(steps) == 4
         exec_(*shlex.split(steps[0]))

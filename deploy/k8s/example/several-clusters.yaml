@@ -1,5 +1,5 @@
 # Storage classes of a cluster "seoul" whose volumes are also in a cluster "busan".
-# Change the names and the network; see "Volumes in several clusters" in docs/kubernetes.md.
+# Change the names and the network; see "Volumes in several clusters" in docs/kubernetes-volumes.md.
 #
 # Each claim is the first site of a new volume.
 apiVersion: storage.k8s.io/v1
