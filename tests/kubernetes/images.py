@@ -146,7 +146,8 @@ def postgres():
 
 def _debian():
     dockerfile = (REPO / "deploy/docker/Dockerfile").read_text()
-    packages = re.search(r"--no-install-recommends (.*) \\", dockerfile)[1] + " passwd mount tzdata"
+    packages = re.search(r"--no-install-recommends (.*) \\", dockerfile)[1]
+    packages += " libstdc++6 mount passwd tzdata"  # Debian's own image has these too
 
     def fill(root):
         slim = [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "locale", "man")]

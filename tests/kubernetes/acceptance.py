@@ -1,0 +1,190 @@
+"""Installs, grows and upgrades dfs on a real Kubernetes; see README.md.
+
+pytest collects this file only when it is named on the command line.
+"""
+
+import contextlib
+import os
+import re
+import shutil
+import sys
+
+import pytest
+
+from kubernetes import images
+from kubernetes.cluster import Kubernetes, require
+from kubernetes.session import Session
+from kubernetes.workloads import Database, SharedClaim
+
+RELEASE = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
+WAIT = "--wait --timeout=10m"
+SERVERS = ("sts/metadata", "sts/chunkserver", "deploy/csi-controller", "ds/csi-node")
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts an empty Kubernetes that has the work tree as dfs:one and dfs:two."""
+    with contextlib.ExitStack() as stack:
+
+        def start(nodes):
+            cluster = Kubernetes(os.environ.get("DFS_LAB", "acceptance"))
+            stack.enter_context(cluster.running(nodes))
+            cluster.load(images.dfs("dfs:one"), images.dfs("dfs:two"))
+            print()
+            session = Session(cluster)
+            stack.callback(session.save_evidence, tmp_path)
+            return session
+
+        yield start
+
+
+def test_one_node_grows_to_three_and_survives_the_loss_of_the_first(start):
+    session = start(nodes=1)
+    assert "WARNING" in install(session)
+    session.run("helm test dfs")
+    assert session.status()["copies"] == 1
+    claim = SharedClaim(session)
+    claim.write(1, "before-growth")
+
+    with session.step("add node2 and node3"):
+        session.cluster.add_nodes(2, 3)
+    session.wait("three copies", lambda: has_three_copies(session))
+    session.dfs("cluster wait")
+    session.dfs("cluster status")
+    claim.write(1, "after-growth")
+
+    with session.step("kill node1"):
+        session.cluster.node(1).kill()
+    claim.verify(2)
+    claim.write(2, "after-loss")
+    claim.verify(3)
+    session.run("kubectl wait --for=condition=Ready=Unknown --timeout=5m node/node1")
+    session.run("kubectl taint node node1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
+    session.run("helm test dfs")
+
+
+def test_three_nodes_share_a_claim(start):
+    session = start(nodes=3)
+    assert "WARNING" not in install(session)
+    session.run("helm test dfs")
+    assert has_three_copies(session)
+    claim = SharedClaim(session)
+    claim.write(1, "file")
+    claim.verify(2)
+    claim.verify(3)
+    session.dfs("health")
+
+
+def test_upgrade_under_pgbench(start):
+    session = start(nodes=3)
+    install(session)
+    database = Database(session)
+    with database.under_load():
+        session.run(f"helm upgrade dfs deploy/k8s/chart --set image=dfs:two {WAIT}")
+        wait_for_image(session, "dfs:two")
+    database.move()
+    database.verify()
+
+
+@pytest.mark.parametrize("tool", ["helm", "kustomize"])
+def test_upgrade_of_the_last_release_with_one_drain(start, tmp_path, tool):
+    session = start(nodes=3)
+    generated = install_release(session, images.checkout(RELEASE, tmp_path / "old"), tool)
+    database = Database(session)
+    with database.under_load():
+        if tool == "helm":
+            session.run("helm upgrade dfs deploy/k8s/chart --set image=dfs:one")
+        else:
+            manifests = shutil.copytree(images.REPO / "deploy/k8s", tmp_path / "new")
+            shutil.copytree(generated, manifests / "base/generated", dirs_exist_ok=True)
+            file = manifests / "base/kustomization.yaml"
+            file.write_text(re.sub(r"newTag: .*", "newTag: one", file.read_text()))
+            session.run("kubectl -n dfs delete job bootstrap --ignore-not-found")
+            session.run(f"kubectl apply -k {manifests}")
+        session.rollout(*SERVERS)
+
+    drain_for_the_last_time(session, database)
+    session.run("kubectl -n dfs delete pod -l app.kubernetes.io/name=mount-default")
+    wait_for_image(session, "dfs:one")
+    database.verify()
+
+
+def test_csi_conformance(start):
+    require("csi-sanity")
+    session = start(nodes=1)
+    install(session)
+    report = session.run(
+        f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
+        " --csi.endpoint=unix:///var/lib/kubelet/plugins/csi.dfs/csi.sock"
+        " --csi.mountdir=/var/lib/kubelet/sanity --csi.stagingdir=/var/lib/kubelet/sanity-staging"
+    )
+    # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
+    assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
+
+
+def install(session):
+    return session.run(f"helm install dfs deploy/k8s/chart --set image=dfs:one {WAIT}")
+
+
+def install_release(session, tree, tool):
+    """Install the release in `tree` as its manual says, and return the directory of its keys."""
+    session.cluster.load(images.dfs("dfs:0.1", tree))
+    session.cluster.add_disks()
+    manifests = tree / "deploy/k8s"
+    generated = manifests / ("chart" if tool == "helm" else "base") / "generated"
+    session.run(
+        f"env -C {tree} {sys.executable} -m dfs.cli.main cluster init --secure"
+        f" --spec deploy/k8s/base/cluster.yaml --dir {generated}"
+    )
+    if tool == "helm":
+        session.run(f"helm install dfs {manifests}/chart --set image=dfs:0.1")
+    else:
+        session.run(f"kubectl apply -k {manifests}")
+    session.run("kubectl -n dfs wait --for=condition=complete job/bootstrap --timeout=10m")
+    session.dfs("volume create default")
+    return generated
+
+
+def drain_for_the_last_time(session, database):
+    """Drain the database's node whenever the rollout of `mounts` waits there."""
+
+    def mount_images(node):
+        here = ("-l", "app.kubernetes.io/name=mounts", f"--field-selector=spec.nodeName={node}")
+        return dfs_images(session, *here)
+
+    def drain(node):
+        session.wait(f"a new mount pod on {node}", lambda: "dfs:one" in mount_images(node))
+        session.run(f"kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --timeout=9m")
+        session.wait("the old mount pod to end", lambda: mount_images(node) == {"dfs:one"})
+        session.run(f"kubectl uncordon {node}")
+        database.wait()
+
+    while mount_images(database.node) != {"dfs:one"}:
+        drain(database.node)
+
+
+def has_three_copies(session):
+    """Whether the cluster keeps three copies, and both daemons are up in the zone of each node."""
+    status = session.status()
+    up = {
+        (role, node["host"], node["zone"])
+        for node in status["nodes"]
+        for role, daemon in node["roles"].items()
+        if daemon["up"]
+    }
+    wanted = {(role, f"node{n}", f"zone{n}") for role in ("metadata", "chunkserver") for n in "123"}
+    return status["copies"] == 3 and up == wanted
+
+
+def dfs_images(session, *selection):
+    return {
+        container["image"]
+        for pod in session.cluster.get("pods", "-n", "dfs", *selection)
+        for container in pod["spec"]["containers"]
+        if container["image"].startswith("dfs:")
+    }
+
+
+def wait_for_image(session, image):
+    session.rollout(*SERVERS, "ds/mounts")
+    session.wait("the old pods to end", lambda: dfs_images(session) == {image})
