@@ -53,6 +53,10 @@ class Container(Service):
         return self.base / name
 
 
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().split()[3])
+
+
 @pytest.fixture
 def container(shared_cluster, tmp_path_factory):
     base, made = tmp_path_factory.mktemp("node"), []
@@ -173,17 +177,21 @@ def test_a_service_that_cannot_hand_over_must_be_drained(container):
     assert new.serves(new.mount("after-the-drain"))
 
 
-def test_mounts_share_memory_and_outlive_the_fork_server(container):
+def test_mounts_share_memory_and_outlive_the_fork_server_and_the_service(container):
     service = container().begin().wait_ready()
     target = service.mount("forked")
     supervisor = service.holder(target)
     (server,) = servers_of(supervisor)
     memory = Path(f"/proc/{server}/smaps_rollup").read_text().split()
     assert int(memory[memory.index("Shared_Dirty:") + 1]) > 8 << 10  # KiB
-    fork_server = int(Path(f"/proc/{supervisor}/stat").read_text().split()[3])
+    fork_server = parent_of(supervisor)
+    listener = parent_of(fork_server)
     assert command_line(fork_server)[-1] == b"dfs.fuse.fork_server"
     with in_use(target):
         os.kill(fork_server, signal.SIGKILL)
         wait_gone(fork_server)
         assert service.serves(service.mount("forked-later"))
+        os.kill(listener, signal.SIGKILL)
+        wait_gone(listener)
+        wait_until(service.answers, PATIENCE, service.log)
     assert servers_of(supervisor) == [server]

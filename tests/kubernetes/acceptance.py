@@ -10,7 +10,6 @@ import shutil
 import sys
 
 import pytest
-
 from kubernetes import images
 from kubernetes.cluster import Kubernetes, require
 from kubernetes.session import Session

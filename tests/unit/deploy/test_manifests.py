@@ -1,15 +1,12 @@
 """Kubernetes, Compose and systemd files: valid against schemas, and true to each other."""
 
-import os
 import shutil
-import signal
 import subprocess
 from pathlib import Path
 
 import kubernetes_validate
 import pytest
 import yaml
-from localcluster import wait_until
 
 from dfs.csi.identity import NAME
 
@@ -144,37 +141,12 @@ def test_only_who_asks_kubernetes_may_and_of_two_controllers_one_works():
             assert not {"*", "secrets"} & {*rule["resources"], *rule["verbs"]}
 
 
-def test_the_end_of_the_pod_that_mounts_ends_its_mounts_first(tmp_path):
-    """Its script, with a service and mounts that only wait, as first processes of a container."""
-    service = documents(BASE / "csi-node.yaml")[0]["spec"]["template"]["spec"]["containers"][0]
-    (tmp_path / "dfs").write_text(
-        f"""#!/bin/sh
-        echo $* >> {tmp_path}/begun
-        test -e {tmp_path}/run/mount-v.pid || setsid sh -c '
-            trap "sleep 0.5; echo committed >> {tmp_path}/end; exit" TERM
-            echo $$ > {tmp_path}/run/mount-v.pid; while :; do sleep 0.1; done' {tmp_path} &
-        kill -9 $$
-        """
-    )
-    (tmp_path / "dfs").chmod(0o755)
-    (tmp_path / "run").mkdir()
-    words = [word.replace("/var/lib/dfs-mounts", str(tmp_path)) for word in service["args"]]
-    pod = subprocess.Popen(
-        ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c", '"$@" & echo $!; wait $!', "sh",
-         *words],
-        env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
-    try:
-        begun = tmp_path / "begun"
-        wait_until(lambda: begun.exists() and len(begun.read_text().splitlines()) > 1, 30, "again")
-        first = int(Path(f"/proc/{pod.pid}/task/{pod.pid}/children").read_text())
-        (script, *_) = Path(f"/proc/{first}/task/{first}/children").read_text().split()
-        os.kill(int(script), signal.SIGTERM)
-        pod.wait(30)
-        assert (tmp_path / "end").read_text() == "committed\n"
-    finally:
-        pod.kill()
-        pod.communicate()
+def test_an_old_mounts_pod_stops_only_after_the_takeover():
+    spec = documents(BASE / "csi-node.yaml")[0]["spec"]
+    (container,) = spec["template"]["spec"]["containers"]
+    ready_file = container["readinessProbe"]["exec"]["command"][-1]
+    assert container["args"][-3:] == ["--container", "--ready-file", ready_file]
+    assert spec["updateStrategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}
 
 
 @pytest.mark.parametrize("role", ["metadata", "chunkserver"])
