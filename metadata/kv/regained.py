@@ -23,22 +23,26 @@ FORMAT = 1
 AT_ONCE = 64  # partitions that are cleared in one batch besides those it touches
 
 
+def stored_current(table: OrderedRows) -> set[int] | None:
+    """The partitions whose stored rows are current, or None if the store does not say."""
+    raw = table.get(ROW)
+    if raw is None:
+        return None
+    if raw[:1] != bytes([FORMAT]):
+        raise Corrupt(f"the row {ROW!r} has format {raw[0]}: upgrade dfs")
+    bits = int.from_bytes(raw[1:], "little")
+    return {p for p in range(PARTITIONS) if bits >> p & 1}
+
+
 class RegainedPartitions:
     """The partitions whose rows are current, and those that must be cleared first."""
 
     def __init__(self, table: OrderedRows, number: int, cluster_map: ClusterMap) -> None:
         """Load the row. Without one (a new node or an older store), all local rows are current."""
         self._number = number
-        self._changed = False
-        raw = table.get(ROW)
-        if raw is None:
-            self._held = set(cluster_map.written_to(METADATA, number))
-            self._changed = True
-        elif raw[:1] != bytes([FORMAT]):
-            raise Corrupt(f"the row {ROW!r} has format {raw[0]}: upgrade dfs")
-        else:
-            bits = int.from_bytes(raw[1:], "little")
-            self._held = {p for p in range(PARTITIONS) if bits >> p & 1}
+        held = stored_current(table)
+        self._changed = held is None
+        self._held = set(cluster_map.written_to(METADATA, number)) if held is None else held
         self.pending: dict[int, None] = {}  # to be cleared, in order
         self.follow(cluster_map)
 

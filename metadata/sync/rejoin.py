@@ -16,9 +16,11 @@ from dfs.base.hashing import PARTITIONS
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Corrupt
 from dfs.metadata.digests import Op, OrderedRows
+from dfs.metadata.kv.regained import stored_current
 
 ROW = b"npullfirst"  # format:u8, epoch of the last map that was followed:u32, bit map of partitions
 _FORMAT = 1
+_TRANSITION_MAPS = 3  # phase 1, phase 2 and the end
 
 
 class PullFirst:
@@ -30,6 +32,7 @@ class PullFirst:
             raise Corrupt(f"the list of waiting partitions has format {raw[0]}: upgrade dfs")
         self._epoch = int.from_bytes(raw[1:5], "big")
         self._bits = int.from_bytes(raw[5:], "little")
+        self._held = stored_current(view) or set()  # a restarted node no longer has that map
         self.begins = 0  # times that partitions began to wait since the start
 
     def follow(
@@ -43,13 +46,15 @@ class PullFirst:
         known = self._epoch
         if new.epoch <= known:
             return []
-        next_one = old is not None and old.epoch == known == new.epoch - 1
+        held, self._held = self._held, set()
+        if old is not None and old.epoch == known:
+            held = set(old.written_to(METADATA, me))
         self._epoch = new.epoch
         for partition in range(PARTITIONS):
             if new.last_change(METADATA, partition) <= known:
                 continue
-            was = old is not None and next_one and _is_replica(old, me, partition)
-            if not was and _is_replica(new, me, partition) and holds(partition):
+            stayed = known > 0 and partition in held and _replica_since(new, partition) <= known + 1
+            if not stayed and _is_replica(new, me, partition) and holds(partition):
                 self._bits |= 1 << partition
                 self.begins += 1
         return self.ops()
@@ -80,6 +85,16 @@ class PullFirst:
         size = (self._bits.bit_length() + 7) // 8
         head = bytes([_FORMAT]) + self._epoch.to_bytes(4, "big")
         return [(ROW, head + self._bits.to_bytes(size, "little"))]
+
+
+def _replica_since(cluster: ClusterMap, partition: int) -> int:
+    """An epoch since which all current replicas of a partition have accepted its writes.
+
+    They have done so since its last transition began, and each step of that took an epoch.
+    """
+    moving = cluster.old_replicas(METADATA, partition)
+    steps = cluster.phase(METADATA) if moving else _TRANSITION_MAPS
+    return cluster.last_change(METADATA, partition) - steps + 1
 
 
 def _is_replica(cluster: ClusterMap, node: int, partition: int) -> bool:

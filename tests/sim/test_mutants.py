@@ -88,6 +88,7 @@ PINS = {
         "unfenced": (3, "a blob is missing"),
         "one_voter": (3, "map.propose"),
         "single_holder": (0, "a synced chunk is lost"),
+        "missed_step": (5, "must compare partition"),
     },
     "home": {
         "empty_window": (0, "not serializable: other effects"),

@@ -4,9 +4,8 @@ The seed selects how: an operator raises the replication factor from one or from
 was created to grow and new daemons join by themselves. Clients write commits, blobs, KV entries and
 chunks throughout. One client keeps the first map until the growth has ended.
 
-The first machine is lost as soon as the last transition has ended and all metadata nodes serve
-reads. Every acknowledged write must then be readable, new writes must succeed, and the remaining
-voters must be able to change the map.
+The first machine is lost as soon as the last transition has ended. Every acknowledged write must
+then be readable, new writes must succeed, and the remaining voters must be able to change the map.
 """
 
 import contextlib
@@ -30,6 +29,7 @@ from dfs.cluster.joint_quorum import TransitionRules
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import DfsError
+from dfs.metadata.sync import rejoin
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.changing_cluster import (
     CLUSTER_ID,
@@ -53,11 +53,13 @@ MUTANTS = {
     "unfenced": "requests and progress reports from before the change still count",
     "one_voter": "the first node stays the only voter",
     "single_holder": "chunks count as moved while their only holder is down",
+    "missed_step": "a replica that missed a step of the transition waits for the lost machine",
 }
 _RULES: dict[str, tuple[object, str, Any]] = {
     "unfenced": (ClusterMap, "last_change", lambda *_: 1),
     "one_voter": (cluster_map, "next_voters", lambda _members, voters, *_: voters),
     "single_holder": (TransitionRules, "holders", lambda *_: 1),
+    "missed_step": (rejoin, "_replica_since", lambda m, _partition: m.epoch),
 }
 
 
@@ -185,7 +187,6 @@ class GrowthRun(MapsRun):
                 network.drop = self.random.choice([0.0, 0.01])
                 await self.grow()
                 network.drop = 0.0
-                await self.until(self.caught_up, "restarted nodes to compare their partitions")
                 await stale.write_chunk()
                 self.cluster.machines.pop(1).crash()
                 self.servers.pop(1).crash()
@@ -269,17 +270,6 @@ class GrowthRun(MapsRun):
             if not done():
                 await trio.sleep(self.random.expovariate(2))
         await self.until(done, f"{copies} copies")
-
-    def caught_up(self) -> bool:
-        """Whether all metadata nodes serve reads. Until then, a loss would be a second failure."""
-        moved = max(self.cluster.newest.changes[0])
-        machines = self.cluster.machines
-        admitted = self.nodes_of(tuple(machines))
-        return (
-            len(admitted) == len(machines)
-            and all(m.keeper and m.keeper().epoch >= moved for m in machines.values())
-            and not any(node.sync.pull_first.partitions() for node in admitted)
-        )
 
     async def propose(self, change: Callable[[ClusterMap], ClusterMap]) -> None:
         while True:
