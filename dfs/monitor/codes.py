@@ -211,9 +211,9 @@ _TYPES = (
         WARNING,
         "The cluster's layout protects less than it should",
         "The cluster has too few nodes for its replication factor, because it was created with"
-        " `--grow` or went through a forced recovery. Or replicas share a host although they need"
-        " not.",
-        "Add nodes with `dfs cluster node add`, or correct their zones.",
+        " `--grow` or went through a forced recovery. Or replicas share a host, because"
+        " there are too few hosts or the nodes of one host are in different zones.",
+        "Add nodes on other hosts with `dfs cluster node add`, or correct the zones.",
         "operations.md",
     ),
     CheckType(

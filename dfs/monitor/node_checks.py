@@ -12,6 +12,7 @@ from dfs.base.hashing import PARTITIONS
 from dfs.client.capacity import is_full
 from dfs.client.diagnosis import reason
 from dfs.cluster.domains import sharing_warning
+from dfs.cluster.map import ROLES
 from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
@@ -147,6 +148,10 @@ def _setup(seen: ClusterObservation) -> Iterator[Finding]:
         yield "REDUNDANCY_REDUCED", "cluster", f"it keeps {kept} until more nodes hold data"
     if warning := sharing_warning(status["partitions_sharing_a_host"]):
         yield "REDUNDANCY_REDUCED", "cluster", warning
+    for kind in ROLES:
+        if (hosts := seen.map.count_hosts(kind)) < (copies := seen.map.copies(kind)):
+            shared = f"the {copies} {kind} replicas are on only {count(hosts, 'host')}"
+            yield "REDUNDANCY_REDUCED", "cluster", f"{shared}, so losing a host can lose data"
     running = [
         (n["name"], role) for n in status["nodes"] for role in n["roles"].values() if role["up"]
     ]

@@ -1,5 +1,7 @@
 """Every health check, from made-up observations."""
 
+from dataclasses import replace
+
 import pytest
 
 from dfs.admin.spec import local_nodes
@@ -124,6 +126,16 @@ CASES = [
 @pytest.mark.parametrize(("expected", "changes"), CASES)
 def test_an_observation_raises_exactly_its_codes(expected, changes):
     assert raised(**changes) == expected
+
+
+@pytest.mark.parametrize(("hosts", "text"), [("aaaa", "1 host,"), ("aabb", "2 hosts,")])
+def test_a_cluster_that_grew_on_too_few_hosts_is_not_healthy(hosts, text):
+    nodes = [replace(n, host=h, zone=h, rack="") for n, h in zip(MAP.nodes, hosts, strict=True)]
+    growing = ClusterMap.create(bytes(16), nodes[:1], grow=True).begin(nodes)
+    grown = growing.advance().advance().finish_chunks()
+    (check,) = [c for c in evaluate(observe(grown)) if c.code == "REDUNDANCY_REDUCED"]
+    for role in ROLES:
+        assert f"the 3 {role} replicas are on only {text}" in check.details["cluster"]
 
 
 def test_every_code_is_raised_and_the_most_severe_come_first():
