@@ -24,10 +24,20 @@ from typing import Any
 import trio
 
 from dfs.base.clock import Clock
-from dfs.errors import AlreadyExists, ConfigError, DfsError, InUse, InvalidArgument
+from dfs.errors import (
+    AlreadyExists,
+    ConfigError,
+    DeadlineExceeded,
+    DfsError,
+    InUse,
+    InvalidArgument,
+    NoQuorum,
+    Unreachable,
+)
 from dfs.errors import NotFound as NoSuchVolume
 from dfs.mountservice.dockervolume import DockerVolumeSpec, parse
 from dfs.mountservice.manager import MountManager
+from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import BOOT_ID, write_json
 from dfs.mountservice.server import JsonHandler, Routes
 
@@ -35,6 +45,7 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 WAIT = 50.0  # seconds; the engine waits for 60
+RETRY_DELAY = 2.0  # seconds between attempts to mount while the cluster is unavailable
 ENGINE_START_DELAY = 15.0  # seconds for a starting engine to restore its containers
 
 
@@ -253,6 +264,7 @@ class DockerPlugin:
     async def mount(self, value: Any) -> Any:
         """Mount a volume for a container that is about to start."""
         name, mount_id = _name(value), str(value.get("ID", ""))
+        end = trio.current_time() + WAIT  # containers that queue for the lock wait together
         async with self._locked(name):
             known = self._record(name)
             new = mount_id not in known.ids
@@ -261,13 +273,33 @@ class DockerPlugin:
                 if new:
                     known.ids.append(mount_id)
                     self._volumes.write()
-                await self._manager.attach(parse(name, known.options).mount(target), WAIT)
+                await self._attach(parse(name, known.options).mount(target), end)
             except DfsError:
                 if new:
                     known.ids.remove(mount_id)
                     self._volumes.write()
                 raise
             return {"Mountpoint": target}
+
+    async def _attach(self, mount: MountRequest, end: float) -> None:
+        """Mount, and retry until `end` while the cluster is unavailable.
+
+        The engine asks only once, and may be starting the cluster's own containers at that moment.
+        """
+        wait = WAIT
+        cause: DfsError | None = None
+        while True:
+            try:
+                return await self._manager.attach(mount, wait)
+            except DeadlineExceeded as e:
+                if cause is None:
+                    raise
+                raise cause from e
+            except (Unreachable, NoQuorum) as e:
+                cause, wait = e, end - trio.current_time() - RETRY_DELAY
+                if wait <= 0:
+                    raise
+            await trio.sleep(RETRY_DELAY)
 
     async def unmount(self, value: Any) -> Any:
         """Release a container's mount.  The engine does not retry, even after an error."""

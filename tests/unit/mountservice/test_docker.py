@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.errors import ConfigError, InUse, InvalidArgument, NoQuorum
+from dfs.errors import ConfigError, InUse, InvalidArgument, NoQuorum, Unreachable
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import parse
 from tests.unit.mountservice.test_manager import FakeMachine, keeping
@@ -110,6 +110,29 @@ async def test_a_volume_is_mounted_for_the_first_container_and_unmounted_after_t
         assert "there is no volume photos" in await engine.refused("Get", Name="photos")
 
 
+@pytest.mark.parametrize("error", [Unreachable, NoQuorum])
+async def test_containers_wait_for_the_cluster_as_long_as_the_engine_does(serving, machine, error):
+    began, start = trio.current_time(), machine.start
+
+    async def start_after_outage(*args):
+        if trio.current_time() < began + 90:
+            raise error("the cluster is down")
+        return await start(*args)
+
+    async def fail(mount_id):
+        assert "the cluster is down" in await engine.refused("Mount", Name="v", ID=mount_id)
+
+    machine.start = start_after_outage
+    async with serving() as engine:
+        await engine.call("Create", Name="v")
+        async with trio.open_nursery() as nursery:
+            for mount_id in "abc":
+                nursery.start_soon(fail, mount_id)
+        assert trio.current_time() - began < 60
+        where = (await engine.call("Mount", Name="v", ID="d"))["Mountpoint"]
+        assert machine.there == {where: ""}
+
+
 async def test_what_an_engine_forgot_is_unmounted_when_it_starts(serving, machine):
     async with serving() as engine:
         where = {}
@@ -150,7 +173,7 @@ async def test_what_was_never_said_to_be_over_does_not_keep_a_volume(serving, ma
 async def test_a_mount_that_fails_leaves_no_id(serving, machine):
     async with serving() as engine:
         await engine.call("Create", Name="photos")
-        machine.refuse = [NoQuorum("two nodes are silent")]
+        machine.refuse = [NoQuorum("two nodes are silent")] * 100
         assert "silent" in await engine.refused("Mount", Name="photos", ID="a")
         await engine.call("Remove", Name="photos")
 
