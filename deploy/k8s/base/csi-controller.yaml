@@ -97,6 +97,9 @@ spec:
             - {name: socket, mountPath: /csi}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
             - {name: tmp, mountPath: /tmp}
+          readinessProbe:  # stops the rollout of an image whose driver does not start
+            httpGet: {path: /healthz, port: 9808}
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {path: /healthz, port: 9808}  # served by the container `probe`, which queries the driver
             initialDelaySeconds: 10

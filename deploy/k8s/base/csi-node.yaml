@@ -88,6 +88,9 @@ spec:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
             - {name: run, mountPath: /run/dfs}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+          readinessProbe:  # stops the rollout of an image whose driver does not start
+            httpGet: {path: /healthz, port: 9808}
+            timeoutSeconds: 10
           livenessProbe:
             httpGet: {path: /healthz, port: 9808}  # served by the container `probe`, which queries the driver
             initialDelaySeconds: 10
