@@ -5,7 +5,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -253,11 +253,14 @@ async def serve(
     options: MountOptions,
     ready: Callable[[], None],
     recovery: MountRecovery | None = None,
+    governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
 ) -> None:
     """Mount, call `ready`, and serve until SIGTERM, SIGINT or an unmount; then commit dirty data.
 
     An exclusive mount also ends when it loses its session, because the kernel's cached writes would
     overwrite the later changes of other clients.
+
+    `governor` runs beside the mount and limits its memory.
 
     Raises `ConfigError` if mounting fails, and `FsError` if dirty data could not be committed.
     """
@@ -272,7 +275,12 @@ async def serve(
             fs.session.on_flush(
                 partial(_collect_dirty_pages, options.mountpoint, transport), first=True
             )
-            nursery.start_soon(_report_ready, fs, options, ready)
+            tuned = (
+                None
+                if governor is None
+                else partial(nursery.start_soon, governor, transport, cache)
+            )
+            nursery.start_soon(_report_ready, fs, options, ready, tuned)
             if options.exclusive:
                 nursery.start_soon(_until_lost, fs, transport)
             if options.metrics is not None:
@@ -323,7 +331,12 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     transport.stop()
 
 
-async def _report_ready(fs: FileSystem, options: MountOptions, ready: Callable[[], None]) -> None:
+async def _report_ready(
+    fs: FileSystem,
+    options: MountOptions,
+    ready: Callable[[], None],
+    on_tuned: Callable[[], None] | None = None,
+) -> None:
     """Wait for the first answered request, tune the kernel, and report readiness.
 
     Tuning earlier would have no effect, because the reply to INIT resets the read-ahead. The cache
@@ -332,6 +345,8 @@ async def _report_ready(fs: FileSystem, options: MountOptions, ready: Callable[[
     # The result is ignored: a volume without a quorum is mounted all the same.
     await run_visitor("stat", "--", options.mountpoint)
     tune(options.mountpoint, writeback=options.exclusive)
+    if on_tuned is not None:
+        on_tuned()
     with trio.move_on_after(WARM_TIMEOUT):
         await fs.session.wait_warm()
     freeze_startup_objects()

@@ -19,6 +19,7 @@ from dfs.client.opening import open_volume
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
+from dfs.fuse.memory.governor import memory_governor
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
@@ -185,7 +186,8 @@ async def mount(
                 warm=True,
                 make=make if recovery is None else recovery.wrap_factory(make),
             ) as volume:
-                await serve(volume.fs, options, lambda: ready.report("ready"), recovery)
+                governor = memory_governor(volume, recovery)
+                await serve(volume.fs, options, lambda: ready.report("ready"), recovery, governor)
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
 

@@ -31,11 +31,11 @@ class Service:
         self.client = MountService(self.socket)
         self.process = None
 
-    def start(self, *options):
+    def start(self, *options, prefix=()):
         where = ["--socket", self.socket, "--socket", self.plugin, *self.places(), *options]
         with (self.base / "service.log").open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "dfs.cli.main", "mount-service", *map(str, where)],
+                [*prefix, sys.executable, "-m", "dfs.cli.main", "mount-service", *map(str, where)],
                 env=self.cluster.env,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

@@ -37,8 +37,21 @@ from dfs.errors import ConfigError
     metavar="SOCKET",
     help="The socket of the mount service on this machine.  [default: /run/dfs/mounts.sock]",
 )
+@click.option(
+    "--max-volumes",
+    type=click.IntRange(0, 2**31 - 1),  # Kubernetes stores an int32
+    envvar="DFS_MAX_VOLUMES",
+    metavar="N",
+    help="The number of volumes that Kubernetes may schedule onto this machine; 0 means no "
+    "limit.  [default: what fits into the memory of the mount service; env: DFS_MAX_VOLUMES]",
+)
 def csi(
-    cluster_path: str | None, endpoint: str, node_id: str | None, zone: str, mounts: Path | None
+    cluster_path: str | None,
+    endpoint: str,
+    node_id: str | None,
+    zone: str,
+    mounts: Path | None,
+    max_volumes: int | None,
 ) -> None:
     """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
@@ -61,6 +74,6 @@ def csi(
     from dfs.system.logs import start_logging
 
     start_logging(os.environ.get("DFS_LOG", "info"))
-    place = NodeLocation(node_id or os.uname().nodename, zone)
+    place = NodeLocation(node_id or os.uname().nodename, zone, max_volumes=max_volumes)
     with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
         run_async(run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place)

@@ -41,6 +41,13 @@ _PATH = click.Path(path_type=Path)
     help="Directory for the credentials of mounts. It should be in memory (tmpfs), not on a disk.",
 )
 @click.option(
+    "--memory",
+    type=click.IntRange(256, 1 << 24),
+    metavar="MIB",
+    help="Memory for the service and all its mounts, in MiB.  [default: the limit of the "
+    "service's cgroup, or else half of the machine's memory]",
+)
+@click.option(
     "--unmount-all",
     is_flag=True,
     help="Unmount all mounts that a stopped service left behind, and exit.",
@@ -62,6 +69,7 @@ def mount_service(
     sockets: tuple[Path, ...],
     state: Path,
     secrets: Path,
+    memory: int | None,
     unmount_all: bool,
     container: bool,
     ready_file: Path | None,
@@ -91,8 +99,9 @@ def mount_service(
         if cluster_path:
             raise
         cluster = None  # each request names one
+    limit = None if memory is None else memory << 20
     addresses, state = [path.absolute() for path in sockets], state.absolute()
-    service = partial(run, addresses, state, secrets.absolute(), cluster)
+    service = partial(run, addresses, state, secrets.absolute(), cluster, memory=limit)
     if container:
         service = partial(service, container=os.getpid())
         ServiceContainer(service, state, addresses[0], ready_file).run()

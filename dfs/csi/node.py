@@ -33,6 +33,7 @@ ZONE = f"topology.{NAME}/zone"  # the key of a node's zone
 MOUNT_TIMEOUT = 30.0  # seconds; the session of a partitioned node blocks others for 15
 STATFS_TIMEOUT = 5.0  # seconds
 POLL = 0.2
+SERVICE_START_TIMEOUT = 30.0  # seconds for a mount service that is also starting
 CLUSTER_START_TIMEOUT = 60.0  # seconds for a cluster that is also starting; kubelet waits for 120
 
 
@@ -46,6 +47,7 @@ class NodeLocation:
     node: str
     zone: str = ""
     zone_file: Path | None = None
+    max_volumes: int | None = None  # 0 means no limit, and None asks the mount service
 
 
 class NodeService:
@@ -61,9 +63,31 @@ class NodeService:
         self._location = location
 
     async def node_get_info(self, _request: Any) -> dict[str, Any]:
-        """Report the node's name and zone."""
+        """Report the node's name, zone and volume limit."""
         zone = self._location.zone or await self._first_zone()
-        return {"node_id": self._location.node, "accessible_topology": {"segments": {ZONE: zone}}}
+        return {
+            "node_id": self._location.node,
+            "max_volumes_per_node": await self._max_volumes(),
+            "accessible_topology": {"segments": {ZONE: zone}},
+        }
+
+    async def _max_volumes(self) -> int:
+        """The node's volume limit.  Kubelet asks only once, so this waits for the mount service."""
+        if self._location.max_volumes is not None:
+            return self._location.max_volumes
+        problem = "the mount service does not answer"
+        with trio.move_on_after(SERVICE_START_TIMEOUT):
+            while True:
+                try:
+                    return await self._mounts.max_volumes()
+                except (Unreachable, DeadlineExceeded) as e:
+                    problem = str(e)
+                except UnknownMethod:  # COMPAT(0.2)
+                    problem = "the mount service is of an older release"
+                    break
+                await trio.sleep(1)
+        log.warning("this node has no volume limit until the driver is restarted: %s", problem)
+        return 0
 
     async def _first_zone(self) -> str:
         """The zone that was reported first on this machine.

@@ -70,6 +70,10 @@ class MountService:
             MountStatus.from_json(one) for one in await self._ask("GET", "/mounts", None, GRACE)
         ]
 
+    async def max_volumes(self) -> int:
+        """Return how many mounts fit into the service's memory limit."""
+        return int((await self._ask("GET", "/capacity", None, GRACE))["max_volumes"])
+
     async def _ask(self, method: str, path: str, value: Any, wait: float) -> Any:
         answer: Any = None
         with trio.move_on_after(wait + GRACE) as scope:

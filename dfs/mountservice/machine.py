@@ -30,6 +30,7 @@ from dfs.admin.unmount import unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
+from dfs.mountservice.memory import budget_variables
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_logs import describe_log
 from dfs.system import linux
@@ -177,7 +178,7 @@ class LocalMountBackend:
                     place=self._runtime_dir,
                     timeout=timeout,
                     launch=self._fork_server.launch,
-                    variables=self._key(target),
+                    variables=self._key(target) | budget_variables(self._secrets),
                 )
             except BaseException:
                 self._clear(where)
@@ -224,7 +225,7 @@ class LocalMountBackend:
                 arguments,
                 place=self._runtime_dir,
                 timeout=TAKEOVER_TIMEOUT,
-                variables=self._key(target),
+                variables=self._key(target) | budget_variables(self._secrets),
                 launch=partial(self._fork_server.launch, take_over=True),
                 replacing=process,
             )

@@ -17,6 +17,7 @@ from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeLis
 from dfs.mountservice.dockervolume import create, delete
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
+from dfs.mountservice.memory import start_budget
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
@@ -99,10 +100,12 @@ def run(
     cluster: Path | None = None,
     *,
     container: int | None = None,
+    memory: int | None = None,
 ) -> None:
     """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`.
 
     `container` is the ID of the container's main process (`dfs.mountservice.container_main`).
+    `memory` is the limit of all mounts in bytes, in place of the cgroup's.
     """
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -117,7 +120,8 @@ def run(
             machine.is_in_container,
         )
         plugin = DockerPlugin(manager, volumes, state / "docker", docker_backend, clock)
-        trio.run(_run, sockets, machine, manager, plugin, MountLogRelay(ClusterDir(state).log))
+        relay = MountLogRelay(ClusterDir(state).log)
+        trio.run(_run, sockets, machine, manager, plugin, relay, start_budget(secrets, memory))
 
 
 def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
@@ -155,8 +159,9 @@ async def _run(
     manager: MountManager,
     plugin: DockerPlugin,
     relay: MountLogRelay,
+    budget_routes: Routes,
 ) -> None:
-    routes = {**MountApi(manager).routes(), **plugin.routes()}
+    routes = {**MountApi(manager).routes(), **plugin.routes(), **budget_routes}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
             await nursery.start(manager.run)

@@ -11,6 +11,7 @@ import gc
 import trio
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8  # <malloc.h>
+_PR_SET_THP_DISABLE = 41  # <linux/prctl.h>
 LARGEST_KEPT = 32 << 20  # bytes of one buffer, the most that glibc accepts
 TRIM_ABOVE = 256 << 20  # bytes free at the top of the heap before the kernel gets some back
 TOP_PAD = 16 << 20  # bytes asked for at a time
@@ -31,6 +32,13 @@ def tune_allocator() -> bool:
     )
     taken = [mallopt(option, value) == 1 for option, value in wanted]
     return all(taken)
+
+
+def disable_huge_pages() -> bool:
+    """Keep the kernel from refilling a trimmed heap with transparent huge pages; False if not."""
+    return bool(
+        ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0))) == 0
+    )
 
 
 def trim_heap() -> bool:

@@ -15,6 +15,8 @@ _PR_SET_CHILD_SUBREAPER = 36  # <linux/prctl.h>
 _MFD_CLOEXEC = 1  # <linux/memfd.h>
 # System calls added since Linux 5.1 have the same number on x86, Arm, POWER, RISC-V and s390.
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
+_FSOPEN, _FSCONFIG, _FSMOUNT = 430, 431, 432
+_FS_CLOEXEC, _FSCONFIG_CMD_CREATE = 1, 6  # <linux/mount.h>
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -48,6 +50,16 @@ def become_subreaper() -> None:
 def memfd_create(name: str) -> int:
     """The descriptor of a new anonymous file in memory; it is closed on exec."""
     return _checked(_libc.memfd_create(os.fsencode(name), _MFD_CLOEXEC))
+
+
+def mount_detached(kind: str) -> int:
+    """The descriptor of the root of a kernel file system, which appears in no mount table."""
+    context = _checked(_libc.syscall(_FSOPEN, kind.encode(), _FS_CLOEXEC))
+    try:
+        _syscall(_FSCONFIG, context, _FSCONFIG_CMD_CREATE, 0, 0, 0)
+        return _syscall(_FSMOUNT, context, _FS_CLOEXEC, 0)
+    finally:
+        os.close(context)
 
 
 def _preadv_through_libc(fd: int, buffers: list[memoryview], offset: int, flags: int) -> int:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from zstandard import ZstdCompressor, ZstdDecompressor
 
+from dfs.base.allowance import MemoryAllowance
 from dfs.errors import Corrupt
 from dfs.volume.node import Missing, TreeNode, decode, encode, node_id
 
@@ -25,12 +26,13 @@ class NodeCache:
 
     __slots__ = (
         "_compress", "_decompress", "_hits", "_misses", "_nodes", "_packed", "_unpacked",
-        "added", "budget", "evicted", "packed", "used",
+        "added", "allowance", "budget", "evicted", "packed", "used",
     )  # fmt: skip
 
     def __init__(self, budget: int = 64 << 20, *, pack: bool = True) -> None:
         """Use up to `budget` bytes of memory. Without `pack`, evicted nodes are not compressed."""
         self.budget = budget
+        self.allowance = MemoryAllowance()  # limits prefetching, but never an operation
         self.used = 0
         self.packed = 0  # of them for compressed nodes
         self.added = 0  # bytes of all nodes that ever came
@@ -52,7 +54,7 @@ class NodeCache:
         if isinstance(node, bytes):
             self._nodes[name] = node = self._decoded(node)
             if self.used > self.budget + (self.budget >> 3):  # decoded it takes twice as much
-                self._evict()
+                self._evict(self.budget)
             self._hits += 1
             return node
         self._nodes[name] = node
@@ -72,7 +74,7 @@ class NodeCache:
                 self.used += node.cost
                 self.added += node.cost
         if self.used > self.budget:
-            self._evict()
+            self._evict(self.budget)
 
     def keep(self, blobs: Mapping[bytes, bytes]) -> None:
         """Add encoded nodes that the caller has verified and that may never be used.
@@ -87,7 +89,7 @@ class NodeCache:
                 self.used += cost
                 self.added += cost
         if self.used > self.budget:
-            self._evict()
+            self._evict(self.budget)
 
     def _decoded(self, data: bytes) -> TreeNode:
         self.used -= _cost(data)
@@ -107,7 +109,7 @@ class NodeCache:
         self._hits += 1
         self._unpacked += 1
         if self.used > self.budget:
-            self._evict()
+            self._evict(self.budget)
         return node
 
     def drop_unseen(self) -> None:
@@ -157,9 +159,17 @@ class NodeCache:
             "unpacked": self._unpacked,
         }
 
-    def _evict(self) -> None:
+    def shrink(self, size: int) -> None:
+        """Evict nodes until about `size` bytes are left. The cache may then grow again."""
+        if self.used > 8 * size:  # compressing nodes only to drop them would take long
+            self.evicted += len(self)
+            self.clear()
+        elif self.used > size:
+            self._evict(size)
+
+    def _evict(self, budget: int) -> None:
         """Compress the least recently used nodes, and drop the oldest compressed ones."""
-        goal = self.budget - (self.budget >> 4)
+        goal = budget - (budget >> 4)
         nodes, packed, compress = self._nodes, self._packed, self._compress
         left, most = self.used, len(nodes) - 1
         victims: list[bytes] = []
@@ -182,8 +192,8 @@ class NodeCache:
             del nodes[name]
             self.evicted += name not in packed
         self.used = left
-        if self.packed > 3 * self.budget >> 3:
-            self._drop_packed(5 * self.budget >> 4)
+        if self.packed > 3 * budget >> 3:
+            self._drop_packed(5 * budget >> 4)
 
     def _drop_packed(self, goal: int) -> None:
         victims: list[bytes] = []

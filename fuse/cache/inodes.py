@@ -19,6 +19,7 @@ Name = tuple[int, bytes]  # (parent, name)
 
 BUDGET = 128 << 20  # bytes: half a million inodes with short names
 PER_INODE = 256  # bytes of an inode beyond its name, roughly
+SHRINK_STEP = 30_000  # inodes that `shrink` offers at once
 KEY_SIZE = GROUP_SIZE + 8  # bytes of an ENTRY's key: parent, type, hash of the name
 
 
@@ -39,6 +40,7 @@ class InodeTable:
         "_places",
         "_prune",
         "_prune_at",
+        "_shrunk_at",
         "budget",
         "partial",
         "root",
@@ -69,6 +71,7 @@ class InodeTable:
         self._on_history_inode = on_history_inode
         self._prune = prune
         self._prune_at = budget
+        self._shrunk_at = 0  # `used` when `shrink` last offered inodes
         self._awaited = 0  # inodes that the kernel must forget before `forget` offers more
         self._places: dict[int, bytes] = {}  # inode -> its last known place
         self._counts: dict[int, int] = {}  # inode -> lookup count, if that is more than 1
@@ -153,12 +156,30 @@ class InodeTable:
         if not others:
             del self._collisions[key]
 
-    def _prune_oldest(self) -> None:
-        """Offer the oldest sixteenth of the inodes to `prune`, and move them to the end."""
+    def shrink(self, size: int) -> None:
+        """Offer some of the inodes above `size` bytes to `prune`; call this repeatedly.
+
+        It does nothing after an offer that had no effect, because those inodes are in use.
+        """
+        if self.used <= size:
+            if self._shrunk_at:  # a dict does not shrink when its items are deleted
+                self._places, self._by_key = dict(self._places), dict(self._by_key)
+                self._counts, self._shrunk_at = dict(self._counts), 0
+        elif self._prune and self.used != self._shrunk_at:
+            self._shrunk_at = self.used
+            self._prune(self._rotate(min(SHRINK_STEP, (self.used - size // 2) // PER_INODE)))
+
+    def _rotate(self, count: int) -> list[int]:
+        """Return the oldest inodes, and move them to the end."""
         places = self._places
-        oldest = list(islice(places, len(places) // 16 + 1))
+        oldest = list(islice(places, count))
         for ino in oldest:
             places[ino] = places.pop(ino)
+        return oldest
+
+    def _prune_oldest(self) -> None:
+        """Offer the oldest sixteenth of the inodes to `prune`."""
+        oldest = self._rotate(len(self._places) // 16 + 1)
         # The kernel keeps inodes in use, so leave some slack instead of pruning at every lookup.
         self._prune_at = self.used + (self.budget >> 5)
         self._awaited = len(oldest) // 2  # the kernel keeps the inodes that are in use

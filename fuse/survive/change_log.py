@@ -57,7 +57,8 @@ class LoggedChanges(ChangeRecorder):
     @property
     def backlogged(self) -> bool:
         """Whether writers must wait; overwritten data also stays in the log until a commit."""
-        return self._recording and not self._to_replay and self._handoff.half_full
+        full = self._handoff.half_full or self._handoff.over_allowance
+        return full and self._recording and not self._to_replay
 
     def _put(self, kind: RecordKind, *parts: Buffer) -> int:
         self._last += 1

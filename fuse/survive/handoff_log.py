@@ -20,6 +20,7 @@ import os
 from collections.abc import Iterator
 from struct import Struct
 
+from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.errors import ConfigError
 from dfs.fuse.survive.record_kinds import RecordKind
@@ -66,6 +67,8 @@ class HandoffLog:
             raise ConfigError(
                 "the previous mount process left its state in the format of another dfs version"
             )
+        self.allowance = MemoryAllowance()  # for the live records
+        self._resident = 0 if new else RESIDENT  # bytes that a space may keep beyond its records
         self.inbox = self._view[INBOX:SPACES]
         self._index: dict[int, tuple[int, int]] = {}  # key -> start and end of the content
         self._live = 0  # bytes of the indexed records
@@ -108,8 +111,20 @@ class HandoffLog:
         keys = [key for number in numbers if self._unindex(key := kind << 56 | number)]
         if keys:
             self._append(0, [_KEY.pack(key) for key in keys])
-            if self._end > COMPACT_AFTER and self._live < self._end >> 2:
+            end, live = self._end, self._live
+            if (end > COMPACT_AFTER and live < end >> 2) or (
+                end > self.allowance.limit and live < end >> 1
+            ):
                 self._compact()
+
+    def shrink(self, size: int) -> None:
+        """Free the memory that holds no live records, where it exceeds `size` bytes in a space."""
+        if self._end > size and self._live < self._end >> 1:
+            self._compact()
+        if self._resident > size:
+            self._free(self._space, self._end)
+            self._free(self._space ^ 1, 0)
+            self._resident = 0
 
     def records(self, kind: RecordKind) -> Iterator[tuple[int, bytes]]:
         """The number and content of each record of a kind, oldest first."""
@@ -129,6 +144,11 @@ class HandoffLog:
     def half_full(self) -> bool:
         """Whether the live records fill half of a space."""
         return self._live > self._space_size >> 1
+
+    @property
+    def over_allowance(self) -> bool:
+        """Whether the live records exceed the mount's share of a memory budget."""
+        return not self.allowance.allows(self._live)
 
     def _append(self, key: int, parts: "list[bytes] | tuple[Buffer, ...]") -> tuple[int, int]:
         """Write a record at the end; returns its offset and size."""
@@ -157,7 +177,7 @@ class HandoffLog:
 
     def _compact(self) -> None:
         """Copy the live records to the other space, and free most memory of this one."""
-        old, view = self._base(), self._view
+        view = self._view
         self._space ^= 1
         at = base = self._base()
         index = {}
@@ -168,6 +188,14 @@ class HandoffLog:
             at += size + -size % 8
         self._index, self._end = index, at - base
         self._words[2] = self._space << 63 | self._end
-        start = old + RESIDENT + -old % mmap.PAGESIZE
-        if start < old + self._space_size:
-            self._memory.madvise(mmap.MADV_REMOVE, start, old + self._space_size - start)
+        keep = min(RESIDENT, self.allowance.limit)
+        self._resident = max(self._resident, keep)
+        self._free(self._space ^ 1, keep)
+
+    def _free(self, space: int, keep: int) -> None:
+        """Return the pages of a space to the kernel, except for its first `keep` bytes."""
+        base = SPACES + space * self._space_size
+        start, stop = base + keep, base + self._space_size
+        start, stop = start + -start % mmap.PAGESIZE, stop - stop % mmap.PAGESIZE
+        if start < stop:
+            self._memory.madvise(mmap.MADV_REMOVE, start, stop - start)

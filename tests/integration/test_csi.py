@@ -36,6 +36,7 @@ def test_what_it_says_of_itself(driver):
     assert driver("NodeGetCapabilities").capabilities
     info = driver("NodeGetInfo")
     assert info.node_id == "worker-1"
+    assert info.max_volumes_per_node == driver.mounts.ask("max_volumes") > 0
     assert dict(info.accessible_topology.segments) == {ZONE: "none"}  # it is no node of dfs
     capacity = driver("GetCapacity").available_capacity
     fewer = driver("GetCapacity", parameters={"copies": "1"}).available_capacity

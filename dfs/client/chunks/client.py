@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary, finalize
 
 import trio
 
+from dfs.base.allowance import MemoryAllowance
 from dfs.base.buffers import immutable
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_cycle_of
@@ -111,6 +112,8 @@ class ChunkClient:
         self._unsynced_bytes = 0
         self._in_flight = 0
         self._backlog: dict[int, int] = {}  # node -> bytes sent to it and not answered
+        self.allowance = MemoryAllowance()  # for the backlog of each server
+        self._stalled: set[int] = set()  # nodes above the allowance that have stopped replying
         self._budget_freed = trio.lowlevel.ParkingLot()
         self._barrier = trio.Lock()
         self._nursery: trio.Nursery | None = None
@@ -200,21 +203,39 @@ class ChunkClient:
 
     def has_room(self, node: int) -> bool:
         """Whether the server's backlog allows another put."""
-        return self._backlog.get(node, 0) < PER_SERVER
+        return self._backlog.get(node, 0) < PER_SERVER and node not in self._stalled
 
     def sent(self, node: int, size: int) -> None:
         """Add bytes to a server's backlog. `size` is negative when the server has replied."""
         self._backlog[node] = self._backlog.get(node, 0) + size
         if size < 0:
+            self._stalled.discard(node)
             self._budget_freed.unpark_all()
 
     async def _wait_for_budget(self, put: ChunkPut) -> None:
         """Wait until the byte budget allows the put, and W servers have a small enough backlog."""
+        if self._above_allowance():
+            await self._wait_for_slow_servers()
         put.choose_servers()
         while (self._in_flight and self._in_flight + put.size > IN_FLIGHT) or not put.is_quorum(
             [*filter(self.has_room, put.preference)]
         ):
             await self._budget_freed.park()
+
+    def _above_allowance(self) -> set[int]:
+        allows = self.allowance.allows
+        return {node for node, size in self._backlog.items() if not allows(size)} - self._stalled
+
+    async def _wait_for_slow_servers(self) -> None:
+        """Wait for the servers whose backlog exceeds the allowance, and skip only silent ones.
+
+        A healthy server often lags by a small allowance, and skipping it would cost a replica.
+        """
+        while slow := self._above_allowance():
+            with trio.move_on_after(PATIENCE) as silence:
+                await self._budget_freed.park()
+            if silence.cancelled_caught:
+                self._stalled |= slow & self._above_allowance()
 
     async def _send(self, put: ChunkPut) -> None:
         """Send until W servers have the chunk, or raise."""

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 import trio
 
+from dfs.base.allowance import MemoryAllowance
 from dfs.base.codec import Buffer
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.errors import DfsError
@@ -53,9 +54,10 @@ class ChunkCache:
         self._chunks = chunks
         self._tasks = tasks
         self.budget = budget
+        self.allowance = MemoryAllowance()
         self._parts: dict[Key, memoryview] = {}
         self._fetches: dict[Key, _Fetch] = {}
-        self._used = 0
+        self.used = 0
         self._hits = 0
         self._misses = 0
 
@@ -63,7 +65,7 @@ class ChunkCache:
         """Return counters for metrics and tests."""
         return {
             "parts": len(self._parts),
-            "used": self._used,
+            "used": self.used,
             "budget": self.budget,
             "hits": self._hits,
             "misses": self._misses,
@@ -103,8 +105,16 @@ class ChunkCache:
                 pieces[index] = fetch.data[begin : begin + count]
         return pieces
 
+    def fit_window(self, window: int) -> int:
+        """Reduce a read-ahead window so that its parts stay cached until they are read."""
+        if self.allowance.allows(3 * window):
+            return window
+        return max(SMALL, self.allowance.limit // 3)
+
     def prefetch(self, chunk_id: bytes, offset: int, length: int, chunk_length: int) -> None:
         """Start fetching the parts of a range that are neither cached nor being fetched."""
+        if not self.allowance.allows(len(self._fetches) * LARGE):
+            return
         run: list[Key] = []
         for number in range(offset // LARGE, -(-(offset + length) // LARGE)):
             key = (chunk_id, LARGE, number)
@@ -192,17 +202,21 @@ class ChunkCache:
 
     def _add(self, key: Key, data: memoryview) -> None:
         self._parts[key] = data
-        self._used += len(data)
-        if self._used > self.budget:
-            victims = []
-            goal = self.budget - (self.budget >> 3)
-            for old, part in self._parts.items():
-                if self._used <= goal or old == key:
-                    break
-                self._used -= len(part)
-                victims.append(old)
-            for old in victims:
-                del self._parts[old]
+        self.used += len(data)
+        if not self.allowance.allows(self.used) or self.used > self.budget:
+            limit = min(self.budget, self.allowance.limit)
+            self.shrink(limit - (limit >> 3), keep=key)
+
+    def shrink(self, size: int, keep: Key | None = None) -> None:
+        """Evict the least recently used parts until `size` bytes are left, or `keep` is next."""
+        victims = []
+        for old, part in self._parts.items():
+            if self.used <= size or old == keep:
+                break
+            self.used -= len(part)
+            victims.append(old)
+        for old in victims:
+            del self._parts[old]
 
 
 def join(pieces: Iterable[Buffer], length: int) -> Buffer:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import trio
 
+from dfs.base.allowance import MemoryAllowance
 from dfs.base.clock import Clock
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import OpenFile
@@ -17,13 +18,14 @@ MAX_DIRTY = 96 << 20  # bytes that may be uncommitted, or uploading, before writ
 class DirtyFiles:
     """The dirty files of a client by inode, oldest first, and the bytes in their buffers."""
 
-    __slots__ = ("_clock", "_quota", "_table", "_wake", "files", "recorder", "size")
+    __slots__ = ("_clock", "_quota", "_table", "_wake", "allowance", "files", "recorder", "size")
 
     def __init__(
         self, clock: Clock, table: FileTable, quota: Quota, recorder: ChangeRecorder
     ) -> None:
         self.files: dict[int, OpenFile] = {}
         self.size = 0
+        self.allowance = MemoryAllowance()
         self.recorder = recorder
         self._clock = clock
         self._table = table
@@ -33,7 +35,11 @@ class DirtyFiles:
     @property
     def over_limit(self) -> bool:
         """Whether writers must wait for commits."""
-        return self.size > MAX_DIRTY or self.recorder.backlogged
+        return (
+            self.size > MAX_DIRTY
+            or not self.allowance.allows(self.size)
+            or self.recorder.backlogged
+        )
 
     def add(self, file: OpenFile) -> None:
         """Record the first write to a clean file."""

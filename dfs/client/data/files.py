@@ -63,8 +63,8 @@ class Files:
         self.is_open = table.is_open
         self.orphans = orphans = OrphanPurger(session, namespace, table)
         self.contents = contents = FileContents(namespace, clear_privileges=clear_privileges)
-        self._cache = ChunkCache(chunks, tasks, cache_bytes)
-        self.reader = FileReader(session, self._cache)
+        self.cache = ChunkCache(chunks, tasks, cache_bytes)
+        self.reader = FileReader(session, self.cache)
         self._compactor = Compactor(session, chunks, self.reader, contents, table, tasks)
         self._spiller = InlineSpiller(session, chunks, tasks)
         self.dirty = dirty = DirtyFiles(session.cluster.clock, table, quota, recorder)
@@ -104,7 +104,7 @@ class Files:
             "commits": self.commits.count,
             "compacted": self._compactor.extents_saved,
             "spilled": self._spiller.bytes,
-            "cache": self._cache.statistics(),
+            "cache": self.cache.statistics(),
         }
 
     def open(self, ino: int) -> OpenFile:

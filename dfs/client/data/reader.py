@@ -44,6 +44,8 @@ class FileReader:
             if len(dirty) == 1 and dirty[0].start <= offset and dirty[0].end >= offset + length:
                 return join(dirty[0].read(offset, length), length)
         small = not handle.sequential_reads and length <= SMALL_READ
+        if handle.sequential_reads:
+            handle.window = self._cache.fit_window(handle.window)
         ahead = handle.plan_readahead(offset, length)
         size, committed = await self._find_committed(
             file,

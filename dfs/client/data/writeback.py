@@ -76,7 +76,7 @@ class WriteBack:
         if self._quota.limited:
             await self._reserve(file, offset + length)
         self._buffer(file, offset, data)
-        if self._dirty.over_limit or self._uploads.bytes > MAX_DIRTY:
+        if self._must_wait():
             await self._throttle(file)
         return length
 
@@ -105,7 +105,7 @@ class WriteBack:
                 file.append_start = end
             self._buffer(file, end, data)
             file.end_append()
-            if self._dirty.over_limit or self._uploads.bytes > MAX_DIRTY:
+            if self._must_wait():
                 await self._throttle(file)
             elif more:
                 file.append_rest = trio.Event()
@@ -140,6 +140,10 @@ class WriteBack:
                 if buffer.loose.get(window, 0) == WINDOW:
                     self._uploads.start(buffer.pack_window(window))
 
+    def _must_wait(self) -> bool:
+        dirty, uploading = self._dirty, self._uploads.bytes
+        return dirty.over_limit or uploading > MAX_DIRTY or not dirty.allowance.allows(uploading)
+
     async def _throttle(self, file: OpenFile) -> None:
         """Commit the writer's file, then the oldest ones, until the client is below its limit.
 
@@ -155,7 +159,7 @@ class WriteBack:
             if failed is not None and self._dirty.over_limit:
                 message = f"too much data is waiting to be committed: {failed}"
                 raise FsError(message, failed.errno) from failed
-        await self._uploads.wait_below(MAX_DIRTY)
+        await self._uploads.wait_below(min(MAX_DIRTY, self._dirty.allowance.limit))
 
     async def flush(self, file: OpenFile) -> None:
         """Commit the file's writes. Raises the error of this commit or the file's pending error."""

@@ -54,13 +54,13 @@ class BrowsingFileSystem(FileSystem):
     def __init__(self, session: Session, chunks: ChunkStore, **options: Any) -> None:
         super().__init__(session, chunks, **options)
         self.numbers = HistoryInodeNumbers(self.namespace.salt, errno.ESTALE)
-        self._pool = RestorePointPool(session, chunks)
+        self.restore_points = RestorePointPool(session, chunks)
         self._past_handles: dict[int, _Handle] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """See `FileSystem.run`."""
         async with trio.open_nursery() as nursery:
-            await nursery.start(self._pool.run)
+            await nursery.start(self.restore_points.run)
             await nursery.start(super().run)
             task_status.started()
 
@@ -80,7 +80,7 @@ class BrowsingFileSystem(FileSystem):
         if ino == TOP:
             raise fs_error(errno.EINVAL)
         place = self.numbers.resolve(ino)
-        async with self._pool.reading(place.state) as fs:
+        async with self.restore_points.reading(place.state) as fs:
             return await work(fs, place.ino)
 
     async def getattr(self, ino: int) -> Attr:
@@ -112,7 +112,7 @@ class BrowsingFileSystem(FileSystem):
             return self._top()
         if name == b"..":
             return await super().getattr(ROOT_INO)
-        state = (await self._pool.states(name)).get(name)
+        state = (await self.restore_points.states(name)).get(name)
         if state is None:
             return None
         attr = await self._root_of(state)
@@ -120,7 +120,7 @@ class BrowsingFileSystem(FileSystem):
         return self._renumbered(attr, HistoryInode(name, state, ROOT_INO))
 
     async def _root_of(self, state: State) -> Attr:
-        return await self._pool.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
+        return await self.restore_points.session(state).read(lambda txn: get_attr(txn, ROOT_INO))
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """See `FileSystem.find_held`. A file in a restore point is never removed."""
@@ -182,11 +182,11 @@ class BrowsingFileSystem(FileSystem):
             handle = _Handle(None)
         else:
             place = self.numbers.resolve(ino)
-            opened = await self._pool.acquire(place.state)
+            opened = await self.restore_points.acquire(place.state)
             try:
                 handle = _Handle(place, opened, await work(opened.fs, place.ino))
             except BaseException:
-                self._pool.release(opened)
+                self.restore_points.release(opened)
                 raise
         number = HISTORY_INO | self.handles.reserve()
         self._past_handles[number] = handle
@@ -201,7 +201,7 @@ class BrowsingFileSystem(FileSystem):
         if place is None:
             self._past_handles[handle] = _Handle(None)
             return
-        opened = await self._pool.acquire(place.state)
+        opened = await self.restore_points.acquire(place.state)
         fs = opened.fs
         if directory:
             inner = fs.handles.add(DirHandle(place.ino))
@@ -343,7 +343,7 @@ class BrowsingFileSystem(FileSystem):
             try:
                 await held.opened.fs.release(held.inner)
             finally:
-                self._pool.release(held.opened)
+                self.restore_points.release(held.opened)
 
     # ------------------------------------------------------------------ directories
 
@@ -378,7 +378,7 @@ class BrowsingFileSystem(FileSystem):
 
     async def _list_states(self, cookie: int, limit: int) -> list[Entry]:
         """List the restore points after a cookie, omitting those that have expired meanwhile."""
-        known = await self._pool.states()
+        known = await self.restore_points.states()
         order = self.namespace.cookie
         names = sorted((at, name) for name in known if (at := order(name)) > cookie)[:limit]
         found: dict[bytes, Attr] = {}

@@ -87,6 +87,17 @@ class RestorePointPool:
                     if not opened.users and opened.last < before:
                         self._close(state)
 
+    def cached_bytes(self) -> int:
+        """Return the size of the cached tree nodes and file data."""
+        return self._nodes.used + sum(o.fs.files.cache.used for o in self._opened.values())
+
+    def shrink(self, size: int) -> None:
+        """Reduce the caches to about `size` bytes in total. They may then grow again."""
+        if self.cached_bytes() > size:
+            self._nodes.shrink(size // 2)
+            for opened in self._opened.values():
+                opened.fs.files.cache.shrink(size // 2 // len(self._opened))
+
     async def states(self, wanted: bytes | None = None) -> dict[bytes, State]:
         """Return the retained and the open restore points, by snapshot name or time.
 

@@ -125,6 +125,11 @@ class JournalFeed:
             self._on_applied(decoded, changed)
         return None
 
+    def shrink_nodes(self, size: int) -> None:
+        """Shrink the cache, except during a fetch: an operation needs all of its nodes at once."""
+        if not self._fetching:
+            self.nodes.shrink(size)
+
     async def fetch(self, hashes: Sequence[bytes], *, ahead: bool = False) -> None:
         """Cache tree nodes, sharing concurrent fetches; `ahead` marks a speculative fetch."""
         if not ahead and len(hashes) > AT_ONCE and self.warmup.follow(hashes[AT_ONCE:]):

@@ -214,6 +214,14 @@ class Session(OldSessionNames):
     def nodes(self, nodes: NodeCache) -> None:
         self._feed.nodes = self._feed.view.nodes = nodes
 
+    def set_resting(self, resting: bool) -> None:
+        """Send long watches, which save CPU time. Operations then refresh the view on demand."""
+        self._watcher.resting = resting
+
+    def shrink_nodes(self, size: int) -> None:
+        """Evict tree nodes down to about `size` bytes, unless an operation is fetching some."""
+        self._feed.shrink_nodes(size)
+
     async def fetch(self, hashes: Sequence[bytes]) -> None:
         """Cache tree nodes, or move to a newer tree if they were deleted; raises `FsError` EIO."""
         await self._follower.fetch(hashes)

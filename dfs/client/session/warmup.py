@@ -201,7 +201,7 @@ class Warmup:
             await self._fetch(absent)
             self.fetched += len(absent)
             self._budget -= nodes.added - before
-        return self._budget > 0
+        return self._budget > 0 and nodes.allowance.allows(nodes.used)
 
 
 def _cached(view: View, names: Sequence[bytes]) -> list[TreeNode]:

@@ -71,6 +71,7 @@ class Watcher:
     ) -> None:
         """`name` identifies the client to other users of the volume; see `Session` for `force`."""
         self.sparse = False  # whether the watches are too far apart to keep the view fresh
+        self.resting = False  # see `Session.set_resting`
         self._force = force
         self._state = state
         self.follower = follower
@@ -217,8 +218,8 @@ class Watcher:
         """Send one watch and pause; `long` forces a long watch even if the leader seems fast."""
         state = self._state
         latency = state.router.latency
-        self.sparse = latency > SLOW / 2  # Staying fresh takes two short watches.
-        if long or latency > SLOW:
+        self.sparse = self.resting or latency > SLOW / 2  # Staying fresh takes two short watches.
+        if long or self.resting or latency > SLOW:
             reply = await self._poll(LONG_WAIT, timeout=LONG_WAIT + ATTEMPT_TIMEOUT)
         else:
             reply = await self._poll(WATCH_WAIT, timeout=WATCH_WAIT + 1.0)

@@ -102,7 +102,7 @@ def test_a_mount_in_a_cluster_directory_is_not_looked_into(tmp_path, cluster, mo
     assert directory.load_map() == newer  # any other directory may be that of a node
     ours = MountEntry("0:45", str(point), "fuse.dfs", "dfs:demo")
     monkeypatch.setattr(local, "mounts", lambda: [ours])
-    monkeypatch.setattr(mountinfo, "mounts", lambda: [ours])
+    monkeypatch.setattr(mountinfo, "parse", lambda _: [ours])
     assert directory.load_map() == cluster
 
 

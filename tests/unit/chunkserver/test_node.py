@@ -374,6 +374,21 @@ async def test_a_server_that_is_far_behind_is_passed_over(monkeypatch):
         await client.sync()
 
 
+async def test_a_small_allowance_skips_only_a_silent_server():
+    async with chunk_cluster(3) as cluster:
+        client = await connected(cluster)
+        client.allowance.limit = 10_000
+        for _ in range(20):
+            await client.put(cluster.random.randbytes(30_000))
+            assert all(map(client.has_room, (1, 2, 3)))
+        cluster.network.isolate("n1")
+        with trio.fail_after(3 * chunkio.PATIENCE):
+            for _ in range(40):
+                await client.put(cluster.random.randbytes(30_000))
+                assert client.statistics()["in_flight"] < 100_000
+        await client.sync()
+
+
 async def test_memory_is_bounded_when_every_server_is_silent(monkeypatch):
     monkeypatch.setattr(chunkio, "IN_FLIGHT", 100_000)
     async with chunk_cluster(3) as cluster:

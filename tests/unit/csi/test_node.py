@@ -8,7 +8,7 @@ import trio
 
 from dfs.csi import node
 from dfs.csi.node import ZONE, NodeLocation, NodeService
-from dfs.errors import Unreachable
+from dfs.errors import UnknownMethod, Unreachable
 
 KUBELET = 120  # seconds that it waits for an answer
 
@@ -26,12 +26,16 @@ def starting(monkeypatch, after, memory=None, machines=3):
         yield SimpleNamespace(get_map=lambda: SimpleNamespace(nodes=nodes))
 
     monkeypatch.setattr(node, "connect_as_caller", acting)
-    return NodeService(None, None, None, NodeLocation("m1", zone_file=memory))
+    return NodeService(None, None, None, NodeLocation("m1", zone_file=memory, max_volumes=7))
 
 
 async def test_a_cluster_that_starts_together_with_the_driver_is_waited_for(monkeypatch):
     found = await starting(monkeypatch, after=50).node_get_info(None)
-    assert found == {"node_id": "m1", "accessible_topology": {"segments": {ZONE: "z1"}}}
+    assert found == {
+        "node_id": "m1",
+        "max_volumes_per_node": 7,
+        "accessible_topology": {"segments": {ZONE: "z1"}},
+    }
 
 
 async def test_one_that_does_not_start_is_told_while_kubelet_listens(monkeypatch):
@@ -46,3 +50,21 @@ async def test_the_zone_stays_when_a_dfs_pod_joins_on_the_machine(monkeypatch, t
     restarted = starting(monkeypatch, 0, tmp_path / "zone", machines=3)
     assert await restarted.node_get_info(None) == before
     assert before["accessible_topology"]["segments"] == {ZONE: "none"}
+
+
+@pytest.mark.parametrize(
+    ("errors", "reported"),
+    [([], 204), ([Unreachable] * 9, 204), ([Unreachable] * 999, 0), ([UnknownMethod], 0)],
+)
+async def test_the_volume_limit_comes_from_the_mount_service(errors, reported):
+    left = iter(errors)
+
+    async def max_volumes():
+        for error in left:
+            raise error("no answer")
+        return 204
+
+    mounts = SimpleNamespace(max_volumes=max_volumes)
+    with trio.fail_after(KUBELET - node.CLUSTER_START_TIMEOUT):
+        found = await NodeService(None, mounts, None, NodeLocation("m1", "z1")).node_get_info(None)
+    assert found["max_volumes_per_node"] == reported

@@ -282,13 +282,13 @@ async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
         ino = await write_file(fs, 1, b"a", bytes(64 * MIB))
     async with filesystem(home, seed=1, cache_bytes=8 * MIB) as fs:
         lengths = []
-        real = fs.files._cache._chunks.read
+        real = fs.files.cache._chunks.read
 
         async def read(chunk_id, offset, length):
             lengths.append(length)
             return await real(chunk_id, offset, length)
 
-        fs.files._cache._chunks.read = read
+        fs.files.cache._chunks.read = read
         fh = await fs.open(ino)
         for n in (40, 3, 60, 20, 50, 10, 33, 5):
             await fs.read(fh, n * MIB + 5000, 4096)
@@ -871,7 +871,7 @@ async def test_a_reader_gets_no_less_when_a_fetch_has_a_defect(length):
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * length)
         fh = await fs.open(ino)
-        cache = fs.files._cache
+        cache = fs.files.cache
         found = []
 
         async def read(*_):

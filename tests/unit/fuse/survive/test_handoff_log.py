@@ -105,3 +105,20 @@ def test_the_record_kinds_have_the_numbers_that_released_versions_write():
         40: "HISTORY_HANDLE", 41: "UNREPORTED_LOSS", 42: "HISTORY_INODE", 43: "REMOVED_INODE",
         44: "LINGERING_FILE", 45: "LOST_LOCKS", 46: "LOCK_PIDS", 60: "DATA_KEY",
     }.items()  # fmt: skip
+
+
+def test_the_log_follows_its_allowance_and_keeps_live_records(file):
+    handoff, block = HandoffLog(file), bytes(1 << 20)
+    handoff.put(1, 0, b"kept")
+    for limit in (64 << 20, 2 << 20):
+        handoff.allowance.limit = limit
+        for number in range(20):
+            handoff.put(2, number, block)
+            handoff.drop(2, number)
+            assert os.fstat(file).st_blocks * 512 < 3 * limit
+        handoff.shrink(4096)
+        assert os.fstat(file).st_blocks * 512 < 256 << 10
+        assert contents(HandoffLog(file)) == {(1, 0): b"kept"}
+    assert not handoff.over_allowance
+    handoff.put(2, 0, block, block)
+    assert handoff.over_allowance

@@ -1,0 +1,75 @@
+"""The memory limit that control groups (version 1 or 2) impose on this process."""
+
+import contextlib
+import os
+from pathlib import Path, PurePosixPath
+
+from dfs.system import mountinfo
+
+_LIMIT_FILES = ("memory.limit_in_bytes", "memory.max", "memory.high")
+
+
+def machine_memory() -> int:
+    """Return the machine's physical memory in bytes."""
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+class MemoryCgroup:
+    """The memory cgroup of this process, which may be moved or resized at any time."""
+
+    def __init__(self, proc: Path = Path("/proc/self")) -> None:
+        self._proc = proc
+        self._membership = b""
+        self._directories: list[Path] = []
+
+    def directories(self) -> list[Path]:
+        """Return the cgroup's directory and its visible ancestors, innermost first."""
+        try:
+            membership = (self._proc / "cgroup").read_bytes()
+        except FileNotFoundError:  # the kernel has no cgroups
+            return []
+        if membership != self._membership:
+            mounts = mountinfo.parse((self._proc / "mountinfo").read_bytes())
+            self._directories = _locate(os.fsdecode(membership), mounts)
+            self._membership = membership
+        return self._directories
+
+    def limit(self) -> int | None:
+        """Return the lowest limit in bytes, or None if none is below the machine's memory."""
+        lowest = machine = machine_memory()
+        for directory in self.directories():
+            for name in _LIMIT_FILES:
+                with contextlib.suppress(FileNotFoundError, PermissionError):  # none that we see
+                    text = (directory / name).read_bytes().strip()
+                    lowest = min(lowest, int(text)) if text.isdigit() else lowest
+        return lowest if lowest < machine else None
+
+
+def _locate(membership: str, mounts: list[mountinfo.MountEntry]) -> list[Path]:
+    lines = (line.split(":", 2) for line in membership.split("\n") if line)
+    paths = {name: path for _, names, path in lines for name in names.split(",")}
+    kind, path = ("cgroup", paths["memory"]) if "memory" in paths else ("cgroup2", paths.get(""))
+    for mount in reversed(mounts):  # a later mount hides an earlier one
+        top = Path(mount.point)
+        if mount.kind != kind or path is None:
+            continue
+        if kind == "cgroup" and not os.access(top / _LIMIT_FILES[0], os.R_OK):
+            continue  # the hierarchy of another controller
+        if own := _below(top, PurePosixPath(mount.root), PurePosixPath(path)):
+            return [own, *(parent for parent in own.parents if parent.is_relative_to(top))]
+    return []
+
+
+def _below(top: Path, root: PurePosixPath, path: PurePosixPath) -> Path | None:
+    """Find the cgroup `path` in a mount at `top` that shows the cgroup `root`."""
+    if path.is_relative_to(root):
+        return top / path.relative_to(root)
+    if set(root.parts[1:]) != {".."}:
+        return None
+    # The host's tree, seen from a cgroup namespace: the kernel reveals our depth, but no names.
+    for namespace in top.glob("/".join("*" * len(root.parts[1:]))):
+        own = namespace / path.relative_to("/")
+        with contextlib.suppress(OSError):  # a file, or a cgroup that has just been removed
+            if str(os.getpid()) in (own / "cgroup.procs").read_text().split():
+                return own
+    return None

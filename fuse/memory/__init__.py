@@ -1,0 +1,1 @@
+"""Keeps the mounts of a mount service within one memory budget; see README.md."""
