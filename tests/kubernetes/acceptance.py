@@ -17,6 +17,7 @@ from kubernetes.workloads import Database, SharedClaim
 
 RELEASE = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
 WAIT = "--wait --timeout=10m"
+UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
 SERVERS = ("sts/metadata", "sts/chunkserver", "deploy/csi-controller", "ds/csi-node")
 
 
@@ -79,7 +80,7 @@ def test_upgrade_under_pgbench(start):
     install(session)
     database = Database(session)
     with database.under_load():
-        session.run(f"helm upgrade dfs deploy/k8s/chart --set image=dfs:two {WAIT}")
+        session.run(f"{UPGRADE} --set image=dfs:two {WAIT}")
         wait_for_image(session, "dfs:two")
     database.move()
     database.verify()
@@ -92,7 +93,7 @@ def test_upgrade_of_the_last_release_with_one_drain(start, tmp_path, tool):
     database = Database(session)
     with database.under_load():
         if tool == "helm":
-            session.run("helm upgrade dfs deploy/k8s/chart --set image=dfs:one")
+            session.run(f"{UPGRADE} --set image=dfs:one")
         else:
             manifests = shutil.copytree(images.REPO / "deploy/k8s", tmp_path / "new")
             shutil.copytree(generated, manifests / "base/generated", dirs_exist_ok=True)
