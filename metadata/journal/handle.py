@@ -139,6 +139,11 @@ class JournalHandle:
         return proposer.ballot if settled else None
 
     @property
+    def has_pending(self) -> bool:
+        """Whether this node has accepted an entry that it does not know to be chosen."""
+        return self.replica.state.pending is not None
+
+    @property
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows. `confirm` proves it."""
         return self.replica.is_leader and not self._deleted

@@ -229,6 +229,13 @@ class MapService:
 
     # ----------------------------------------------------------------------------------- proposing
 
+    async def finish_pending(self) -> None:
+        """Become the leader if another one has left an entry undecided here, which decides it."""
+        journal = self._find()
+        if journal is not None and journal.has_pending and not journal.is_leader:
+            async with self._lock:
+                await journal.acquire(ATTEMPT)
+
     async def propose(self, new: ClusterMap, note: str = "", *, timeout: float = 10.0) -> int:
         """Make `new` the next map; returns its epoch.
 

@@ -138,6 +138,8 @@ class MapDriver:
             return
         self.waiting = tuple(reasons)
         self._log_waiting()
+        # The node whose report is missing may have had the next map chosen just before it died.
+        await self._maps.finish_pending()
 
     def _log_waiting(self) -> None:
         text = "; ".join(self.waiting[:5])

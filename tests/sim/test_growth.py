@@ -11,6 +11,11 @@ def test_no_run_goes_wrong(seed):
     assert scenario_growth.run(seed) == []
 
 
+@pytest.mark.full
+def test_the_first_node_dies_before_it_announces_the_last_map():
+    assert scenario_growth.run(28) == []
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 9))
 def test_more_runs(seed):
