@@ -135,6 +135,11 @@ class Machine:
         self._holder.stdout.close()
         self._holder.wait(10)
 
+    @property
+    def enter(self):
+        """The prefix of a command that runs on the machine itself."""
+        return ["nsenter", "--target", str(self._holder.pid), "--mount", "--net", "--"]
+
     def arguments(self, c):
         """The command line that runs a container."""
         script = [_CONTAINER.format(root=self.root, uid=UID)]
@@ -152,7 +157,7 @@ class Machine:
         user = [f"--reuid={c.uid}", f"--regid={c.uid}", "--clear-groups"]
         script.append('exec chroot $R setpriv "$@"')
         return [
-            *("nsenter", "--target", str(self._holder.pid), "--mount", "--net", "--"),
+            *self.enter,
             *("unshare", "--mount", "--propagation", "unchanged", "--"),
             *("sh", "-c", "\n".join(script), "sh", *user, *drop, "--"),
             *("env", "--ignore-environment", "--chdir=/var/lib/dfs", *environment, *c.command),

@@ -19,7 +19,9 @@ PLUGINS = Path("/run/docker/plugins")  # where engines look for sockets of plugi
 class Engine:
     """`dockerd`, and `docker` that talks to it and to no other."""
 
-    def __init__(self, base):
+    def __init__(self, base, enter=()):
+        """`enter` is a command prefix that puts the daemons into other namespaces."""
+        self.enter = enter
         self.base = Path(base)
         self.socket = self.base / "docker.sock"
         self.process = self.containerd = None
@@ -69,7 +71,11 @@ class Engine:
     def _run(self, *command):
         with self.log.open("ab") as log:
             return subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+                [*self.enter, *command],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
             )
 
     @property
@@ -92,13 +98,16 @@ class Engine:
         return done
 
     def make_image(self):
-        """An image `ours` of links only: `run` gives it this machine's /usr to read."""
+        """An image `ours` without files: `run` gives it this machine's /usr to read."""
         tree = io.BytesIO()
         with tarfile.open(fileobj=tree, mode="w") as tar:
             for name in ("bin", "lib", "lib64", "sbin"):
                 link = tarfile.TarInfo(name)
                 link.type, link.linkname = tarfile.SYMTYPE, f"usr/{name}"
                 tar.addfile(link)
+            tmp = tarfile.TarInfo("tmp")  # a tmpfs takes the mode of its mount point
+            tmp.type, tmp.mode = tarfile.DIRTYPE, 0o1777
+            tar.addfile(tmp)
         file = self.base / "image.tar"
         file.write_bytes(tree.getvalue())
         self.docker("import", file, "ours")
@@ -115,7 +124,7 @@ class Engine:
     def stop(self):
         """End it, and the containers."""
         self.process.terminate()
-        self.process.wait(60)
+        self.process.wait(180)
 
     def close(self):
         """Leave nothing."""

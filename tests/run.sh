@@ -45,6 +45,12 @@ if [ ! -x "$VENV/helm/bin/helm" ] && command -v micromamba >/dev/null; then
         say "Helm and actionlint could not be installed"
 fi
 export PATH="$PATH:$VENV/helm/bin"
+# Debian's Compose is too old for our file.
+if [[ " $* " == *" --slow "* && ! -x "$VENV/compose/bin/docker-compose" ]] && command -v micromamba >/dev/null; then
+    say "installing Docker Compose into $VENV/compose"
+    micromamba create -q -y -p "$VENV/compose" -c conda-forge docker-compose </dev/null ||
+        say "Docker Compose could not be installed"
+fi
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 
 linters() {

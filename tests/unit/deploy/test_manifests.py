@@ -236,3 +236,13 @@ def test_compose_names_nodes_and_volumes_consistently():
         if isinstance(v, str) and not v.startswith(".")
     }
     assert used == set(compose["volumes"])
+
+
+def test_the_host_resolves_every_compose_daemon_to_its_fixed_address():
+    docker = DEPLOY / "docker"
+    services = yaml.safe_load((docker / "compose.plugin.yaml").read_text())["services"]
+    fixed = {s["networks"]["storage"]["ipv4_address"]: name for name, s in services.items()}
+    assert dict(map(str.split, (docker / "hosts").read_text().splitlines()[1:])) == fixed
+    nodes = yaml.safe_load((docker / "cluster.yaml").read_text())["nodes"]
+    addresses = [node[key] for node in nodes for key in ("metadata_addr", "chunk_addr")]
+    assert {address.split("//")[1].split(":")[0] for address in addresses} == set(fixed.values())
