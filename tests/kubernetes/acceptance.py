@@ -4,6 +4,7 @@ pytest collects this file only when it is named on the command line.
 """
 
 import contextlib
+import functools
 import os
 import re
 import shutil
@@ -21,21 +22,31 @@ UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
 SERVERS = ("sts/metadata", "sts/chunkserver", "deploy/csi-controller", "ds/csi-node")
 
 
+@contextlib.contextmanager
+def empty_cluster(nodes, logs):
+    """A session with a new Kubernetes that has the work tree as dfs:one."""
+    with Kubernetes(os.environ.get("DFS_LAB", "acceptance")).running(nodes) as cluster:
+        cluster.load(images.dfs("dfs:one"))
+        print()
+        session = Session(cluster)
+        try:
+            yield session
+        finally:
+            session.save_evidence(logs)
+
+
 @pytest.fixture
 def start(tmp_path):
-    """Starts an empty Kubernetes that has the work tree as dfs:one and dfs:two."""
     with contextlib.ExitStack() as stack:
+        yield lambda nodes: stack.enter_context(empty_cluster(nodes, tmp_path))
 
-        def start(nodes):
-            cluster = Kubernetes(os.environ.get("DFS_LAB", "acceptance"))
-            stack.enter_context(cluster.running(nodes))
-            cluster.load(images.dfs("dfs:one"), images.dfs("dfs:two"))
-            print()
-            session = Session(cluster)
-            stack.callback(session.save_evidence, tmp_path)
-            return session
 
-        yield start
+@pytest.fixture(scope="class")
+def session(tmp_path_factory):
+    """One installation on three nodes, for all tests of a class."""
+    with empty_cluster(3, tmp_path_factory.mktemp("three-nodes")) as session:
+        assert "WARNING" not in install(session)
+        yield session
 
 
 def test_one_node_grows_to_three_and_survives_the_loss_of_the_first(start):
@@ -62,28 +73,41 @@ def test_one_node_grows_to_three_and_survives_the_loss_of_the_first(start):
     session.run("kubectl taint node node1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
     session.run("helm test dfs")
 
-
-def test_three_nodes_share_a_claim(start):
-    session = start(nodes=3)
-    assert "WARNING" not in install(session)
-    session.run("helm test dfs")
-    assert has_three_copies(session)
-    claim = SharedClaim(session)
-    claim.write(1, "file")
-    claim.verify(2)
-    claim.verify(3)
-    session.dfs("health")
+    replace_first_node(session)
+    with session.step("kill node2"):
+        session.cluster.node(2).kill()
+    claim.verify(4)
+    claim.write(4, "after-replacement")
 
 
-def test_upgrade_under_pgbench(start):
-    session = start(nodes=3)
-    install(session)
-    database = Database(session)
-    with database.under_load():
-        session.run(f"{UPGRADE} --set image=dfs:two {WAIT}")
-        wait_for_image(session, "dfs:two")
-    database.move()
-    database.verify()
+class TestThreeNodes:
+    def test_three_nodes_share_a_claim(self, session):
+        session.run("helm test dfs")
+        assert has_three_copies(session)
+        claim = SharedClaim(session)
+        claim.write(1, "file")
+        claim.verify(2)
+        claim.verify(3)
+        session.dfs("health")
+
+    def test_upgrade_under_pgbench(self, session):
+        session.cluster.load(images.dfs("dfs:two"))
+        database = Database(session)
+        with database.under_load():
+            session.run(f"{UPGRADE} --set image=dfs:two {WAIT}")
+            wait_for_image(session, "dfs:two")
+        database.move()
+        database.verify()
+
+    def test_csi_conformance(self, session):
+        require("csi-sanity")
+        report = session.run(
+            f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
+            " --csi.endpoint=unix:///var/lib/kubelet/plugins/csi.dfs/csi.sock"
+            " --csi.mountdir=/var/lib/kubelet/sanity --csi.stagingdir=/var/lib/kubelet/sanity-staging"
+        )
+        # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
+        assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
 
 
 @pytest.mark.parametrize("tool", ["helm", "kustomize"])
@@ -107,19 +131,6 @@ def test_upgrade_of_the_last_release_with_one_drain(start, tmp_path, tool):
     session.run("kubectl -n dfs delete pod -l app.kubernetes.io/name=mount-default")
     wait_for_image(session, "dfs:one")
     database.verify()
-
-
-def test_csi_conformance(start):
-    require("csi-sanity")
-    session = start(nodes=1)
-    install(session)
-    report = session.run(
-        f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
-        " --csi.endpoint=unix:///var/lib/kubelet/plugins/csi.dfs/csi.sock"
-        " --csi.mountdir=/var/lib/kubelet/sanity --csi.stagingdir=/var/lib/kubelet/sanity-staging"
-    )
-    # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
-    assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
 
 
 def install(session):
@@ -161,6 +172,21 @@ def drain_for_the_last_time(session, database):
 
     while mount_images(database.node) != {"dfs:one"}:
         drain(database.node)
+
+
+def replace_first_node(session):
+    """Move the daemons of the lost node1 to a new node4, as the manual says."""
+    session.run("kubectl delete node node1")
+    session.cluster.add_nodes(4)
+    for pod in ("metadata-0", "chunkserver-0"):
+        session.run(f"kubectl delete pv dfs.data-{pod} --ignore-not-found --wait=false")
+        session.run(f"kubectl -n dfs delete pvc/data-{pod} pod/{pod}")
+    dfs = functools.partial(session.dfs, pod="metadata-1")
+    address, place = "tcp://metadata-0.metadata.dfs.svc:7401", "--host node4 --zone zone4"
+    dfs(f"cluster node replace metadata-0 metadata-0 --metadata {address} {place}")
+    epoch = re.search(r"--epoch (\d+)", dfs("cluster plan"))[1]
+    dfs(f"cluster apply --epoch {epoch} --wait 600")
+    session.rollout("sts/metadata", "sts/chunkserver")
 
 
 def has_three_copies(session):

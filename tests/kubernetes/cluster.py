@@ -14,12 +14,11 @@ import shlex
 import shutil
 import subprocess
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kubernetes import daemons, images
-from kubernetes.hosts import Host
+from kubernetes.hosts import Host, until
 
 PROGRAMS = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet"),
@@ -28,15 +27,6 @@ PROGRAMS = (
     *("busybox", "ip", "iptables", "mmdebstrap", "openssl", "pgrep", "tini"),
 )
 CTR = ("ctr", "--namespace=k8s.io")
-
-
-def until(condition, what, timeout=300):
-    """Wait until `condition()` is true, and return its value."""
-    end = time.monotonic() + timeout
-    while not (value := condition()):
-        assert time.monotonic() < end, f"waited {timeout} seconds for {what}"
-        time.sleep(1)
-    return value
 
 
 def require(*programs):

@@ -6,7 +6,7 @@ import shlex
 import textwrap
 import time
 
-from kubernetes.cluster import until
+from kubernetes.hosts import until
 from kubernetes.images import REPO
 
 
@@ -36,7 +36,7 @@ class Session:
 
     def wait(self, what, condition):
         with self.step(f"wait for {what}"):
-            until(condition, what, timeout=600)
+            until(condition, what, timeout=600, pause=4)
 
     def rollout(self, *workloads, namespace="dfs"):
         self.run(f"kubectl -n {namespace} rollout status --timeout=10m {' '.join(workloads)}")

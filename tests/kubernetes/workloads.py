@@ -21,8 +21,9 @@ class SharedClaim:
         self._digests = {}
 
     def write(self, node, name):
+        store = f"dd of=/data/{name} bs=1M conv=fsync"
         script = (
-            f"head -c 16777216 /dev/urandom | tee /data/{name} | sha256sum && sync /data/{name}"
+            f"head -c 16777216 /dev/urandom >/dev/shm/f; {store} </dev/shm/f; sha256sum </dev/shm/f"
         )
         self._digests[name] = self._shell(node, script).split()[0]
 
