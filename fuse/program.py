@@ -26,7 +26,7 @@ from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
-from dfs.fuse.survive.takeover import request_release
+from dfs.fuse.survive.takeover import check_volume, request_release
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
 from dfs.system.allocator import trim_heap_periodically, tune_allocator
@@ -164,6 +164,7 @@ async def mount(
     ):
         nursery.start_soon(trim_heap_periodically)
         if handoff is not None and handoff.predecessor >= 0:
+            await check_volume(cluster, arguments.volume, writable=not read_only)
             await request_release(handoff.predecessor)
         recovery = None if handoff is None else MountRecovery(handoff)
         session_file = None if recovery is None else recovery.session_file

@@ -107,9 +107,12 @@ async def find_volume(
     return VolumeInfo(volume, granted[volume], CREATED, {}), None
 
 
-async def granted_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> dict[str, bytes] | None:
+async def granted_volumes(
+    cluster: Cluster, *, timeout: float = TIMEOUT, writable: bool = False
+) -> dict[str, bytes] | None:
     """The volumes that this client's user was granted, name -> id; None if it is not restricted.
 
+    With `writable`, read-only grants are left out.
     Ask this before opening the registry: servers log and audit a refused attempt.
     """
     credential = getattr(cluster.rpc, "credential", None)
@@ -125,7 +128,7 @@ async def granted_volumes(cluster: Cluster, *, timeout: float = TIMEOUT) -> dict
     found = await first_answer(addresses, ask, failures)
     if found is None or found[1] is None:
         return None
-    return {name: volume for name, volume, _ in found[1]}
+    return {name: volume for name, volume, writes in found[1] if writes or not writable}
 
 
 @contextlib.asynccontextmanager

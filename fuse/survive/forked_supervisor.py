@@ -26,6 +26,10 @@ from dfs.fuse.survive.supervisor import (
 from dfs.system.command_line import set_command_line
 from dfs.system.forks import close_all_except, fork
 
+# Additional seconds for restarts after a failed takeover.  Its likely cause is that the same
+# upgrade has just stopped a daemon, which the old mount process would have survived.
+OUTAGE_ALLOWANCE = 600.0
+
 MountProgram = Callable[[list[str], SupervisorHandoff], int]  # returns an exit status
 
 
@@ -137,7 +141,7 @@ class ForkedSupervisor(MountSupervisor):
                 raise SystemExit(0)
             report("the takeover has failed, so this container keeps the mount")
             time.sleep(RESTART_PAUSE)  # a killed successor's mount process dies a moment after it
-            self._down_since = time.monotonic()
+            self._down_since = time.monotonic() + OUTAGE_ALLOWANCE
         self._drop_successor()
         return status
 

@@ -3,7 +3,7 @@
 Each supervisor of the mount service listens on a Unix socket beside its pid file.
 
 1. The successor connects, and receives OFFER with the mount's descriptors.
-2. Its mount process connects to the cluster, and only then sends RELEASE.
+2. Its mount process checks that it could open the volume, and only then sends RELEASE.
 3. The predecessor's mount process commits and exits, and the predecessor sends RELEASED.
 4. The new mount process recovers from the handoff log, as after a crash.
 5. When that process serves, the successor sends DONE, and the predecessor exits.
@@ -22,7 +22,10 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.errors import ConfigError, DfsError
+from dfs.client.connect import Cluster
+from dfs.client.opening import find_volume, granted_volumes
+from dfs.client.usage import survey
+from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.fuse.survive.handoff_log import readable
 
 # Different releases exchange these messages.  OFFER has the protocol's version.
@@ -94,6 +97,20 @@ def request_offer(pid_file: Path) -> tuple[socket.socket, MountOffer]:
         )
     connection.settimeout(None)
     return connection, MountOffer(message.removeprefix(OFFER).decode(), *descriptors)
+
+
+async def check_volume(cluster: Cluster, volume: str, *, writable: bool) -> None:
+    """Raise `DfsError` unless the volume has a quorum and admits us.  No session is disturbed."""
+    info, _ = await find_volume(cluster, volume)
+    granted = await granted_volumes(cluster, writable=writable)
+    if granted is not None and volume not in granted:
+        raise Forbidden(
+            f"this user may no longer write to volume {volume}: restore the grant, or stop the"
+            " containers that use the mount"
+        )
+    answer = (await survey(cluster, [info.volume_id]))[info.volume_id]
+    if isinstance(answer, DfsError):
+        raise answer
 
 
 async def request_release(predecessor: int) -> None:

@@ -10,10 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import trio
 from localcluster import wait_gone, wait_until
 from mountservice import Service
 
 from dfs.admin.mounts import servers_of, serving, upgrade_mount
+from dfs.client.diagnosis import reached
 from dfs.errors import RemoteProtocolError
 from dfs.fuse.survive import takeover
 from dfs.mountservice.client import MountRequest
@@ -109,6 +111,18 @@ def in_use(target):
                 fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@contextlib.contextmanager
+def released(service, volume):
+    """Act as a successor that stops the mount process and dies at the end of the block."""
+    connection, offer = takeover.request_offer(service.state / f"run/mount-{volume}.pid")
+    with connection:
+        for descriptor in offer[1:]:
+            os.close(descriptor)
+        connection.send(takeover.RELEASE)
+        assert takeover.receive(connection) == takeover.RELEASED
+        yield
+
+
 def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
     old = container().begin().wait_ready()
     targets = old.mount("moved-shared"), old.mount("moved-exclusive", exclusive=True)
@@ -151,14 +165,8 @@ def test_the_mount_continues_if_the_successor_dies_after_the_release(container):
     old = container().begin().wait_ready()
     target = old.mount("returned", exclusive=True)
     (server,) = servers_of(old.holder(target))
-    with in_use(target):
-        connection, offer = takeover.request_offer(old.state / "run/mount-returned.pid")
-        with connection:
-            for descriptor in offer[1:]:
-                os.close(descriptor)
-            connection.send(takeover.RELEASE)
-            assert takeover.receive(connection) == takeover.RELEASED
-        wait_gone(server)
+    with in_use(target), released(old, "returned"):
+        assert server not in servers_of(old.holder(target))
     assert old.serves(target)
 
 
@@ -195,3 +203,55 @@ def test_mounts_share_memory_and_outlive_the_fork_server_and_the_service(contain
         wait_gone(listener)
         wait_until(service.answers, PATIENCE, service.log)
     assert servers_of(supervisor) == [server]
+
+
+def test_a_mount_that_could_not_be_opened_again_is_not_interrupted(container, shared_cluster):
+    old = container().begin().wait_ready()
+    credential, target = old.base / "user.dfs", old.base / "demoted"
+    shared_cluster.dfs("volume", "create", "demoted")
+    shared_cluster.dfs("user", "add", "demoted", "--grant", "demoted:rw", "--output", credential)
+    request = MountRequest("demoted", str(target), credential=credential.read_bytes())
+    old.ask("attach", request, wait=PATIENCE)
+    server = servers_of(old.holder(target))
+    shared_cluster.dfs("user", "grant", "demoted", "demoted:ro")
+
+    async def all_nodes_know():
+        async with reached(credential) as cluster:
+            for node in cluster.get_map().nodes:
+                (((_, _, writes),),), _ = await cluster.rpc.call(
+                    node.metadata_addr, "auth.volumes", timeout=PATIENCE
+                )
+                if writes:
+                    return False
+        return True
+
+    wait_until(lambda: trio.run(all_nodes_know), PATIENCE)
+    new = container().begin()
+    wait_until(lambda: "may no longer write" in old.log(), PATIENCE, old.log)
+    assert new.end() == 0
+    assert servers_of(old.holder(target)) == server
+
+
+@pytest.mark.slow
+def test_a_takeover_outlasts_outages_before_and_after_the_release(container, shared_cluster):
+    def nodes(action):
+        shared_cluster.dfs("cluster", action, "node2", "node3")
+
+    old = container().begin().wait_ready()
+    target = old.mount("outage", exclusive=True)
+    server = servers_of(old.holder(target))
+    with open(target / "file", "w+b", buffering=0) as file:
+        nodes("down")
+        new = container().begin()
+        wait_until(lambda: "cannot take over" in old.log(), PATIENCE, old.log)
+        assert server in map(servers_of, serving(target))
+        nodes("up")
+        new.wait_ready()
+        with released(new, "outage"):
+            nodes("down")
+        log = old.state / "log/mount-outage.log"
+        wait_until(lambda: "exited with status 1" in log.read_text(), PATIENCE, log.read_text)
+        nodes("up")
+        file.write(b"written")
+        os.fsync(file.fileno())
+    assert shared_cluster.dfs("cat", "outage:/file").stdout == "written"
