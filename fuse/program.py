@@ -19,7 +19,7 @@ from dfs.client.opening import open_volume
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
-from dfs.fuse.memory.governor import memory_governor
+from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.session_files import session_files
@@ -232,6 +232,7 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         ready = _detach()
     start_logging("debug" if arguments.verbose else "info", arguments.log)
     tune_allocator()
+    prepare_for_budget()
     timeslice.set_timeslice(timeslice.SHORT)
     try:
         trio.run(mount, arguments, ready, handoff)

@@ -24,6 +24,7 @@ from dfs.mountservice.mount_list import MountList, MountListEntry
 log = logging.getLogger(__name__)
 
 PROBE_INTERVAL = 10.0  # seconds between probes of a running mount
+MAX_PROBE_RATE = 4.0  # probes per second of all running mounts, because each starts a process
 START_TIMEOUT = 60.0  # seconds for which a mount process counts as starting
 POLL = 0.2  # seconds between probes of a starting mount
 FIRST_BACKOFF = 1.0  # seconds before the next attempt; doubled each time
@@ -284,7 +285,7 @@ class MountManager:
 
     async def _watch_process(self, target: str) -> None:
         """Sleep until the next probe is due, or until the mount process exits."""
-        with trio.move_on_after(PROBE_INTERVAL):
+        with trio.move_on_after(max(PROBE_INTERVAL, len(self._watches) / MAX_PROBE_RATE)):
             process = self._processes.get(target) or await self._backend.find(target)
             if process is None:
                 await trio.sleep(PROBE_INTERVAL)

@@ -34,11 +34,15 @@ def tune_allocator() -> bool:
     return all(taken)
 
 
-def disable_huge_pages() -> bool:
-    """Keep the kernel from refilling a trimmed heap with transparent huge pages; False if not."""
-    return bool(
-        ctypes.CDLL(None).prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0))) == 0
-    )
+def make_heap_trimmable() -> None:
+    """Let `trim_heap` return all free memory. Call this before the process starts a thread.
+
+    glibc trims the top of only its main arena, and transparent huge pages would refill the holes.
+    """
+    libc = ctypes.CDLL(None)
+    libc.prctl(_PR_SET_THP_DISABLE, *map(ctypes.c_ulong, (1, 0, 0, 0)))
+    if hasattr(libc, "mallopt"):
+        libc.mallopt(_M_ARENA_MAX, 1)
 
 
 def trim_heap() -> bool:

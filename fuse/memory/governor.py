@@ -21,7 +21,7 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.transport import FuseTransport
-from dfs.system.allocator import disable_huge_pages, trim_heap
+from dfs.system.allocator import make_heap_trimmable, trim_heap
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +30,12 @@ IDLE_TICKS = 25  # without a request, after which a mount wants no memory
 WRITE_WEIGHT = 5  # the buffer, its encoded chunks, the sockets, and both spaces of the handoff log
 READ_WEIGHT = 2  # the cache, and the fetches that are under way
 _NO_WORK = ("statfs", "getattr", "forget", "batch_forget")  # health probes and evictions cause them
+
+
+def prepare_for_budget() -> None:
+    """Set up the allocator of a mount service's mount, before its first thread starts."""
+    if os.environ.get(VARIABLE):
+        make_heap_trimmable()
 
 
 def memory_governor(
@@ -50,7 +56,6 @@ async def _govern(
         except ConfigError as e:  # programs may have files open, so the mount must continue
             log.warning("this mount is outside the memory budget: %s", e)
             return
-        disable_huge_pages()
         queue = _write_queue(handoff) if volume.fs.session.exclusive else None
         if queue is not None:
             stack.callback(queue.close)

@@ -52,4 +52,4 @@ def test_a_stream_uses_only_what_others_leave_and_gives_it_back(shared_cluster, 
         assert running.result()
         assert before < peak < before + 80 * MIB  # a standalone mount needs several times as much
         wait_until(lambda: other.claim(budget) == budget, 180, "the idle mount's share")
-        wait_until(lambda: memory(pids) < before + 16 * MIB, 120, "the idle mount's memory")
+        wait_until(lambda: memory(pids) < before + 8 * MIB, 120, "the idle mount's memory")
