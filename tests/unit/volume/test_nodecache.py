@@ -146,3 +146,13 @@ def test_wrong_bytes_are_refused():
     with pytest.raises(Missing):
         cache.get(b"x" * 32)
     assert cache.used == 0
+
+
+@pytest.mark.parametrize("size", [0, BUDGET // 2])
+def test_a_shrunk_cache_can_grow_again(size):
+    cache = NodeCache(BUDGET)
+    cache.add(blobs(0, 100))
+    cache.shrink(size)
+    assert size // 2 <= cache.used <= size
+    cache.add(blobs(100, 100))
+    assert cache.used > BUDGET * 3 // 4
