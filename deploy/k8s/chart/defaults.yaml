@@ -110,3 +110,4 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
+hasDefaults: true

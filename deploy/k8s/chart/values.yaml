@@ -42,7 +42,7 @@ setup:
 csiController:
   replicas: 2
   resources: {requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}
-# Claims can be used on the nodes that run both csiNode and mounts.
+# Claims can be used on the nodes that run csiNode and mounts. The nodeSelector of either applies to both.
 csiNode:
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
@@ -63,7 +63,8 @@ dashboard:
   proxyNamespace: ""  # the namespace of the ingress controller that serves an https URL
   resources: {requests: {cpu: 20m, memory: 128Mi}, limits: {memory: 1Gi}}
 
-# Each class also takes `default: true`, `parameters` and `mountOptions`; see docs/kubernetes-volumes.md.
+# Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs
+# metadata and chunkserver to be installed with a storageClass that is not null.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
   - {name: dfs-db, reclaimPolicy: Retain}
@@ -77,3 +78,5 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
+
+hasDefaults: true  # Do not set this. It is missing if `--reuse-values` supplies the defaults of release 0.2.

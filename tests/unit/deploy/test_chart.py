@@ -166,6 +166,15 @@ def test_the_values_reach_every_pod():
     assert objects["PrometheusRule/dfs"]["spec"] == alerts
 
 
+def test_null_removes_a_default_and_the_driver_follows_the_mounts():
+    mounts = {"tolerations": None, "nodeSelector": {"a": "b"}, "env": [{"name": "N", "value": 5}]}
+    objects = render({"storageClasses": None, "mounts": mounts})
+    assert "StorageClass/dfs" not in objects
+    assert "tolerations" not in pods(objects)["DaemonSet/mounts"]
+    assert {"name": "N", "value": "5"} in pods(objects)["DaemonSet/mounts"]["containers"][0]["env"]
+    assert pods(objects)["DaemonSet/csi-node"]["nodeSelector"] == {"a": "b"}
+
+
 def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
     own = {"name": "own", "default": True, "parameters": {"files": 10**7, "compress": False}}
     objects = render({role: {"storageClass": "ssd"} for role in PORTS} | {"storageClasses": [own]})
@@ -218,7 +227,11 @@ def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, gener
     else:
         after = render_over(before, tmp_path, values, new)
         assert render_over(after, tmp_path, values, new) == after
+    assert pods(after)["DaemonSet/mounts"]["tolerations"] == [{"operator": "Exists"}]
     del before["Job/bootstrap"]
+    for role in PORTS:  # as the API server stores them
+        (claim,) = before[f"StatefulSet/{role}"]["spec"]["volumeClaimTemplates"]
+        claim.update(apiVersion="v1", kind="PersistentVolumeClaim")
     del before["StatefulSet/metadata"]["spec"]["volumeClaimTemplates"][0]["spec"][
         "storageClassName"
     ]

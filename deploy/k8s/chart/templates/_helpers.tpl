@@ -1,18 +1,25 @@
 {{/*
 Completes .Values; every template begins with it. `helm upgrade --reuse-values` replaces this chart's defaults with
-those of the installed chart, which lack the newer keys.
+those of the installed chart, which lack the newer keys. Helm also drops a key that the user sets to null, so the
+optional keys are restored only for the values of release 0.2.
 */}}
 {{- define "dfs.defaults" -}}
+{{- $optional := list -}}
+{{- if .Values.hasDefaults -}}
+  {{- $optional = list "storageClasses" "hostPath" "resources" "tolerations" "priorityClassName" -}}
+{{- end -}}
 {{- range $key, $default := .Files.Get "defaults.yaml" | fromYaml -}}
-  {{- if not (hasKey $.Values $key) -}}
+  {{- if not (or (hasKey $.Values $key) (has $key $optional)) -}}
     {{- $_ := set $.Values $key $default -}}
   {{- else if kindIs "map" $default -}}
     {{- $given := get $.Values $key -}}
     {{- range $field, $value := $default -}}
-      {{- if not (hasKey $given $field) }}{{ $_ := set $given $field $value }}{{ end -}}
+      {{- if not (or (hasKey $given $field) (has $field $optional)) }}{{ $_ := set $given $field $value }}{{ end -}}
     {{- end -}}
   {{- end -}}
 {{- end -}}
+{{- $selector := merge dict (.Values.mounts.nodeSelector | default dict) (.Values.csiNode.nodeSelector | default dict) -}}
+{{- range list .Values.mounts .Values.csiNode }}{{ $_ := set . "nodeSelector" $selector }}{{ end -}}
 {{- $_ := set .Values "namespace" (.Values.namespace | default .Release.Namespace) -}}
 {{- end -}}
 
@@ -70,6 +77,7 @@ env:
   - name: NODE_NAME
     valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
   {{- range (last .).env }}
+  {{- if and (hasKey . "value") (not (kindIs "string" .value)) }}{{ $_ := set . "value" (toJson .value) }}{{ end }}
   - {{ toJson . }}
   {{- end }}
 {{- end -}}

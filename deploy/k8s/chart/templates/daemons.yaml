@@ -14,7 +14,7 @@
 {{- end }}
 {{- range $.Values.storageClasses }}
   {{- if or (eq .name (toString $values.storageClass)) (and .default (kindIs "invalid" $values.storageClass)) }}
-    {{- fail (printf "%s would keep its data in dfs's own class %s: set %s.storageClass to another class, or to \"\" for a host directory (see \"Growing the disks\" in docs/kubernetes.md if it is installed)" $role .name $role) }}
+    {{- fail (printf "%s would keep its data in dfs's own class %s: set metadata.storageClass and chunkserver.storageClass to another class, or to \"\" for a host directory. Installed StatefulSets must be recreated for that: see \"Growing the disks\" in docs/kubernetes.md" $role .name) }}
   {{- end }}
 {{- end }}
 ---
@@ -167,7 +167,9 @@ spec:
         - name: setup
           configMap: {name: dfs-setup}
   volumeClaimTemplates:
-    - metadata:
+    - apiVersion: v1  # the API server adds these two, which Argo CD would report as a difference
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]

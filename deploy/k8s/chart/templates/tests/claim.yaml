@@ -1,7 +1,7 @@
 {{- include "dfs.defaults" . -}}
 {{- /* A class that retains its volumes would keep one after every test. */}}
 {{- $class := "" }}
-{{- range reverse .Values.storageClasses }}
+{{- range .Values.storageClasses | default list | reverse }}
   {{- if ne (toString .reclaimPolicy) "Retain" }}{{ $class = .name }}{{ end }}
 {{- end }}
 {{- if $class }}
