@@ -176,10 +176,21 @@ def remove(cluster_path: str | None, name: str) -> JsonObject:
     rack="chosen like the zone, unless --zone names a different zone",
     weight="that of OLD; if OLD is drained, the mean weight of the other nodes",
 )
+@click.option(
+    "--same-name",
+    is_flag=True,
+    help="Allow NEW to have the name of OLD, as a pod must. It is still a new node with a new ID, "
+    "and needs empty data directories.",
+)
 @click.argument("old", shell_complete=node_names)
 @click.argument("new")
 def replace(
-    cluster_path: str | None, old: str, new: str, weight: float | None, **given: Any
+    cluster_path: str | None,
+    old: str,
+    new: str,
+    weight: float | None,
+    same_name: bool,
+    **given: Any,
 ) -> JsonObject:
     """Stage the replacement of node OLD by a new node NEW.
 
@@ -195,7 +206,7 @@ def replace(
     from dfs.cluster.edits import Replace, replacement_weights
 
     file = cluster_file(cluster_path)
-    if old == new:
+    if old == new and not same_name:
         raise ConfigError(
             "give the new node a different name: directories of the old node may still exist"
         )

@@ -720,3 +720,10 @@ def test_a_replacement_at_the_old_address_is_waited_for(cluster):
     told = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.1, fails=DfsError)
     assert told.startswith("new does not answer")
     assert told.endswith("when the new nodes are running, run: dfs cluster wait")
+
+
+def test_a_replacement_with_the_same_name_is_a_new_node(cluster):
+    node("replace", "node1", "node1", "--same-name", *FAR)
+    (edit,) = staged(cluster)
+    assert edit.old == edit.node.name == "node1"
+    assert edit.node.node_id not in {member.node_id for member in cluster.map.nodes}
