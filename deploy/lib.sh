@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Shared by deploy/quickstart.sh and tests/run.sh: installs missing dependencies and reports each step.
 # Source it after setting ROOT to the checkout. Everything goes to ROOT/.venv, except Debian packages.
 
@@ -111,11 +112,11 @@ setup() {
         say "installing dfs${extra:+ and its test dependencies} into $VENV"
         rm -f "$stamp"
         if [ "$("$VENV/bin/python" -c "$version" 2>&1)" != "$("$python" -c "$version")" ]; then
-            rm -rf "$VENV"/{bin,lib,lib64,include,share,pyvenv.cfg} # created by another Python
+            rm -rf "${VENV:?}"/{bin,lib,lib64,include,share,pyvenv.cfg} # created by another Python
         fi
         "$python" -m venv "$VENV" || die "could not create $VENV"
         "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
-            --constraint "$ROOT/requirements.lock" --editable "$ROOT[${extra:-mount,dashboard}]" </dev/null ||
+            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[${extra:-mount,dashboard}]" </dev/null ||
             die "pip could not install dfs, see above"
         printf '%s\n' "$want" >"$stamp"
     fi
