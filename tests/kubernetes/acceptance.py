@@ -183,7 +183,7 @@ def replace_first_node(session):
         session.run(f"kubectl -n dfs delete pvc/data-{pod} pod/{pod}")
     dfs = functools.partial(session.dfs, pod="metadata-1")
     address, place = "tcp://metadata-0.metadata.dfs.svc:7401", "--host node4 --zone zone4"
-    dfs(f"cluster node replace metadata-0 metadata-0 --metadata {address} {place}")
+    dfs(f"cluster node replace metadata-0 metadata-0 --same-name --metadata {address} {place}")
     epoch = re.search(r"--epoch (\d+)", dfs("cluster plan"))[1]
     dfs(f"cluster apply --epoch {epoch} --wait 600")
     session.rollout("sts/metadata", "sts/chunkserver")
