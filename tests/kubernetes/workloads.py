@@ -81,10 +81,12 @@ class Database:
             finally:
                 stop.set()
             running.result()
-        assert session.containers("postgres-0") == before
+        assert session.containers("postgres-0") == before, "PostgreSQL was restarted"
         log = session.cluster.run("kubectl", "logs", "postgres-0")
         problems = re.findall(r"(?:WARNING|ERROR|FATAL|PANIC): .*|terminated by signal", log)
-        assert [line for line in problems if "the database system is" not in line] == []  # probes
+        # A readiness probe may come too early, or give up after 3 seconds while a daemon restarts.
+        from_probes = re.compile("the database system is starting up|connection to client lost")
+        assert all(map(from_probes.search, problems)), problems
         session.say(
             f"pgbench: {self._committed - committed} transactions, no error, no restart; "
             f"the slowest took {self._slowest():.1f} s"
@@ -117,6 +119,6 @@ class Database:
             "(select sum(bbalance) from pgbench_branches) from pgbench_history"
         )
         count, *sums = map(int, self._session.run(f"{self.EXEC} psql -Atc '{query}'").split("|"))
-        assert count == self._committed > 0
+        assert count == self._committed > 0, f"pgbench committed {self._committed} transactions"
         assert len(set(sums)) == 1
         self._session.run(f"{self.EXEC} pg_amcheck --install-missing --heapallindexed postgres")
