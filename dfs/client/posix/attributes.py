@@ -36,12 +36,13 @@ class Attr:
     """The attributes of a file, as in `struct stat`. Times are nanoseconds since 1970.
 
     `kind` is the file type (`S_IFMT >> 12`), `mode` holds the permission bits, and `btime` is the
-    creation time. `holes` is the number of bytes that are known to be holes.
+    creation time. `holes` is the number of bytes that are known to be holes. `dataver` counts the
+    committed changes of the content; its values repeat after a rollback and in clones.
     """
 
     __slots__ = (
-        "atime", "btime", "ctime", "gid", "holes", "ino", "kind", "mode", "mtime", "nlink", "rdev",
-        "size", "uid",
+        "atime", "btime", "ctime", "dataver", "gid", "holes", "ino", "kind", "mode", "mtime",
+        "nlink", "rdev", "size", "uid",
     )  # fmt: skip
 
     def __init__(self, ino: int, inode: Inode) -> None:
@@ -57,6 +58,7 @@ class Attr:
         self.mtime = inode.mtime
         self.ctime = inode.ctime
         self.btime = inode.btime
+        self.dataver = inode.dataver
         self.holes = holes.known(inode.flags, inode.dataver)
 
     @classmethod
@@ -65,9 +67,9 @@ class Attr:
         attr = cls.__new__(cls)
         (
             _, attr.kind, attr.mode, attr.uid, attr.gid, attr.rdev, attr.size, attr.nlink,
-            attr.atime, attr.mtime, attr.ctime, attr.btime, _, flags, dataver,
+            attr.atime, attr.mtime, attr.ctime, attr.btime, _, flags, attr.dataver,
         ) = items.decode(value, items.INODE_FIELDS)  # fmt: skip
-        attr.holes = holes.known(flags, dataver) if flags else 0
+        attr.holes = holes.known(flags, attr.dataver) if flags else 0
         attr.ino = ino
         return attr
 
