@@ -1,13 +1,14 @@
 """Issues, stores and reads the credential files of nodes and of the operator."""
 
 import os
+import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
 from dfs.admin.sharedfile import replace_file
 from dfs.auth import authority
 from dfs.auth.authority import CertificateAuthority
-from dfs.auth.credentials import FILE, NODE, OPERATOR, PeerIdentity
+from dfs.auth.credentials import FILE, NODE, OPERATOR, Credential, PeerIdentity
 from dfs.cluster.map import FIRST_OPERATOR, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import DIRECTORIES, MARKER
 
@@ -23,6 +24,13 @@ def issue(authority: CertificateAuthority, node: ClusterNode) -> NodeCredentials
     """Issue the credentials of a node."""
     credential = authority.credential(PeerIdentity(NODE, node.node_id.hex()).uri())
     return NodeCredentials(credential, authority.pem if node.metadata_addr else b"")
+
+
+def for_requests(issued: NodeCredentials) -> Credential:
+    """Load a credential that is not stored yet. It works only for outgoing connections."""
+    with tempfile.NamedTemporaryFile(prefix="dfs-", buffering=0) as file:
+        file.write(issued.credential)
+        return Credential(Path(file.name))
 
 
 def issue_all(directory: Path, cluster: ClusterMap) -> None:

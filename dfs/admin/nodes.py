@@ -45,7 +45,9 @@ _AGAIN = 0.05  # seconds between attempts to reach a starting daemon
 
 
 @contextlib.asynccontextmanager
-async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> AsyncIterator[Rpc]:
+async def endpoint(
+    cluster: ClusterMap, directory: ClusterDir | None = None, credential: Credential | None = None
+) -> AsyncIterator[Rpc]:
     """Open an RPC endpoint for the cluster. It also trusts daemons of the directory's owner."""
     rpc = RpcEndpoint(
         cluster_id=cluster.cluster_id,
@@ -54,7 +56,7 @@ async def endpoint(cluster: ClusterMap, directory: ClusterDir | None = None) -> 
         random=SystemRandom(),
         epoch=lambda: cluster.epoch,
         trust=LocalTrust.of_servers(directory.path.stat().st_uid if directory else 0),
-        credential=Credential.beside(directory.file) if directory else None,
+        credential=credential or (Credential.beside(directory.file) if directory else None),
     )
     async with trio.open_nursery() as nursery:
         await nursery.start(rpc.run)
@@ -289,14 +291,19 @@ async def has_journal(rpc: Rpc, address: str, volume: bytes) -> bool:
     return bool(status.get("chosen", 0))
 
 
-async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode) -> str:
+async def served_before(
+    rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode, as_node: Rpc | None = None
+) -> str:
     """Return a node whose answer shows that `newcomer` must not start empty, or "".
 
     A metadata node may have made promises if the cluster is in use and the node was seen running.
     The gossip can forget that, so a replica or voter is presumed to have run, unless it provably
     never started. A node serves nothing before a majority has recorded its boot number, so the
     proof is that too many nodes have no such record. Nodes that joined after it do not count.
+
+    A secure cluster shows these records only to nodes, so `as_node` needs a node's credential.
     """
+    records = rpc if as_node is None else as_node
     holders: list[str] = []
     witnesses: list[str] = []
     without_record: list[str] = []
@@ -313,7 +320,7 @@ async def served_before(rpc: Rpc, cluster: ClusterMap, newcomer: ClusterNode) ->
             if any(m["boot"] > 0 for m in seen if (m["number"], m["role"]) == daemon):
                 witnesses.append(node.name)
             query = (newcomer.number, newcomer.node_id, 0, b"")  # boot number 0 records nothing
-            (boot, _), _ = await rpc.call(address, "node.boot", query, timeout=JOURNAL_TIMEOUT)
+            (boot, _), _ = await records.call(address, "node.boot", query, timeout=JOURNAL_TIMEOUT)
             if boot:
                 witnesses.append(node.name)
             elif node.number < newcomer.number:

@@ -116,7 +116,7 @@ def format_(
     import trio
 
     from dfs.admin.local import ClusterDir, format_data, format_node
-    from dfs.admin.node_credentials import issue, store, store_role
+    from dfs.admin.node_credentials import for_requests, issue, store, store_role
     from dfs.admin.nodes import endpoint, served_before
     from dfs.admin.self_join import JoiningNode, find_map
     from dfs.auth.authority import read
@@ -138,10 +138,12 @@ def format_(
     wants_metadata = role in (None, PROGRAMS[METADATA]) and bool(member.metadata_addr)
     directory = data / DIRECTORIES[METADATA] if role is None else data
     if wants_metadata and not new and not (directory / MARKER).exists():
+        own = None if authority is None else for_requests(issue(read(authority), member))
 
         async def ask() -> str:
-            async with endpoint(cluster, ClusterDir.of_file(cluster_map)) as rpc:
-                return await served_before(rpc, cluster, member)
+            local = ClusterDir.of_file(cluster_map)
+            async with endpoint(cluster, local) as rpc, endpoint(cluster, local, own) as as_node:
+                return await served_before(rpc, cluster, member, as_node)
 
         holder = trio.run(ask)
         if holder:
