@@ -21,7 +21,7 @@ from dfs.client.membership import Membership
 from dfs.cluster.edits import Remove, SetWeight, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.daemon.datadir import read_map
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, Forbidden
 
 ADDRESS = "tcp://10.0.0.9:7401"
 
@@ -292,3 +292,31 @@ def test_only_the_credential_of_a_removed_node_is_replaced(cluster, machine, inv
         new = subject_of(NodeCredentials(file.read_bytes(), b""))
         assert new.name == cluster.map.node(4).node_id.hex()
     assert file.stat().st_mode & 0o777 == 0o640
+
+
+def test_format_reads_the_boot_records_as_a_node(cluster, tmp_path, monkeypatch):
+    """A secure cluster refuses `node.boot` to operators, which made a new voter look used."""
+    cluster.map = cluster.map.successor(cluster.map.nodes, voters=[1, 2, 4])
+    cluster.answers["node.boot"] = (0, b"")
+
+    async def as_operator(address, method, *args, **options):
+        if method == "node.boot":
+            raise Forbidden("only nodes may call this")
+        return await cluster.call(address, method, *args, **options)
+
+    @contextlib.asynccontextmanager
+    async def endpoint(_map, _directory, credential=None):
+        yield cluster if credential else SimpleNamespace(call=as_operator)
+
+    monkeypatch.setattr("dfs.admin.nodes.endpoint", endpoint)
+    (tmp_path / "map").write_bytes(cluster.map.encode())
+    (tmp_path / "ca").write_bytes(CertificateAuthority.create(cluster.map.cluster_id).pem)
+    words = [
+        "node",
+        "format",
+        f"--cluster-map={tmp_path}/map",
+        "--name=far",
+        f"--data={tmp_path}/d",
+    ]
+    assert "the cluster is in use" in str(CliRunner().invoke(cli, words).exception)
+    assert CliRunner().invoke(cli, [*words, f"--authority={tmp_path}/ca"]).exception is None
