@@ -97,17 +97,18 @@ class AuditLog:
             return
         if method == "kv.put" and args[0] != CLUSTER_SPACE:
             return
-        self._write(who, source, {"did": method, **self.methods[method](args)})
+        self.write(who, source, {"did": method, **self.methods[method](args)})
 
     def refused(self, who: str, source: str, method: str) -> None:
         """Log a request that was refused as unauthorized."""
-        self._write(who, source, {"refused": method})
+        self.write(who, source, {"refused": method})
 
     def close(self) -> None:
         """Close the file; the next line would open it again."""
         self._file.close()
 
-    def _write(self, who: str, source: str, what: AuditFields) -> None:
+    def write(self, who: str, source: str, what: AuditFields) -> None:
+        """Append a line with the fields `what`."""
         line = {"time": _time(self._clock.time_ns()), "who": who, "from": source, **what}
         self._file.emit(logging.makeLogRecord({"msg": json.dumps(line, ensure_ascii=False)}))
 

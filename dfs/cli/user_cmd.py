@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.base.formatting import count, local_time
+from dfs.cli import access_key_cmd
 from dfs.cli.completion import user_names, volume_grants, volume_names
 from dfs.cli.context import (
     JsonObject,
@@ -36,6 +37,9 @@ def user() -> None:
     authenticates the user from any machine. Grants authorize the user to access specific
     volumes and key prefixes.
     """
+
+
+user.add_command(access_key_cmd.key)
 
 
 def _volumes(
@@ -304,7 +308,7 @@ def revoke(
 def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObject:
     """Issue a new credential file and revoke the old one.
 
-    The user keeps all grants.
+    The user keeps all grants. The access keys of the user (`dfs user key`) are revoked too.
     """
     from dfs.auth.grants import check_name
 

@@ -15,6 +15,7 @@ STATUS = {
     "InvalidPart": 400,
     "InvalidPartOrder": 400,
     "InvalidRequest": 400,
+    "InvalidToken": 400,
     "InvalidURI": 400,
     "KeyTooLongError": 400,
     "MalformedTrailerError": 400,
