@@ -6,7 +6,7 @@ volume's root. A function that needs several file system operations is not atomi
 
 import errno
 import io
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Any, Protocol
 
@@ -111,7 +111,7 @@ async def exists(fs: FileSystem, path: bytes) -> bool:
     return True
 
 
-async def list_directory(fs: FileSystem, ino: int) -> AsyncIterator[tuple[bytes, Attr]]:
+async def list_directory(fs: FileSystem, ino: int) -> AsyncGenerator[tuple[bytes, Attr], None]:
     """Entries of a directory in the order of their cookies."""
     handle = await fs.opendir(ino)
     cookie = 0

@@ -3,7 +3,8 @@
 A path is `str`, `bytes` or a path object. It starts at the root of the volume, with or without a
 leading slash. Names are returned as `os.fsdecode` decodes them. New files belong to the user who
 runs the program. The library does not check permission bits. File system errors are raised as
-`FsError`, which has an `errno`.
+`FsError`, which has an `errno`. Each is also an instance of the `OSError` subclass for that number,
+such as `FileNotFoundError`.
 
 A change is *committed* when a majority of the replicas have it on stable storage. Every method of
 `Volume` commits before it returns. Changes made through a `File` are committed by `flush`, by
@@ -14,15 +15,19 @@ import builtins
 import contextlib
 import errno
 import logging
+import operator
 import os
+import posixpath
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from dfs.base.buffers import byte_view
 from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
+from dfs.client.history.restore import LiveCopy, RestoreProgress
+from dfs.client.oserrors import os_errors
 from dfs.client.paths import (
     exists,
     list_directory,
@@ -31,10 +36,10 @@ from dfs.client.paths import (
     resolve_parent,
     walk,
 )
-from dfs.client.posix.attributes import Attr
+from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.treeremoval import remove_tree
-from dfs.errors import FsError, InvalidArgument
+from dfs.errors import AlreadyExists, FsError, InvalidArgument
 from dfs.system.forkguard import ForkGuard
 from dfs.volume.locks import END
 
@@ -44,17 +49,38 @@ Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 
 BLOCK = 4 << 20  # bytes read or written at once
 MODES = ("rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b")
+MAX_ID = (1 << 32) - 2  # of a user or a group
+
+
+class DirEntry(NamedTuple):
+    """An entry of a directory. For a symbolic link, `attr` describes the link itself."""
+
+    name: str
+    path: str
+    attr: Attr
 
 
 class File:
     """An open binary file with a position. `Volume.open` creates it."""
 
-    def __init__(self, fs: FileSystem, handle: int, ino: int, *, appends: bool) -> None:
+    def __init__(
+        self,
+        fs: FileSystem,
+        handle: int,
+        ino: int,
+        *,
+        appends: bool,
+        writable: bool = True,
+        path: Path | None = None,
+    ) -> None:
         self._guard = ForkGuard()
         self._filesystem = fs
         self._handle = handle
         self._ino = ino
         self._appends = appends
+        self._writable = writable
+        self._path = path
+        self._closed = False
         self._at = 0
 
     @property
@@ -64,14 +90,17 @@ class File:
 
     async def read(self, size: int = -1) -> bytes:
         """Read `size` bytes, or the rest of the file. The result is shorter only at end of file."""
-        if size < 0:
-            size = max(0, await self.size() - self._at)
-        parts: list[Buffer] = []
-        while size > 0 and (data := await self._fs.read(self._handle, self._at, min(size, BLOCK))):
-            parts.append(data)
-            self._at += len(data)
-            size -= len(data)
-        return b"".join(parts)
+        with os_errors(self._path):
+            if size < 0:
+                size = max(0, await self.size() - self._at)
+            parts: list[Buffer] = []
+            while size > 0 and (
+                data := await self._fs.read(self._handle, self._at, min(size, BLOCK))
+            ):
+                parts.append(data)
+                self._at += len(data)
+                size -= len(data)
+            return b"".join(parts)
 
     async def write(self, data: Buffer) -> int:
         """Write the whole buffer and return the number of bytes.
@@ -79,15 +108,16 @@ class File:
         The caller may reuse the buffer afterwards. The data is committed by `flush` or when the
         file is closed.
         """
-        view = byte_view(data)
-        for start in range(0, len(view), BLOCK):
-            part = view[start : start + BLOCK]
-            if self._appends:
-                self._at = await self._fs.append(self._handle, part)
-            else:
-                await self._fs.write(self._handle, self._at, part)
-            self._at += len(part)
-        return len(view)
+        with os_errors(self._path):
+            view = byte_view(data)
+            for start in range(0, len(view), BLOCK):
+                part = view[start : start + BLOCK]
+                if self._appends:
+                    self._at = await self._fs.append(self._handle, part)
+                else:
+                    await self._fs.write(self._handle, self._at, part)
+                self._at += len(part)
+            return len(view)
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
         """Set the position and return it."""
@@ -99,19 +129,30 @@ class File:
         """Return the current position."""
         return self._at
 
+    def seek_nowait(self, position: int) -> None:
+        """Set the position, counted from the start of the file."""
+        self._at = max(0, position)
+
+    async def stat(self) -> Attr:
+        """Return the attributes, including the effects of writes that are not committed yet."""
+        with os_errors(self._path):
+            return await self._fs.getattr(self._ino)
+
     async def size(self) -> int:
         """Return the size in bytes, including writes that are not committed yet."""
-        return (await self._fs.getattr(self._ino)).size
+        return (await self.stat()).size
 
     async def truncate(self, size: int | None = None) -> int:
         """Shrink or extend the file to `size` (default: the position) and return the new size."""
-        size = self._at if size is None else size
-        await self._fs.setattr(self._ino, size=size)
-        return size
+        with os_errors(self._path):
+            size = self._at if size is None else size
+            await self._fs.setattr(self._ino, size=size)
+            return size
 
     async def flush(self) -> None:
         """Commit the writes. Other clients see them when they next open the file."""
-        await self._fs.fsync(self._handle)
+        with os_errors(self._path):
+            await self._fs.fsync(self._handle)
 
     async def sync(self) -> None:
         """Commit the writes, like `flush`."""
@@ -125,14 +166,16 @@ class File:
         A length of 0 locks everything from `start` on. With `wait=False`, a conflicting lock raises
         `FsError` with EAGAIN. Closing the file releases its locks.
         """
-        claim = LockClaim(self._handle, start=start, end=start + length - 1 if length else END)
-        await self._fs.lock(self._handle, claim, shared=shared, wait=wait)
+        with os_errors(self._path):
+            claim = LockClaim(self._handle, start=start, end=start + length - 1 if length else END)
+            await self._fs.lock(self._handle, claim, shared=shared, wait=wait)
 
     async def unlock(self, start: int = 0, length: int = 0) -> None:
         """Commit the writes and release the lock on a byte range."""
-        end = start + length - 1 if length else END
-        await self._fs.unlock(self._handle, LockClaim(self._handle, start=start, end=end))
-        await self._fs.session.sync()
+        with os_errors(self._path):
+            end = start + length - 1 if length else END
+            await self._fs.unlock(self._handle, LockClaim(self._handle, start=start, end=end))
+            await self._fs.session.sync()
 
     @contextlib.asynccontextmanager
     async def locked(self, *, shared: bool = False) -> AsyncIterator[None]:
@@ -142,6 +185,32 @@ class File:
             yield
         finally:
             await self.unlock()
+
+    async def close(self) -> None:
+        """Commit the writes and release the locks. The file is closed even if the commit fails."""
+        with os_errors(self._path):
+            if self._closed:
+                return
+            try:
+                await (self.flush() if self._writable else self._fs.flush(self._handle))
+            except BaseException as e:
+                await self.close_after(e)
+                raise
+            self._closed = True
+            await self._fs.release(self._handle)
+
+    async def close_after(self, error: BaseException) -> None:
+        """Close the file while `error` propagates. A failed commit is logged, not raised."""
+        if self._closed:
+            return
+        self._closed = True
+        await self._fs.release(self._handle)
+        if self._writable and isinstance(error, Exception | KeyboardInterrupt | SystemExit):
+            try:
+                await self._fs.session.sync()
+            except FsError as e:
+                name = os.fsdecode(self._path or "a file")
+                log.warning("data written to %s is not committed yet: %s", name, e)
 
 
 class Volume:
@@ -182,43 +251,38 @@ class Volume:
 
         `mode` is a mode of Python's `open`. The file is always binary.
         """
-        kind = "".join(sorted(mode.replace("b", "")))
-        if mode not in MODES and f"{mode}b" not in MODES:
-            raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
-        readable = "r" in kind or "+" in kind
-        if "r" in kind:
-            attr = await resolve(self.fs, os.fsencode(path))
-            handle = await self.fs.open(attr.ino, writable="+" in kind)
-        else:
-            parent, name = await resolve_parent(self.fs, os.fsencode(path))
-            attr, handle = await self.fs.create(
-                parent,
-                name,
-                0o644,
-                self._caller,
-                exclusive="x" in kind,
-                truncate="w" in kind,
-                readable=readable,
-            )
-        file = File(self.fs, handle, attr.ino, appends="a" in kind)
-        writable = kind != "r"
+        file = await self.open_file(path, mode)
         try:
-            try:
-                yield file
-                await (file.flush() if writable else self.fs.flush(handle))
-            finally:
-                await self.fs.release(handle)
-        except (Exception, KeyboardInterrupt, SystemExit):
-            if writable:
-                await self._sync_after_error(path)
+            yield file
+        except BaseException as e:
+            await file.close_after(e)
             raise
+        await file.close()
 
-    async def _sync_after_error(self, path: Path) -> None:
-        """Commit what a block wrote before it raised, without hiding the block's own error."""
-        try:
-            await self.fs.session.sync()
-        except FsError as e:
-            log.warning("data written to %s is not committed yet: %s", os.fsdecode(path), e)
+    async def open_file(self, path: Path, mode: str = "rb") -> File:
+        """Like `open`, for a file that outlives a block. The caller must call `File.close`."""
+        with os_errors(path):
+            kind = "".join(sorted(mode.replace("b", "")))
+            if mode not in MODES and f"{mode}b" not in MODES:
+                raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
+            readable = "r" in kind or "+" in kind
+            if "r" in kind:
+                attr = await resolve(self.fs, os.fsencode(path))
+                handle = await self.fs.open(attr.ino, writable="+" in kind)
+            else:
+                parent, name = await resolve_parent(self.fs, os.fsencode(path))
+                attr, handle = await self.fs.create(
+                    parent,
+                    name,
+                    0o644,
+                    self._caller,
+                    exclusive="x" in kind,
+                    truncate="w" in kind,
+                    readable=readable,
+                )
+            return File(
+                self.fs, handle, attr.ino, appends="a" in kind, writable=kind != "r", path=path
+            )
 
     async def read_bytes(self, path: Path) -> bytes:
         """Return the content of a file."""
@@ -257,65 +321,185 @@ class Volume:
 
     async def stat(self, path: Path, *, follow: bool = True) -> Attr:
         """Return the attributes of a file. `follow=False` describes a symbolic link itself."""
-        return await resolve(self.fs, os.fsencode(path), follow=follow)
+        with os_errors(path):
+            return await resolve(self.fs, os.fsencode(path), follow=follow)
 
     async def exists(self, path: Path) -> bool:
         """Return whether the path exists. A dangling symbolic link counts as existing."""
-        return await exists(self.fs, os.fsencode(path))
+        with os_errors(path):
+            return await exists(self.fs, os.fsencode(path))
 
     async def list(self, path: Path = "/") -> builtins.list[str]:
         """Return the sorted names in a directory."""
-        directory = await resolve(self.fs, os.fsencode(path))
-        return sorted(
-            [os.fsdecode(name) async for name, _ in list_directory(self.fs, directory.ino)]
-        )
+        with os_errors(path):
+            directory = await resolve(self.fs, os.fsencode(path))
+            return sorted(
+                [os.fsdecode(name) async for name, _ in list_directory(self.fs, directory.ino)]
+            )
+
+    async def scandir(self, path: Path = "/") -> AsyncGenerator[DirEntry, None]:
+        """Yield the entries of a directory with their attributes, in no particular order.
+
+        The listing has everything that was committed before it began, and is read page by page.
+        """
+        with os_errors(path):
+            directory, prefix = await self._current(path), os.fsdecode(path)
+            async with contextlib.aclosing(list_directory(self.fs, directory.ino)) as entries:
+                async for encoded, attr in entries:
+                    name = os.fsdecode(encoded)
+                    yield DirEntry(name, posixpath.join(prefix, name), attr)
 
     async def walk(self, path: Path = "/") -> AsyncGenerator[tuple[str, Attr], None]:
         """Yield (path, attributes) for `path` and everything below it, parents first."""
-        place = os.fsencode(path)
-        attr = await resolve(self.fs, place, follow=False)
-        async with contextlib.aclosing(walk(self.fs, place, attr)) as found:
-            async for below, entry in found:
-                yield os.fsdecode(below), entry
+        with os_errors(path):
+            place = os.fsencode(path)
+            attr = await resolve(self.fs, place, follow=False)
+            async with contextlib.aclosing(walk(self.fs, place, attr)) as found:
+                async for below, entry in found:
+                    yield os.fsdecode(below), entry
 
     async def mkdir(self, path: Path, *, parents: bool = False) -> None:
         """Create a directory. `parents=True` works like `mkdir -p`."""
-        async with self._committed():
-            if parents:
-                await make_directories(self.fs, os.fsencode(path), caller=self._caller)
-            else:
-                parent, name = await resolve_parent(self.fs, os.fsencode(path))
-                await self.fs.mkdir(parent, name, 0o755, self._caller)
+        with os_errors(path):
+            async with self._committed():
+                if parents:
+                    await make_directories(self.fs, os.fsencode(path), caller=self._caller)
+                else:
+                    parent, name = await resolve_parent(self.fs, os.fsencode(path))
+                    await self.fs.mkdir(parent, name, 0o755, self._caller)
 
     async def rename(self, old: Path, new: Path) -> None:
         """Rename a file or directory atomically. An existing file at `new` is replaced."""
-        source = await resolve_parent(self.fs, os.fsencode(old))
-        target = await resolve_parent(self.fs, os.fsencode(new))
-        async with self._committed():
-            await self.fs.rename(*source, *target)
+        with os_errors(old, new):
+            source = await resolve_parent(self.fs, os.fsencode(old))
+            target = await resolve_parent(self.fs, os.fsencode(new))
+            async with self._committed():
+                await self.fs.rename(*source, *target)
 
     async def remove(self, path: Path, *, recursive: bool = False) -> None:
         """Remove a file or an empty directory. `recursive=True` removes a whole tree."""
-        place = os.fsencode(path)
-        async with self._committed():
-            if recursive:
-                await remove_tree(self.fs, place)
-                return
-            parent, name = await resolve_parent(self.fs, place)
-            try:
-                await self.fs.unlink(parent, name)
-            except FsError as e:
-                if e.errno != errno.EISDIR:
-                    raise
-                await self.fs.rmdir(parent, name)
+        with os_errors(path):
+            place = os.fsencode(path)
+            async with self._committed():
+                if recursive:
+                    await remove_tree(self.fs, place)
+                    return
+                parent, name = await resolve_parent(self.fs, place)
+                try:
+                    await self.fs.unlink(parent, name)
+                except FsError as e:
+                    if e.errno != errno.EISDIR:
+                        raise
+                    await self.fs.rmdir(parent, name)
 
     async def symlink(self, path: Path, target: Path) -> None:
         """Create a symbolic link at `path` that points to `target`."""
-        parent, name = await resolve_parent(self.fs, os.fsencode(path))
-        async with self._committed():
-            await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
+        with os_errors(path):
+            parent, name = await resolve_parent(self.fs, os.fsencode(path))
+            async with self._committed():
+                await self.fs.symlink(parent, name, os.fsencode(target), self._caller)
 
     async def readlink(self, path: Path) -> str:
         """Return the target of a symbolic link."""
-        attr = await resolve(self.fs, os.fsencode(path), follow=False)
-        return os.fsdecode(await self.fs.readlink(attr.ino))
+        with os_errors(path):
+            attr = await resolve(self.fs, os.fsencode(path), follow=False)
+            return os.fsdecode(await self.fs.readlink(attr.ino))
+
+    async def link(self, path: Path, target: Path) -> None:
+        """Create a hard link at `path` to the existing file `target`."""
+        with os_errors(path, target):
+            attr = await self._current(target, follow=False)
+            parent, name = await resolve_parent(self.fs, os.fsencode(path))
+            async with self._committed():
+                await self.fs.link(attr.ino, parent, name)
+
+    async def copy(
+        self, source: Path, target: Path, *, replace: bool = False, follow: bool = True
+    ) -> None:
+        """Copy a file or a directory tree to the path `target`, without transferring its data.
+
+        The copy appears atomically. Like `cp -a`, it keeps owners, modes, times, extended
+        attributes, holes, and the links inside a tree. `replace=True` replaces an existing file,
+        but not a directory. `follow=False` copies a symbolic link at `source` itself. A file that
+        changes at the moment when it is copied raises `FsError` with EBUSY.
+        """
+        with os_errors(source, target):
+            fs, place = self.fs, os.fsencode(target)
+            attr = await self._current(source, follow=follow)
+            there = await fs.find(*await resolve_parent(fs, place))
+            if replace and there is not None and (there.is_dir or attr.is_dir):
+                raise fs_error(errno.EISDIR if there.is_dir else errno.ENOTDIR, repr(place))
+            job = LiveCopy(fs, fs, self.chunks, RestoreProgress(), unreadable=_fail_copy)
+            try:
+                async with self._committed():
+                    await job.run(attr, place, force=replace)
+            except AlreadyExists:
+                raise fs_error(errno.EEXIST, repr(place)) from None
+
+    async def chmod(self, path: Path, mode: int) -> None:
+        """Set the permission bits."""
+        await self._set_attributes(path, follow=True, mode=mode)
+
+    async def chown(self, path: Path, uid: int = -1, gid: int = -1, *, follow: bool = True) -> None:
+        """Set the owner and the group. -1 leaves an ID unchanged."""
+        with os_errors(path):
+            ids = {name: value for name, value in (("uid", uid), ("gid", gid)) if value != -1}
+            for name, value in ids.items():
+                if not 0 <= value <= MAX_ID:
+                    raise FsError(f"{name} {value} is not between 0 and {MAX_ID}", errno.EINVAL)
+            await self._set_attributes(path, follow=follow, **ids)
+
+    async def utime(
+        self, path: Path, *, atime: int | None = None, mtime: int | None = None, follow: bool = True
+    ) -> None:
+        """Set the given times, in nanoseconds since 1970. Without any, set both to now."""
+        if atime is None and mtime is None:
+            atime = mtime = self.fs.session.cluster.clock.time_ns()
+        await self._set_attributes(path, follow=follow, atime=atime, mtime=mtime)
+
+    async def _set_attributes(self, path: Path, *, follow: bool, **fields: int | None) -> None:
+        # A float would be stored as it is, and mounts could not report it.
+        integers = {name: operator.index(v) for name, v in fields.items() if v is not None}
+        with os_errors(path):
+            attr = await self._current(path, follow=follow)
+            async with self._committed():
+                await self.fs.setattr(attr.ino, **integers)
+
+    async def getxattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> bytes:
+        """Return an extended attribute. A missing one raises `FsError` with ENODATA."""
+        with os_errors(path):
+            attr = await self._current(path, follow=follow)
+            return await self.fs.getxattr(attr.ino, os.fsencode(name))
+
+    async def listxattr(self, path: Path, *, follow: bool = True) -> builtins.list[str]:
+        """Return the sorted names of the extended attributes."""
+        with os_errors(path):
+            attr = await self._current(path, follow=follow)
+            return [os.fsdecode(name) for name in await self.fs.listxattr(attr.ino)]
+
+    async def setxattr(
+        self, path: Path, name: str | bytes, value: bytes, flags: int = 0, *, follow: bool = True
+    ) -> None:
+        """Set an extended attribute, such as `user.origin`. `flags` are those of `os.setxattr`."""
+        with os_errors(path):
+            if b"\0" in (key := os.fsencode(name)):
+                raise fs_error(errno.EINVAL, f"extended attribute {key!r}")
+            attr = await self._current(path, follow=follow)
+            async with self._committed():
+                await self.fs.setxattr(attr.ino, key, value, flags)
+
+    async def removexattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> None:
+        """Remove an extended attribute. A missing one raises `FsError` with ENODATA."""
+        with os_errors(path):
+            attr = await self._current(path, follow=follow)
+            async with self._committed():
+                await self.fs.removexattr(attr.ino, os.fsencode(name))
+
+    async def _current(self, path: Path, *, follow: bool = True) -> Attr:
+        """Look a path up in a view that has everything that other clients have committed."""
+        await self.fs.session.refresh()
+        return await resolve(self.fs, os.fsencode(path), follow=follow)
+
+
+def _fail_copy(path: bytes, error: FsError) -> None:
+    raise FsError(f"{path[1:]!r} cannot be copied: {error.__cause__}", error.errno) from error

@@ -26,8 +26,9 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.data.quota import read_limits
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import list_directory, resolve_parent, split
-from dfs.client.posix.attributes import FLAG_XATTRS, Attr, get_inode, patch_inode
+from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
 from dfs.client.posix.namespace import RENAME_EXCHANGE, RENAME_NOREPLACE
+from dfs.client.session.fixed import FixedSession
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import AlreadyExists, DfsError, FsError, InvalidArgument, Outdated
 from dfs.volume import effects as fx
@@ -40,6 +41,7 @@ XATTR_PAGE = 100  # extended attributes likewise: each may be 63 KiB
 BATCH = 200  # inodes in one transaction
 BATCH_BYTES = 512 << 10  # of items in one transaction
 CLEANUP_TIMEOUT = 30.0  # seconds for removing an unfinished restore
+INTO_ITSELF = "a directory cannot be copied into itself: choose a target outside it"
 
 
 @dataclass(slots=True)
@@ -210,6 +212,12 @@ class Restore:
         most = XATTR_PAGE if group[-1] == items.XATTR else PAGE
         return await self._past.session.read(lambda txn: txn.scan(group, after, most))
 
+    async def _item_page(
+        self, group: bytes, after: bytes, inode: Inode, path: bytes
+    ) -> list[tuple[bytes, bytes]]:
+        """Return the next extents or extended attributes of `inode`, which is at `path`."""
+        return await self._page(group, after)
+
     async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
         """Queue an inode, or another link to it. Return its old and its new number."""
         batch, ino = self._batch, self._linked.get(old)
@@ -251,7 +259,7 @@ class Restore:
     async def _add_items(self, group: bytes, node: _Node) -> None:
         """Add an inode's extents or extended attributes, in as many transactions as they need."""
         after = b""
-        while page := await self._page(group, after):
+        while page := await self._item_page(group, after, node.inode, node.path):
             after = page[-1][0]
             for key, value in page:
                 self._batch.items.append((_renumbered(key, node.ino), value))
@@ -346,6 +354,54 @@ class Restore:
             raise files[gone[b""]]
         for path, ino in gone.items():
             self._unreadable(path, files[ino])
+
+
+class LiveCopy(Restore):
+    """A copy by reference: a restore whose source may be a live volume, even the target's.
+
+    A tree is not copied at one point in time, but each file is. A name that is removed during the
+    copy is skipped. A file that changes while its extents are read fails the copy with EBUSY.
+    """
+
+    async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
+        """See `Restore.run`. Raises EINVAL if the target is inside the source."""
+        past, fs = self._past, self._fs
+        if fs.read_only:
+            raise fs_error(errno.EROFS)
+        await past.files.writeback.commit_all()
+        await past.session.refresh()
+        live = not isinstance(past.session, FixedSession)
+        if source.is_dir and live and past.session.volume == fs.session.volume:
+            above, _ = await resolve_parent(fs, target)
+            while above not in (source.ino, ROOT_INO):
+                above = (await fs.lookup(above, b"..")).ino
+            if above == source.ino:
+                raise FsError(INTO_ITSELF, errno.EINVAL)
+        await super().run(source, target, force=force)
+
+    async def _add(self, parent: int, name: bytes, old: int, path: bytes) -> tuple[int, int]:
+        if self._directories and old == self._directories[0][0]:  # moved there during the copy
+            raise FsError(INTO_ITSELF, errno.EINVAL)
+        key = items.inode_key(old)
+        if path and await self._past.session.read(lambda txn: txn.get(key)) is None:
+            return old, 0  # a removed directory has no entries that would need the new number
+        return await super()._add(parent, name, old, path)
+
+    async def _item_page(
+        self, group: bytes, after: bytes, inode: Inode, path: bytes
+    ) -> list[tuple[bytes, bytes]]:
+        page = await self._page(group, after)
+        if group[-1] == items.EXTENT:
+            key = items.inode_key(int.from_bytes(group[:8], "big"))
+            value = await self._past.session.read(lambda txn: txn.get(key))
+            now = None if value is None else Inode.decode(value)
+            if now is None or (now.dataver, now.size) != (inode.dataver, inode.size):
+                raise FsError(
+                    f"{printable(os.fsdecode(path[1:])) or 'the file'} changed while it was being"
+                    " copied: try again, or copy from a snapshot",
+                    errno.EBUSY,
+                )
+        return page
 
 
 async def _freed_by(fs: FileSystem, top: Attr) -> tuple[int, int]:
