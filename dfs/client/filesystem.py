@@ -15,7 +15,7 @@ import builtins
 import errno
 from collections.abc import Callable, Collection, Container
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 
@@ -43,6 +43,8 @@ from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.locks import RangeLock
 from dfs.volume.view import Txn
+
+T = TypeVar("T")
 
 ROOT = Caller(0, 0)
 ROOM_INTERVAL = 0.5  # seconds between the attempts of an unmount that waits for free space
@@ -122,6 +124,16 @@ class FileSystem:
         self._time_ns = session.cluster.clock.time_ns
         if recorder is not None:
             session.set_change_recorder(recorder)
+
+    @property
+    def chunk_store(self) -> ChunkStore:
+        """The client that stores the file data."""
+        return self._chunks
+
+    @property
+    def stores_inline(self) -> bool:
+        """Whether file data may be written to the metadata, which encryption does not cover."""
+        return not self._encrypted
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
         """Refuse or allow growth when the cluster's free space changes; see `Quota.refuse`."""
@@ -470,6 +482,40 @@ class FileSystem:
             if other and not flags & namespace.RENAME_EXCHANGE:
                 await self.files.check_unlinked(other)
             return moved, other
+        finally:
+            removal.end()
+
+    async def publish(
+        self, change: Callable[[Txn, Callable[[int], bool]], T], unnamed: int | None = None
+    ) -> T:
+        """Run several `Namespace` operations as one transaction, and return the result.
+
+        `change(txn, is_open)` must pass `is_open` to the operations that remove names. `unnamed` is
+        a handle from `create_unnamed`, whose file `change` must link. Its data is committed first.
+        """
+        self._require_writable(ROOT_INO)
+        removal = PendingRemoval(self._removals)
+        affected: list[int] = []
+
+        def op(txn: Txn) -> T:
+            def is_open(ino: int) -> bool:
+                affected.append(ino)
+                return removal.may_be_open(txn, ino)
+
+            affected.clear()
+            return change(txn, is_open)
+
+        if unnamed is not None:
+            await self.flush(unnamed)
+        try:
+            result = await self.files.orphans.retry_on_quota(partial(self.session.transact, op))
+            if unnamed is not None:
+                linked = self.handles.file(unnamed).file.ino
+                self.files.mark_linked(linked)
+                affected.append(linked)  # another client may have removed it already
+            for ino in affected:
+                await self.files.check_unlinked(ino)
+            return result
         finally:
             removal.end()
 

@@ -125,6 +125,9 @@ class JournalFollower:
                 lease.confirm(state.view, number, state.view.seq)
         if changed and foreign:
             state.hooks.notify_changed(changed)
+        elif changed:
+            for fn in state.hooks.committed:
+                fn(changed)
 
     def _note_leases(self, entry: entries.JournalEntry) -> None:
         state, table, seq = self._state, self._state.leases, self._state.view.seq

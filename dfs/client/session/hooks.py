@@ -21,6 +21,7 @@ class SessionHooks:
         self.flush_requested: list[Callable[[int], None]] = []  # FlushResponder
         self.fenced: list[OnFenced] = []  # the parts of a session, and Session.on_fenced
         self.changed: list[OnChange] = []  # Session.on_change
+        self.committed: list[OnChange] = []  # Session.on_own_commit
         self.closed: list[OnClosed] = []  # Session.on_closed
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall

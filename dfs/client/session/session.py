@@ -90,6 +90,7 @@ class Session(OldSessionNames):
         self.homes = state.router  # COMPAT(0.1)
         self.mode = state.mode  # "rw" or "ro"
         self.exclusive = state.exclusive
+        self.delegates = delegate
         self.deadline = deadline
         self._clock = cluster.clock
         self._feed = self._follower.feed
@@ -155,6 +156,10 @@ class Session(OldSessionNames):
     def on_change(self, fn: OnChange) -> None:
         """Call `fn(keys)` after changes of other sessions were applied; None means any key."""
         self._state.hooks.changed.append(fn)
+
+    def on_own_commit(self, fn: OnChange) -> None:
+        """Call `fn(keys)` for the changes that `on_change` omits, except those under a lease."""
+        self._state.hooks.committed.append(fn)
 
     def on_fenced(self, fn: OnFenced) -> None:
         """Call `fn(discard, inos)` when the session is lost.

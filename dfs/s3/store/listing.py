@@ -1,0 +1,154 @@
+"""One page of a listing: a depth-first walk in the order of keys, which skips what it can."""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.s3.store.keys import BEYOND, MAX_KEY, STAGING, common_prefix, is_utf8, possible_path
+from dfs.s3.store.name_index import NameIndex, NameIndexes
+from dfs.s3.store.objects import ObjectInfo
+from dfs.s3.store.tree import ObjectTree
+from dfs.volume.node import Missing
+from dfs.volume.view import Txn
+
+A = TypeVar("A")
+T = TypeVar("T")
+
+BATCH = 256  # names that are looked up together
+
+
+class ObjectPage(NamedTuple):
+    """A page of a listing. `next_after` continues the listing, and is None on its last page."""
+
+    objects: list[ObjectInfo]
+    prefixes: list[bytes]
+    next_after: bytes | None
+
+
+class _Listed(NamedTuple):
+    """A file or directory. A directory that is not an object has no `info`."""
+
+    key: bytes
+    ino: int
+    info: ObjectInfo | None
+
+
+@dataclass(slots=True)
+class _OpenDirectory:
+    """A directory that the walk is in."""
+
+    key: bytes
+    ino: int
+    index: NameIndex
+    next_name: bytes = b""  # earlier names are pending or done
+    pending: deque[_Listed] = field(default_factory=deque)
+
+
+class PageWalk:
+    """Collects one page."""
+
+    def __init__(
+        self, tree: ObjectTree, indexes: NameIndexes, prefix: bytes, delimiter: bytes, after: bytes
+    ) -> None:
+        self._tree = tree
+        self._indexes = indexes
+        self._prefix = prefix
+        self._delimiter = delimiter
+        self._after = after
+        self._lowest = max(prefix, after + b"\0")  # smaller keys are not wanted
+        self._stack: list[_OpenDirectory] = []
+        self._found: list[tuple[bytes, ObjectInfo | None]] = []  # None marks a common prefix
+
+    async def run(self, limit: int) -> ObjectPage:
+        """Return up to `limit` objects and common prefixes."""
+        found, stack = self._found, self._stack
+        if limit > 0 and (top := await self._tree.read(self._find_top)):
+            await self._visit(top)
+        while stack and len(found) <= limit:
+            directory = stack[-1]
+            if not self._is_wanted(directory.key) or (
+                not directory.pending and directory.next_name == BEYOND
+            ):
+                stack.pop()
+            elif directory.pending:
+                await self._visit(directory.pending.popleft())
+            else:
+                look_up = partial(self._look_up, directory, min(BATCH, limit + 1 - len(found)))
+                directory.pending, directory.next_name = await self._tree.fs.session.read(look_up)
+                await trio.lowlevel.checkpoint()
+        return ObjectPage(
+            [info for _, info in found[:limit] if info is not None],
+            [key for key, info in found[:limit] if info is None],
+            found[limit - 1][0] if len(found) > limit else None,
+        )
+
+    def _find_top(self, txn: Txn) -> _Listed | None:
+        """Find the deepest directory that contains all keys with the prefix."""
+        key = self._prefix[: self._prefix.rfind(b"/") + 1]
+        if not key:
+            return _Listed(key, ROOT_INO, None)
+        path = possible_path(key)
+        attr = self._tree.find(txn, path) if path else None
+        return _Listed(key, attr.ino, self._tree.info(txn, key, attr)) if attr else None
+
+    def _is_wanted(self, key: bytes) -> bool:
+        return key >= self._lowest or (_is_directory(key) and self._lowest.startswith(key))
+
+    async def _visit(self, entry: _Listed) -> None:
+        key = entry.key
+        if not self._is_wanted(key) or len(key) > MAX_KEY or not is_utf8(key):
+            return
+        if group := common_prefix(key, self._prefix, self._delimiter):
+            if group > self._after:
+                self._found.append((group, None))
+            self._lowest = max(self._lowest, group + BEYOND)
+            return
+        if entry.info is not None and key >= self._lowest:
+            self._found.append((key, entry.info))
+        if _is_directory(key):
+            self._stack.append(_OpenDirectory(key, entry.ino, await self._indexes.get(entry.ino)))
+
+    def _look_up(
+        self, directory: _OpenDirectory, count: int, txn: Txn
+    ) -> tuple[deque[_Listed], bytes]:
+        """Return the next entries of a directory, and the name at which to continue."""
+        first, tree = directory.next_name, self._tree
+        if self._lowest.startswith(directory.key):
+            name, slash, _ = self._lowest[len(directory.key) :].partition(b"/")
+            first = max(first, name + slash)
+        wanted = self._prefix[len(directory.key) :]
+        names = [name for name in directory.index.page(first, count) if name.startswith(wanted)]
+
+        def look_up(name: bytes) -> _Listed | None:
+            key = directory.key + name
+            attr = tree.child(txn, directory.ino, name.rstrip(b"/"), is_dir=_is_directory(name))
+            if attr is None or key.rstrip(b"/") == STAGING:
+                return None
+            return _Listed(key, attr.ino, tree.info(txn, key, attr))
+
+        found = read_each(look_up, names)
+        directory.index.discard([n for n, entry in zip(names, found, strict=True) if not entry])
+        return deque(filter(None, found)), names[-1] + b"\0" if len(names) == count else BEYOND
+
+
+def _is_directory(key: bytes) -> bool:
+    return key[-1:] in (b"/", b"")
+
+
+def read_each(read: Callable[[A], T], arguments: Iterable[A]) -> list[T]:
+    """`map` in a transaction. It raises one `Missing` for all calls, which saves round trips."""
+    found: list[T] = []
+    absent: list[bytes] = []
+    for argument in arguments:
+        try:
+            found.append(read(argument))
+        except Missing as e:
+            absent += e.hashes
+    if absent:
+        raise Missing(*dict.fromkeys(absent))
+    return found

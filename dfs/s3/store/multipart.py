@@ -1,0 +1,344 @@
+"""Multipart uploads. Part N of an upload is the file `/.dfs-s3/UPLOAD/N`.
+
+An upload is in progress while its directory has a record. Completing or aborting removes the
+record, and then the directory in as many transactions as that needs.
+"""
+
+import hashlib
+import logging
+import re
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby, pairwise
+from typing import NamedTuple, TypeVar
+
+import trio
+
+from dfs.client.posix import listing
+from dfs.client.posix.attributes import Attr
+from dfs.errors import FsError
+from dfs.s3.errors import S3Error
+from dfs.s3.store import records
+from dfs.s3.store.keys import STAGING, KeyPath, common_prefix, parse_key, shown
+from dfs.s3.store.listing import BATCH, read_each
+from dfs.s3.store.name_index import NameIndexes
+from dfs.s3.store.objects import ALWAYS, Body, Condition, ObjectInfo
+from dfs.s3.store.reading import OpenObject
+from dfs.s3.store.records import MAX_PARTS, ObjectRecord, UploadInfo
+from dfs.s3.store.sharing import SourceRange
+from dfs.s3.store.tree import IsOpen, ObjectTree
+from dfs.s3.store.writing import open_draft
+from dfs.volume.view import Txn
+
+__all__ = ["MAX_PARTS", "ChosenPart", "MultipartUploads", "PartInfo", "UploadInfo", "UploadPage"]
+
+log = logging.getLogger(__name__)
+A = TypeVar("A")
+T = TypeVar("T")
+
+MIN_PART = 5 << 20  # bytes of each part except the last
+EXPIRY = 7 * 86400 * 10**9  # nanoseconds after the last part
+_UPLOAD_ID = re.compile(r"[0-9a-f]{32}")  # the start time, then random bits
+_PART_NAME = re.compile(rb"[0-9]{5}")
+
+
+class PartInfo(NamedTuple):
+    """An uploaded part. Copied parts and those of encrypted volumes have no stored checksums."""
+
+    number: int
+    size: int
+    mtime: int
+    etag: str
+    checksums: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True)
+class ChosenPart:
+    """A part as the client names it when it completes an upload."""
+
+    number: int
+    etag: str
+    checksums: dict[str, str] = field(default_factory=dict)
+
+
+class UploadPage(NamedTuple):
+    """A page of uploads. `next_after` is the (key, upload ID) that continues the listing."""
+
+    uploads: list[UploadInfo]
+    prefixes: list[bytes]
+    next_after: tuple[bytes, str] | None
+
+
+CombineChecksums = Callable[[UploadInfo, list[PartInfo]], dict[str, str]]
+
+
+class MultipartUploads:
+    """The multipart uploads of a bucket. Methods that take an upload ID raise NoSuchUpload."""
+
+    def __init__(self, tree: ObjectTree, indexes: NameIndexes) -> None:
+        self._tree = tree
+        self._indexes = indexes
+        self._session = tree.fs.session
+
+    async def create(
+        self,
+        key: bytes,
+        headers: dict[str, str],
+        checksum_algorithm: str = "",
+        checksum_type: str = "",
+    ) -> UploadInfo:
+        """Start an upload."""
+        tree, path, now = self._tree, parse_key(key), self._tree.now()
+        records.check_headers(headers)
+        upload_id = f"{now:016x}{self._session.cluster.random.getrandbits(64):016x}"
+        upload = UploadInfo(key, upload_id, now, headers, checksum_algorithm, checksum_type)
+        directory = _directory(upload_id)
+
+        def op(txn: Txn, _is_open: IsOpen) -> None:
+            tree.check_writable(txn, path, ALWAYS)
+            tree.check_writable(txn, directory, ALWAYS)
+            records.write_upload(txn, tree.make_directories(txn, directory.names, 0o700), upload)
+
+        await tree.change(op)
+        return upload
+
+    async def get(self, key: bytes, upload_id: str) -> UploadInfo:
+        """Describe an upload."""
+        return (await self._tree.read(partial(self._require, key, upload_id)))[1]
+
+    def _find(self, txn: Txn, upload_id: str) -> tuple[Attr, UploadInfo] | None:
+        if not _UPLOAD_ID.fullmatch(upload_id):
+            return None
+        attr = self._tree.find(txn, _directory(upload_id))
+        upload = records.read_upload(txn, attr.ino, upload_id) if attr else None
+        return (attr, upload) if attr and upload else None
+
+    def _require(self, key: bytes, upload_id: str, txn: Txn) -> tuple[Attr, UploadInfo]:
+        found = self._find(txn, upload_id)
+        if found is None or found[1].key != key:
+            raise S3Error(
+                "NoSuchUpload",
+                f"The key {shown(key)} has no upload with this ID. It may have been completed or"
+                " aborted, or it has expired.",
+            )
+        return found
+
+    def _end(self, key: bytes, upload_id: str, txn: Txn) -> None:
+        records.end_upload(txn, self._require(key, upload_id, txn)[0].ino)
+
+    async def _read_all(self, read: Callable[[Txn, A], T], arguments: Sequence[A]) -> list[T]:
+        def op(at: int, txn: Txn) -> list[T]:
+            return read_each(partial(read, txn), arguments[at : at + BATCH])
+
+        found: list[T] = []
+        for at in range(0, len(arguments), BATCH):
+            found += await self._session.read(partial(op, at))
+            await trio.lowlevel.checkpoint()
+        return found
+
+    # ------------------------------------------------------------------ parts
+
+    async def put_part(self, key: bytes, upload_id: str, number: int, body: Body) -> PartInfo:
+        """Store or replace a part."""
+        await self.get(key, upload_id)
+        async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
+            await draft.write(body)
+            record = ObjectRecord(body.md5.hex(), {}, body.checksums)
+            info = await draft.publish(record, partial(self._require, key, upload_id))
+        return _part_info(number, info)
+
+    async def copy_part(
+        self, key: bytes, upload_id: str, number: int, source: OpenObject, start: int, end: int
+    ) -> PartInfo:
+        """Store the bytes [start, end) of an object as a part. Raises InvalidRange."""
+        if not 0 <= start <= end <= source.info.size:
+            raise S3Error(
+                "InvalidRange", f"The range is not within the source's {source.info.size} bytes."
+            )
+        await self.get(key, upload_id)
+        async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
+            await draft.copy(source, start, end)
+            record = ObjectRecord("", {}, {})
+            info = await draft.publish(record, partial(self._require, key, upload_id))
+        return _part_info(number, info)
+
+    def _find_part(self, directory: int, txn: Txn, number: int) -> tuple[Attr, PartInfo] | None:
+        attr = self._tree.child(txn, directory, b"%05d" % number)
+        return (attr, _part_info(number, records.describe(txn, b"", attr))) if attr else None
+
+    async def parts(
+        self, key: bytes, upload_id: str, after: int = 0, limit: int = 1000
+    ) -> tuple[list[PartInfo], bool]:
+        """Return the parts with numbers above `after`, and whether more follow."""
+        directory, _ = await self._tree.read(partial(self._require, key, upload_id))
+        names = (await self._indexes.get(directory.ino)).names
+        numbers = [n for n in map(int, filter(_PART_NAME.fullmatch, names)) if n > after]
+        found = await self._read_all(partial(self._find_part, directory.ino), numbers[:limit])
+        return [part[1] for part in found if part], 0 < limit < len(numbers)
+
+    # ------------------------------------------------------------------ ending
+
+    async def complete(
+        self,
+        key: bytes,
+        upload_id: str,
+        chosen: Sequence[ChosenPart],
+        condition: Condition = ALWAYS,
+        checksums: CombineChecksums | None = None,
+    ) -> ObjectInfo:
+        """Join the parts into the object, by reference. A refused upload stays in progress.
+
+        `checksums` computes those of the object, and may raise. A repeated call succeeds as long as
+        the object is unchanged, because a client repeats a request whose response was lost.
+        """
+        tree, path = self._tree, parse_key(key)
+        try:
+            upload, found = await self._check_parts(key, upload_id, chosen)
+            parts = [part for _, part in found]
+            record = _joined_record(upload, parts, checksums(upload, parts) if checksums else {})
+            async with open_draft(tree, path, condition) as draft:
+                await draft.join(tree.fs, [SourceRange(key, a, 0, a.size) for a, _ in found])
+                info = await draft.publish(record, partial(self._end, key, upload_id))
+        except S3Error:
+            current = await tree.read(lambda txn: tree.info(txn, key, tree.find(txn, path)))
+            if current is None or not upload_id or current.upload_id != upload_id:
+                raise
+            info = current
+        await self._remove(upload_id)
+        return info
+
+    async def _check_parts(
+        self, key: bytes, upload_id: str, chosen: Sequence[ChosenPart]
+    ) -> tuple[UploadInfo, list[tuple[Attr, PartInfo]]]:
+        directory, upload = await self._tree.read(partial(self._require, key, upload_id))
+        numbers = [part.number for part in chosen]
+        if not numbers:
+            raise S3Error("InvalidRequest", "An upload needs at least one part.")
+        if any(a >= b for a, b in pairwise(numbers)):
+            raise S3Error("InvalidPartOrder", "List the parts in ascending order of their numbers.")
+        stored = await self._read_all(partial(self._find_part, directory.ino), numbers)
+        parts = [_check_part(*pair) for pair in zip(chosen, stored, strict=True)]
+        for _, part in parts[:-1]:
+            if part.size < MIN_PART:
+                raise S3Error(
+                    "EntityTooSmall",
+                    f"Part {part.number} has {part.size} bytes. Each part except the last needs at"
+                    f" least {MIN_PART}.",
+                )
+        return upload, parts
+
+    async def abort(self, key: bytes, upload_id: str) -> None:
+        """End an upload and delete its parts."""
+        await self._tree.change(lambda txn, _: self._end(key, upload_id, txn))
+        await self._remove(upload_id)
+
+    async def clean_up(self) -> None:
+        """Delete the uploads that have expired, and the remains of those that have ended."""
+        ids = await self._all_ids()
+        for upload_id, live in zip(ids, await self._read_all(self._is_live, ids), strict=True):
+            if not live:
+                await self._remove(upload_id)
+
+    def _is_live(self, txn: Txn, upload_id: str) -> bool:
+        found = self._find(txn, upload_id)
+        return found is not None and self._tree.now() - found[0].mtime < EXPIRY
+
+    async def _remove(self, upload_id: str) -> None:
+        tree, path = self._tree, _directory(upload_id)
+
+        def remove_some(txn: Txn, is_open: IsOpen) -> bool:
+            directory = tree.find(txn, path)
+            if directory is None or self._is_live(txn, upload_id):
+                return False
+            records.end_upload(txn, directory.ino)
+            names = [entry[0] for entry in listing.names(txn, directory.ino, 0, BATCH, ())]
+            for name in names:
+                tree.fs.namespace.unlink(txn, directory.ino, name, tree.now(), is_open)
+            tree.delete(txn, path, ALWAYS, is_open)  # only if it is empty
+            return len(names) >= BATCH
+
+        try:
+            while await tree.change(remove_some):
+                pass
+        except FsError as e:
+            log.warning("the parts of upload %s cannot be deleted yet: %s", upload_id, e)
+
+    # ------------------------------------------------------------------ listing
+
+    async def _all_ids(self) -> list[str]:
+        """Return the IDs of all upload directories."""
+        staging = await self._tree.read(lambda txn: self._tree.directories(txn, [STAGING])[1:])
+        if not staging:
+            return []
+        index = await self._indexes.get(staging[0])
+
+        def exists(txn: Txn, name: bytes) -> bool:
+            found = self._tree.child(txn, staging[0], name.rstrip(b"/"), is_dir=True)
+            if found is None:
+                index.discard([name])
+            return found is not None
+
+        await self._read_all(exists, index.names[:])
+        ids = (name.rstrip(b"/").decode("latin-1") for name in index.names)
+        return [*filter(_UPLOAD_ID.fullmatch, ids)]
+
+    async def list(
+        self,
+        prefix: bytes = b"",
+        delimiter: bytes = b"",
+        after_key: bytes = b"",
+        after_id: str = "",
+        limit: int = 1000,
+    ) -> UploadPage:
+        """List uploads by key and start time. Without `after_id`, skip all those of `after_key`."""
+        rows: dict[tuple[bytes, str], UploadInfo | None] = {}  # None marks a common prefix
+        for _, upload in filter(None, await self._read_all(self._find, await self._all_ids())):
+            if not upload.key.startswith(prefix):
+                continue
+            if group := common_prefix(upload.key, prefix, delimiter):
+                rows[group, ""] = None
+            else:
+                rows[upload.key, upload.id] = upload
+        order = sorted(row for row in rows if row > (after_key, after_id or "~"))
+        return UploadPage(
+            [*filter(None, map(rows.get, order[:limit]))],
+            [key for key, upload_id in order[:limit] if not upload_id],
+            order[limit - 1] if 0 < limit < len(order) else None,
+        )
+
+
+def _directory(upload_id: str) -> KeyPath:
+    return KeyPath((STAGING, upload_id.encode()), is_dir=True)
+
+
+def _part_path(upload_id: str, number: int) -> KeyPath:
+    if not 1 <= number <= MAX_PARTS:
+        raise S3Error("InvalidArgument", f"A part number must be between 1 and {MAX_PARTS}.")
+    return KeyPath((*_directory(upload_id).names, b"%05d" % number))
+
+
+def _part_info(number: int, info: ObjectInfo) -> PartInfo:
+    return PartInfo(number, info.size, info.mtime, info.etag, info.checksums)
+
+
+def _check_part(chosen: ChosenPart, stored: tuple[Attr, PartInfo] | None) -> tuple[Attr, PartInfo]:
+    """Compare a part with the client's description, which also supplies missing checksums."""
+    if stored is not None:
+        attr, part = stored
+        checksums = chosen.checksums | part.checksums
+        if part.etag == chosen.etag and chosen.checksums.items() <= checksums.items():
+            return attr, part._replace(checksums=checksums)
+    raise S3Error(
+        "InvalidPart",
+        f"Part {chosen.number} is missing or has another ETag or checksum. Upload it again.",
+    )
+
+
+def _joined_record(
+    upload: UploadInfo, parts: Sequence[PartInfo], checksums: dict[str, str]
+) -> ObjectRecord:
+    digests = bytes.fromhex("".join(part.etag[:32] for part in parts))
+    etag = f"{hashlib.md5(digests, usedforsecurity=False).hexdigest()}-{len(parts)}"
+    runs = tuple((size, len([*run])) for size, run in groupby(part.size for part in parts))
+    return ObjectRecord(etag, upload.headers, checksums, runs, upload.id)

@@ -1,0 +1,144 @@
+"""The extended attributes in which objects and uploads keep what a file does not have.
+
+    user.dfs.s3         "S3O" 1 | msgpack (version, ETag, headers, checksums, part runs, upload ID)
+    user.dfs.s3.upload  "S3U" 1 | msgpack (key, initiated, headers, checksum algorithm and type)
+
+`version` is the file's (inode, dataver, size, mtime) when the record was written. README.md says
+when a record applies. Users of a mount can set any value, so a malformed record counts as absent.
+"""
+
+import re
+from typing import Any, NamedTuple
+
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import digest
+from dfs.client.posix.attributes import Attr, set_xattr
+from dfs.errors import RemoteProtocolError
+from dfs.s3.errors import S3Error
+from dfs.s3.store.objects import ObjectInfo
+from dfs.volume import items
+from dfs.volume.view import Txn
+
+OBJECT_XATTR, OBJECT_MAGIC = b"user.dfs.s3", b"S3O\x01"
+UPLOAD_XATTR, UPLOAD_MAGIC = b"user.dfs.s3.upload", b"S3U\x01"
+MAX_HEADERS = 16 << 10  # encoded bytes
+MAX_PARTS = 10_000
+MAX_RUNS = 4000  # more sizes of parts do not fit into an extended attribute
+EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
+_ETAG = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
+_CONTROL = re.compile(r"[\0\r\n]")
+
+
+class ObjectRecord(NamedTuple):
+    """The fields of an `ObjectInfo` that the inode does not provide."""
+
+    etag: str
+    headers: dict[str, str]
+    checksums: dict[str, str]
+    part_runs: tuple[tuple[int, int], ...] = ()
+    upload_id: str = ""
+
+
+class UploadInfo(NamedTuple):
+    """A multipart upload in progress. `initiated` is in nanoseconds."""
+
+    key: bytes
+    id: str
+    initiated: int
+    headers: dict[str, str]
+    checksum_algorithm: str
+    checksum_type: str
+
+
+def check_headers(headers: dict[str, str]) -> None:
+    """Raise MetadataTooLarge or InvalidArgument if a record cannot hold the headers."""
+    if not _is_text_map(headers):
+        raise S3Error("InvalidArgument", "A header contains NUL or a line break.")
+    if (size := len(pack(headers))) > MAX_HEADERS:
+        raise S3Error(
+            "MetadataTooLarge", f"The headers take {size} bytes; the limit is {MAX_HEADERS}."
+        )
+
+
+def version_of(attr: Attr) -> tuple[int, int, int, int]:
+    """Identify a file's content. `dataver` alone repeats in copies and after a rollback."""
+    return attr.ino, attr.dataver, attr.size, attr.mtime
+
+
+def opaque_etag(attr: Attr) -> str:
+    """Derive an ETag from the inode. The suffix tells clients that it is not an MD5 digest."""
+    return digest(pack((*version_of(attr), attr.ctime))).hex()[:32] + "-1"
+
+
+def write_object(txn: Txn, attr: Attr, record: ObjectRecord, now: int) -> None:
+    """Store the record of a file whose content is complete, or of a directory."""
+    if len(record.part_runs) > MAX_RUNS:
+        record = record._replace(part_runs=())
+    set_xattr(txn, attr.ino, OBJECT_XATTR, OBJECT_MAGIC + pack((version_of(attr), *record)), now)
+
+
+def has_record(txn: Txn, ino: int) -> bool:
+    """Whether the inode was written as an object."""
+    return txn.get(items.xattr_key(ino, OBJECT_XATTR)) is not None
+
+
+def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
+    """Describe a file or directory, with the parts of its record that still apply."""
+    stored, record = _read_object(txn, attr.ino)
+    if attr.is_dir:
+        return ObjectInfo(key, 0, attr.btime, EMPTY_MD5, record.headers, record.checksums)
+    version = version_of(attr)
+    if stored != version:
+        touched_or_copied = stored[:2] == version[:2] or stored[2:] == version[2:]
+        record = ObjectRecord(opaque_etag(attr), record.headers if touched_or_copied else {}, {})
+    return ObjectInfo(key, attr.size, attr.mtime, *record)
+
+
+def _read_object(txn: Txn, ino: int) -> tuple[tuple[int, ...], ObjectRecord]:
+    match _read(txn, ino, OBJECT_XATTR, OBJECT_MAGIC):
+        case (tuple(version), str(etag), dict(headers), dict(checksums), tuple(runs), str(upload)):
+            texts = _is_text_map(headers) and _is_text_map(checksums)
+            if texts and _ETAG.fullmatch(etag) and _are_runs(runs):
+                return version, ObjectRecord(etag, headers, checksums, runs, upload)
+    return (), ObjectRecord("", {}, {})
+
+
+def write_upload(txn: Txn, ino: int, upload: UploadInfo) -> None:
+    """Store the record of an upload on its directory."""
+    value = UPLOAD_MAGIC + pack((upload.key, *upload[2:]))
+    set_xattr(txn, ino, UPLOAD_XATTR, value, upload.initiated)
+
+
+def read_upload(txn: Txn, ino: int, upload_id: str) -> UploadInfo | None:
+    """Return the upload of a directory, or None if it has ended."""
+    match _read(txn, ino, UPLOAD_XATTR, UPLOAD_MAGIC):
+        case (bytes(key), int(initiated), dict(headers), str(algorithm), str(kind)):
+            if _is_text_map(headers):
+                return UploadInfo(key, upload_id, initiated, headers, algorithm, kind)
+    return None
+
+
+def end_upload(txn: Txn, ino: int) -> None:
+    """Remove the record of an upload, which turns its directory into garbage."""
+    txn.delete(items.xattr_key(ino, UPLOAD_XATTR))
+
+
+def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> Any:
+    item = txn.get(items.xattr_key(ino, name))
+    value = b"" if item is None else items.decode_xattr(item)
+    try:
+        return unpack(value[len(magic) :]) if value.startswith(magic) else None
+    except RemoteProtocolError:
+        return None
+
+
+def _is_text_map(found: dict[Any, Any]) -> bool:
+    return all(
+        type(text) is str and not _CONTROL.search(text) for text in (*found, *found.values())
+    )
+
+
+def _are_runs(runs: tuple[Any, ...]) -> bool:
+    if any(type(run) is not tuple or [*map(type, run)] != [int, int] for run in runs):
+        return False
+    return all(min(run) >= 0 for run in runs) and sum(count for _, count in runs) <= MAX_PARTS

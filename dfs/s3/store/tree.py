@@ -1,0 +1,170 @@
+"""Objects in the directory tree: transactions, and the pure operations that run in them."""
+
+from collections.abc import Callable, Sequence
+from itertools import chain
+from typing import TypeVar
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix.attributes import Attr, get_attr
+from dfs.client.posix.namespace import Caller
+from dfs.errors import DfsError
+from dfs.s3.errors import S3Error
+from dfs.s3.store import records
+from dfs.s3.store.keys import KeyPath, shown
+from dfs.s3.store.objects import ALWAYS, Condition, ObjectInfo
+from dfs.volume import items
+from dfs.volume.items import DIR, REG
+from dfs.volume.view import Txn
+
+T = TypeVar("T")
+IsOpen = Callable[[int], bool]  # see `Namespace.unlink`
+
+UMASK = 0o022  # applies unless the directory has a default ACL
+
+
+class _Refusal(DfsError):
+    """Wraps an `S3Error`, because the leader validates the reads only behind a `DfsError`."""
+
+    def __init__(self, error: S3Error) -> None:
+        super().__init__(error.message)
+        self.error = error
+
+
+class ObjectTree:
+    """The directory tree of a volume, addressed by `KeyPath`. It follows no symbolic links."""
+
+    def __init__(self, fs: FileSystem, owner: Caller) -> None:
+        self.fs = fs
+        self.owner = owner
+        self.now = fs.session.cluster.clock.time_ns
+        self._namespace = fs.namespace
+
+    async def read(self, op: Callable[[Txn], T]) -> T:
+        """Run a read-only operation that sees every change completed before the call."""
+        await self.fs.session.refresh()
+        return await self.fs.session.read(op)
+
+    async def change(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
+        """Commit an operation that may raise `S3Error`; see `FileSystem.publish`."""
+
+        def wrapped(txn: Txn, is_open: IsOpen) -> T:
+            try:
+                return op(txn, is_open)
+            except S3Error as e:
+                raise _Refusal(e) from e
+
+        try:
+            return await self.fs.publish(wrapped, unnamed)
+        except _Refusal as e:
+            raise e.error from None
+
+    # ------------------------------------------------------------------ lookups
+
+    def directories(self, txn: Txn, names: Sequence[bytes]) -> list[int]:
+        """Return the inodes of the root and of the leading names that are directories."""
+        found = [ROOT_INO]
+        for name in names:
+            entry = self._namespace.find(txn, found[-1], name)
+            if entry is None or entry[2] != DIR:
+                break
+            found.append(entry[1])
+        return found
+
+    def find(self, txn: Txn, path: KeyPath) -> Attr | None:
+        """Return the file or directory at a path."""
+        parents = self.directories(txn, path.names[:-1])
+        if len(parents) < len(path.names):
+            return None
+        return self.child(txn, parents[-1], path.names[-1], is_dir=path.is_dir)
+
+    def child(self, txn: Txn, parent: int, name: bytes, *, is_dir: bool = False) -> Attr | None:
+        """Return a directory's entry if it has the wanted type."""
+        entry = self._namespace.find(txn, parent, name)
+        if entry is None or entry[2] != (DIR if is_dir else REG):
+            return None
+        return get_attr(txn, entry[1])
+
+    def info(self, txn: Txn, key: bytes, attr: Attr | None) -> ObjectInfo | None:
+        """Describe an inode. A directory is an object only if it was put as one or is empty."""
+        if attr is None:
+            return None
+        if attr.is_file:  # a write in place need not conflict with a read of the inode
+            txn.reads(items.group(attr.ino, items.EXTENT))
+        elif not records.has_record(txn, attr.ino) and _has_entries(txn, attr.ino):
+            return None
+        return records.describe(txn, key, attr)
+
+    def check_writable(self, txn: Txn, path: KeyPath, condition: Condition) -> int:
+        """Return the deepest existing directory of a path. Raises if no object may be put there."""
+        if condition != ALWAYS:
+            condition.check(path.key, self.info(txn, path.key, self.find(txn, path)))
+        found = self.directories(txn, path.names if path.is_dir else path.names[:-1])
+        depth = len(found)
+        if depth <= len(path.names):
+            entry = self._namespace.find(txn, found[-1], path.names[depth - 1])
+            replaces = depth == len(path.names) and not path.is_dir
+            if entry is not None and not (replaces and entry[2] == REG):
+                kind = {DIR: "directory", REG: "file"}.get(entry[2], "link or special file")
+                raise S3Error(
+                    "KeyConflict",
+                    f"The key {shown(path.key)} cannot be stored, because"
+                    f" {shown(b'/'.join(path.names[:depth]))} is a {kind}. Remove it or choose"
+                    " another key.",
+                )
+        return found[-1]
+
+    # ------------------------------------------------------------------ changes
+
+    def create(self, txn: Txn, parent: int, name: bytes, kind: int, mode: int) -> int:
+        """Create an empty file or directory, and return its inode."""
+        ino = self.fs.session.mint_ino()
+        self._namespace.create(
+            txn, parent, name, kind, mode, ino, self.owner, self.now(), umask=UMASK
+        )
+        return ino
+
+    def make_directories(self, txn: Txn, names: Sequence[bytes], mode: int = 0o777) -> int:
+        """Create the missing directories of a checked path, and return the last one."""
+        found = self.directories(txn, names)
+        for name in names[len(found) - 1 :]:
+            found.append(self.create(txn, found[-1], name, DIR, mode))
+        return found[-1]
+
+    def vacate(self, txn: Txn, path: KeyPath, is_open: IsOpen) -> int:
+        """Create the parents of a checked path and remove its file. Returns the parent."""
+        parent = self.make_directories(txn, path.names[:-1])
+        if self._namespace.find(txn, parent, path.names[-1]) is not None:
+            self._namespace.unlink(txn, parent, path.names[-1], self.now(), is_open)
+        return parent
+
+    def delete(self, txn: Txn, path: KeyPath, condition: Condition, is_open: IsOpen) -> None:
+        """Remove an object, and the directories that existed only for it."""
+        attr = self.find(txn, path)
+        if attr is None:
+            return
+        if condition != ALWAYS and (current := self.info(txn, path.key, attr)):
+            condition.check(path.key, current)
+        names, now = path.names, self.now()
+        found = self.directories(txn, names)
+        if not path.is_dir:
+            self._namespace.unlink(txn, found[-1], names[-1], now, is_open)
+        elif records.has_record(txn, attr.ino):
+            txn.delete(items.xattr_key(attr.ino, records.OBJECT_XATTR))
+        cookie = self._namespace.cookie(names[-1])
+        for depth in range(len(found) - 1, 0, -1):
+            if records.has_record(txn, found[depth]) or _has_entries(txn, found[depth], cookie):
+                break
+            self._namespace.rmdir(txn, found[depth - 1], names[depth - 1], now)
+
+
+def _has_entries(txn: Txn, ino: int, cookie: int = 0) -> bool:
+    """Whether a directory has entries.
+
+    A scan would conflict with every change of the directory. One entry is proof enough, so the
+    transaction depends only on the next one after `cookie`.
+    """
+    group, middle = items.group(ino, items.ENTRY), items.entry_key(ino, cookie)
+    ranges = (middle, items.group_end(group)), (group, middle)
+    known = chain.from_iterable(txn.view.scan(start, end, 1) for start, end in ranges)
+    return any(txn.get(key) is not None for key, _ in known) or bool(txn.scan(group, limit=1))

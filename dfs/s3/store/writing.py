@@ -1,0 +1,158 @@
+"""Writing an object or a part: the content comes first, and one transaction publishes it."""
+
+import contextlib
+import errno
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
+from functools import partial
+
+from dfs.base.codec import Buffer
+from dfs.client.data.contents import INLINE
+from dfs.client.filesystem import FileSystem
+from dfs.client.posix.attributes import get_attr, get_inode, set_attr
+from dfs.errors import FsError
+from dfs.s3.errors import S3Error
+from dfs.s3.store import records
+from dfs.s3.store.keys import KeyPath, shown
+from dfs.s3.store.objects import ALWAYS, Condition, ObjectInfo
+from dfs.s3.store.reading import OpenObject, release
+from dfs.s3.store.records import ObjectRecord
+from dfs.s3.store.sharing import SourceRange, can_share, share
+from dfs.s3.store.tree import UMASK, IsOpen, ObjectTree
+from dfs.volume import extents
+from dfs.volume.items import REG
+from dfs.volume.view import Txn
+
+
+class ObjectDraft:
+    """Content that is not visible yet. Call one of `write`, `copy` and `join`, then `publish`.
+
+    Small content stays in memory. Other content goes to an unnamed file, which the file system
+    deletes if the draft is abandoned or its process dies.
+    """
+
+    def __init__(self, tree: ObjectTree, path: KeyPath, condition: Condition) -> None:
+        self._tree = tree
+        self._fs = tree.fs
+        self._path = path
+        self._condition = condition
+        self._inline_limit = INLINE if tree.fs.stores_inline and not path.is_dir else 0
+        self._inline = b""
+        self._size = 0
+        self._ino = 0
+        self._handle: int | None = None
+
+    async def write(self, blocks: AsyncIterable[Buffer]) -> None:
+        """Take the content from a stream."""
+        async for block in blocks:
+            if self._size + len(block) <= self._inline_limit:
+                self._inline += block
+            elif self._handle is None:
+                await self._fs.write(await self._create_file(), 0, self._inline + block)
+            else:
+                await self._fs.write(self._handle, self._size, block)
+            self._size += len(block)
+
+    async def copy(self, source: OpenObject, start: int, end: int) -> None:
+        """Take the content from a range of an object, by reference if possible."""
+        fs = self._fs
+        if end - start <= INLINE or not can_share(source.fs, fs):
+            async with contextlib.aclosing(source.read(start, end)) as blocks:
+                await self.write(blocks)
+            return
+
+        def admit(txn: Txn) -> None:
+            replaced = self._tree.find(txn, self._path)
+            freed = replaced.size if replaced and replaced.nlink == 1 else 0
+            fs.quota.admit(txn.get, end - start - freed, 0)
+
+        await fs.files.orphans.retry_on_quota(partial(fs.session.read, admit))
+        await self.join(source.fs, [SourceRange(source.info.key, source.attr, start, end)])
+
+    async def join(self, source: FileSystem, ranges: Sequence[SourceRange]) -> None:
+        """Take the content from ranges of files by reference, regardless of the quota."""
+        self._size = sum(each.end - each.start for each in ranges)
+        if self._size:
+            await self._create_file()
+            await share(source, ranges, self._fs, self._ino)
+
+    async def _create_file(self) -> int:
+        if self._path.is_dir:
+            raise S3Error(
+                "InvalidArgument",
+                f"The key {shown(self._path.key)} ends in a slash, so it names a directory and"
+                " cannot have content. Remove the slash.",
+            )
+        tree, fs = self._tree, self._fs
+        check = partial(tree.check_writable, path=self._path, condition=self._condition)
+        while True:
+            try:  # refuse a hopeless write before its body arrives, but not because of an old view
+                parent = await fs.session.read(check)
+            except S3Error:
+                parent = await tree.read(check)
+            try:
+                attr, self._handle = await fs.create_unnamed(parent, 0o666, tree.owner, umask=UMASK)
+            except FsError as e:
+                if e.errno != errno.ENOENT:  # otherwise a delete has just removed the parent
+                    raise
+            else:
+                self._ino = attr.ino
+                return self._handle
+
+    async def publish(
+        self, record: ObjectRecord, first: Callable[[Txn], object] = lambda _: None
+    ) -> ObjectInfo:
+        """Make the content visible and durable. An empty ETag is replaced by an opaque one.
+
+        `first` runs at the start of the transaction, and may raise `S3Error`.
+        """
+        tree, path = self._tree, self._path
+        # Digests would let the servers of an encrypted volume confirm a guess of the content.
+        stored = record if self._fs.stores_inline else record._replace(etag="", checksums={})
+
+        def op(txn: Txn, is_open: IsOpen) -> ObjectInfo:
+            first(txn)
+            tree.check_writable(txn, path, self._condition)
+            if path.is_dir:
+                ino = tree.make_directories(txn, path.names)
+            else:
+                ino = self._link(txn, tree.vacate(txn, path, is_open))
+            attr = get_attr(txn, ino)
+            etag = stored.etag or records.opaque_etag(attr)
+            records.write_object(txn, attr, stored._replace(etag=etag), tree.now())
+            return records.describe(txn, path.key, attr)
+
+        if self._condition.if_match is not None:
+            await self._fs.session.refresh()  # an ETag depends on times, which never conflict
+        return (await tree.change(op, self._handle))._replace(checksums=record.checksums)
+
+    def _link(self, txn: Txn, parent: int) -> int:
+        fs, name, now = self._fs, self._path.names[-1], self._tree.now()
+        if self._handle is None:
+            ino = self._tree.create(txn, parent, name, REG, 0o666)
+            if self._inline:
+                if fs.quota.limited:
+                    fs.quota.admit(txn.get, self._size, 0)
+                content = [extents.inline(0, self._inline)]
+                fs.files.contents.write(txn, ino, get_inode(txn, ino), content, now, scan=True)
+            return ino
+        if fs.namespace.link(txn, self._ino, parent, name, now, unnamed=True).size != self._size:
+            raise FsError("a part of the upload was lost with the session: try again", errno.EIO)
+        set_attr(txn, self._ino, now, mtime=now)
+        return self._ino
+
+    async def close(self) -> None:
+        """Delete the content unless it was published."""
+        if self._handle is not None:
+            await release(self._fs, self._handle)
+
+
+@contextlib.asynccontextmanager
+async def open_draft(
+    tree: ObjectTree, path: KeyPath, condition: Condition = ALWAYS
+) -> AsyncIterator[ObjectDraft]:
+    """Provide a draft that replaces the object at `path` if the block publishes it."""
+    draft = ObjectDraft(tree, path, condition)
+    try:
+        yield draft
+    finally:
+        await draft.close()
