@@ -30,6 +30,7 @@ SECTIONS = {
         "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),
         "mount": ("mount_cmd", "Mount a volume on a directory."),
         "umount": ("mount_cmd", "Unmount a volume."),
+        "s3": ("s3_cmd", "Serve volumes as S3 buckets."),
     },
     "File commands": {
         "put": ("transfer_cmd", "Copy local files into a volume."),

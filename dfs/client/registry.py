@@ -229,16 +229,16 @@ class Registry:
                     f"volume {name!r} was deleted, and a different volume now has its name"
                 )
             if not force:
-                _check_unlinked(info)
-                await self._check_past(info)
+                await self.check_deletable(info)
             await mark_volume_deleted(
                 self.cluster, info.volume_id, by=by, force=force, deadline=self.session.deadline
             )
             if await self.session.transact(partial(_remove, info=info)):
                 return info
 
-    async def _check_past(self, info: VolumeInfo) -> None:
-        """Raise `InUse` if a volume has snapshots, or a live client is reading its history."""
+    async def check_deletable(self, info: VolumeInfo) -> None:
+        """Raise `InUse` if a volume has links or snapshots, or a client reads its history."""
+        _check_unlinked(info)
         snapshots = partial(states.snapshots, volume_id=info.volume_id)
         found = await self.session.read(snapshots)
         read = {state.name for state in found if states.is_readers(state.name)}

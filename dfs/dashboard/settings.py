@@ -7,10 +7,10 @@ from pathlib import Path
 
 from dfs.cluster.address import is_local
 from dfs.errors import ConfigError
+from dfs.system.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
 
 MIN_TOKEN = 16  # characters of the bearer token
-_AUTHORITY = re.compile(r"(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
 _DEFAULT_PORTS = {"http": "80", "https": "443"}
 _WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 - recognized, not chosen
 
@@ -22,7 +22,7 @@ def _is_loopback(host: str) -> bool:
 def parse_origin(url: str) -> str:
     """A dashboard's URL as browsers send it in `Origin`. Raises `ConfigError`."""
     scheme, _, authority = url.lower().removesuffix("/").partition("://")
-    found = _AUTHORITY.fullmatch(authority)
+    found = AUTHORITY.fullmatch(authority)
     if scheme not in _DEFAULT_PORTS or not found:
         raise ConfigError(f"--url {url!r} is not usable: write https://HOST[:PORT], without a path")
     if scheme == "http" and not _is_loopback(found["host"]):
@@ -57,12 +57,8 @@ class DashboardSettings:
         behind_proxy: bool = False,
     ) -> "DashboardSettings":
         """Validate the options and read their files. Raises `ConfigError` or `OSError`."""
-        found = _AUTHORITY.fullmatch(listen.lower() if ":" in listen else f"127.0.0.1:{listen}")
-        if not found or not found["port"] or int(found["port"]) > 65535:
-            raise ConfigError(f"--listen {listen!r} is not an address: write PORT or HOST:PORT")
-        host, url = found["host"], url and parse_origin(url)
-        if key and not certificate:
-            raise ConfigError("--tls-key needs its certificate: add --tls-cert")
+        host, port = listen_address(listen)
+        url = url and parse_origin(url)
         if not (_is_loopback(host) or certificate or behind_proxy):
             raise ConfigError(
                 f"--listen {listen} would send logins and files over the network unencrypted: add"
@@ -75,9 +71,9 @@ class DashboardSettings:
                 f"the dashboard would not answer at {url}: use https with --tls-cert or"
                 " --behind-proxy, and http without them"
             )
-        tls = _load_tls(certificate, key) if certificate else None
+        tls = load_tls(certificate, key)
         token = _read_token(token_file) if token_file else ""
-        return cls(host, int(found["port"]), url, tls, token)
+        return cls(host, port, url, tls, token)
 
     @property
     def url(self) -> str:
@@ -92,21 +88,9 @@ class DashboardSettings:
 
     def accepts_host(self, header: str) -> bool:
         """Whether a `Host` header names this dashboard. Any port does, for SSH tunnels."""
-        found = _AUTHORITY.fullmatch(header.lower())
+        found = AUTHORITY.fullmatch(header.lower())
         own = re.sub("^https?://|:[0-9]+$", "", self.url)
         return found is not None and (found["host"] == own or _is_loopback(found["host"]))
-
-
-def _load_tls(certificate: Path, key: Path | None) -> ssl.SSLContext:
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    try:
-        context.load_cert_chain(certificate, key, password="")  # never prompt
-    except OSError as e:
-        raise ConfigError(
-            f"the certificate {certificate} cannot be used with the key in {key or certificate}"
-            f" ({e}): give a PEM certificate and its unencrypted private key"
-        ) from e
-    return context
 
 
 def _read_token(file: Path) -> str:

@@ -16,6 +16,7 @@ SOURCES = {
     "chunkserver/metrics.py": "Chunkservers",
     "fuse/metrics.py": "Mounts",
     "dfs/monitor/exporter.py": "The dashboard",
+    "dfs/s3/metrics.py": "S3 gateways",
 }
 INTRODUCTION = """
 # Metrics

@@ -1,0 +1,168 @@
+"""Operations that list buckets, objects, uploads and parts, one page at a time."""
+
+import base64
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import quote_from_bytes
+
+from dfs.s3.documents import moment
+from dfs.s3.errors import S3Error
+from dfs.s3.operations.call import S3Call, S3Response, xml_response
+from dfs.s3.operations.conditions import quoted
+from dfs.s3.operations.metadata import CHECKSUM_ELEMENTS, to_fields
+from dfs.s3.request import S3Request
+
+MAX_PAGE = 1000
+MAX_BUCKETS = 10_000
+_OWNER = {"ID": "dfs", "DisplayName": "dfs"}  # objects do not belong to users
+_UPLOAD = {"Initiator": _OWNER, "Owner": _OWNER, "StorageClass": "STANDARD"}
+
+
+async def list_buckets(call: S3Call) -> S3Response:
+    """List the volumes that the user may read."""
+    query, limit = call.request.query, call.request.number("max-buckets", MAX_BUCKETS)
+    if not 1 <= limit <= MAX_BUCKETS:
+        raise S3Error("InvalidArgument", f"max-buckets must be between 1 and {MAX_BUCKETS}.")
+    found = [
+        {"Name": info.name, "CreationDate": moment(info.params.get("created", 0))}
+        for info in await call.volumes.list()
+        if call.caller.may_read(info.volume_id)
+        and info.name.startswith(query.get("prefix", ""))
+        and info.name > query.get("continuation-token", "")
+    ]
+    fields = {
+        "Owner": _OWNER,
+        "Buckets": {"Bucket": found[:limit]},
+        "Prefix": query.get("prefix"),
+        "ContinuationToken": found[limit - 1]["Name"] if len(found) > limit else None,
+    }
+    return xml_response("ListAllMyBucketsResult", fields)
+
+
+async def list_objects(call: S3Call) -> S3Response:
+    """List objects after a marker."""
+    marker, encode = call.request.key_parameter("marker"), _key_encoder(call.request)
+    fields, last = await _object_page(call, marker, owners=True)
+    fields |= {"Marker": encode(marker), "NextMarker": last and encode(last)}
+    return xml_response("ListBucketResult", fields)
+
+
+async def list_objects_v2(call: S3Call) -> S3Response:
+    """List objects after a continuation token, which is the last key and suits any gateway."""
+    query, start = call.request.query, call.request.key_parameter("start-after")
+    if query["list-type"] != "2":
+        raise S3Error("InvalidArgument", "list-type must be 2.")
+    token = query.get("continuation-token")
+    try:
+        after = base64.b64decode(token, b"-_", validate=True) if token else start
+    except ValueError as e:
+        raise S3Error("InvalidArgument", "The continuation token is not from a listing.") from e
+    fields, last = await _object_page(call, after, owners=query.get("fetch-owner") == "true")
+    fields |= {
+        "KeyCount": len(fields["Contents"]) + len(fields["CommonPrefixes"]),
+        "StartAfter": _key_encoder(call.request)(start) or None,
+        "ContinuationToken": token,
+        "NextContinuationToken": last and base64.urlsafe_b64encode(last),
+    }
+    return xml_response("ListBucketResult", fields)
+
+
+async def _object_page(
+    call: S3Call, after: bytes, *, owners: bool
+) -> tuple[dict[str, Any], bytes | None]:
+    """The fields that both versions share, and the key after which the next page starts."""
+    request, encode = call.request, _key_encoder(call.request)
+    prefix, delimiter = request.key_parameter("prefix"), request.key_parameter("delimiter")
+    limit = _page_size(request, "max-keys")
+    page = await (await call.bucket()).list(prefix, delimiter, after, limit)
+    fields = {
+        "Name": request.bucket,
+        "MaxKeys": limit,
+        "IsTruncated": page.next_after is not None,
+        "Contents": [
+            {
+                "Key": encode(info.key),
+                "LastModified": moment(info.mtime),
+                "ETag": quoted(info.etag),
+                "Size": info.size,
+                "StorageClass": "STANDARD",
+                "Owner": _OWNER if owners else None,
+            }
+            for info in page.objects
+        ],
+    }
+    return fields | _prefix_fields(request, page.prefixes), page.next_after
+
+
+async def list_uploads(call: S3Call) -> S3Response:
+    """List the multipart uploads in progress."""
+    request, encode = call.request, _key_encoder(call.request)
+    prefix, delimiter = request.key_parameter("prefix"), request.key_parameter("delimiter")
+    key, upload_id = request.key_parameter("key-marker"), request.query.get("upload-id-marker", "")
+    limit = _page_size(request, "max-uploads")
+    page = await (await call.bucket()).uploads.list(prefix, delimiter, key, upload_id, limit)
+    next_key, next_id = page.next_after or (b"", "")
+    fields = {
+        "Bucket": request.bucket,
+        "KeyMarker": encode(key),
+        "UploadIdMarker": upload_id,
+        "NextKeyMarker": encode(next_key),
+        "NextUploadIdMarker": next_id,
+        "MaxUploads": limit,
+        "IsTruncated": page.next_after is not None,
+        "Upload": [
+            {"Key": encode(u.key), "UploadId": u.id, "Initiated": moment(u.initiated), **_UPLOAD}
+            for u in page.uploads
+        ],
+        **_prefix_fields(request, page.prefixes),
+    }
+    return xml_response("ListMultipartUploadsResult", fields)
+
+
+async def list_parts(call: S3Call) -> S3Response:
+    """List the parts of one upload."""
+    request, upload_id = call.request, call.request.query["uploadId"]
+    after, limit = request.number("part-number-marker", 0), _page_size(request, "max-parts")
+    uploads = (await call.bucket()).uploads
+    parts, truncated = await uploads.parts(request.key, upload_id, after, limit)
+    fields = {
+        "Bucket": request.bucket,
+        "Key": request.key,
+        "UploadId": upload_id,
+        "PartNumberMarker": after,
+        "NextPartNumberMarker": parts[-1].number if parts else after,
+        "MaxParts": limit,
+        "IsTruncated": truncated,
+        "Part": [
+            {
+                "PartNumber": part.number,
+                "LastModified": moment(part.mtime),
+                "ETag": quoted(part.etag),
+                "Size": part.size,
+                **to_fields(part.checksums, CHECKSUM_ELEMENTS),
+            }
+            for part in parts
+        ],
+    }
+    return xml_response("ListPartsResult", fields | _UPLOAD)
+
+
+def _page_size(request: S3Request, name: str) -> int:
+    return min(request.number(name, MAX_PAGE), MAX_PAGE)
+
+
+def _prefix_fields(request: S3Request, prefixes: list[bytes]) -> dict[str, Any]:
+    encode = _key_encoder(request)
+    return {
+        "Prefix": encode(request.key_parameter("prefix")),
+        "Delimiter": encode(request.key_parameter("delimiter")) or None,
+        "EncodingType": request.query.get("encoding-type"),
+        "CommonPrefixes": [{"Prefix": encode(prefix)} for prefix in prefixes],
+    }
+
+
+def _key_encoder(request: S3Request) -> Callable[[bytes], str | bytes]:
+    encoding = request.query.get("encoding-type")
+    if encoding not in (None, "url"):
+        raise S3Error("InvalidArgument", "encoding-type must be url.")
+    return quote_from_bytes if encoding else bytes

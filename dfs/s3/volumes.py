@@ -1,0 +1,185 @@
+"""The gateway's sessions: finding, opening, creating and deleting the volumes behind buckets."""
+
+import contextlib
+import logging
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.filesystem import FileSystem
+from dfs.client.links import check_mode
+from dfs.client.opening import open_volume, registry
+from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
+from dfs.client.session.session import Session
+from dfs.errors import (
+    AlreadyExists,
+    ConfigError,
+    DfsError,
+    InvalidArgument,
+    VolumeDeleted,
+    VolumeNotFound,
+    caused_by,
+)
+from dfs.s3.errors import S3Error
+from dfs.s3.pool import IdlePool
+from dfs.s3.store.bucket import Bucket
+
+log = logging.getLogger(__name__)
+
+CLIENT_NAME = "dfs s3 serve"
+MAX_SESSIONS = 32
+NAME_LIFETIME = 1.0  # seconds for which the name of an open volume is not looked up again
+CLEAN_UP_INTERVAL = 3600.0  # seconds
+
+
+class _OpenBucket(NamedTuple):
+    bucket: Bucket
+    session: Session
+
+
+class GatewayVolumes:
+    """Opens volumes on demand, and read-only unless a request writes.
+
+    Sessions belong to a volume's ID, like grants, so a request that was authorized for one volume
+    never reaches a later volume of the same name.
+    """
+
+    def __init__(self, cluster: Cluster, nursery: trio.Nursery, timeout: float) -> None:
+        """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
+        self._cluster = cluster
+        self._timeout = timeout
+        self._registries = IdlePool[Registry](nursery, 1)
+        self._sessions = IdlePool[_OpenBucket](nursery, MAX_SESSIONS)
+        self._names: dict[str, VolumeInfo] = {}
+        self._names_expire = 0.0
+
+    @property
+    def open_sessions(self) -> int:
+        """The number of sessions that accept requests."""
+        return len(self._sessions)
+
+    def close(self) -> None:
+        """Close each session as soon as its requests have ended."""
+        self._sessions.retire_all()
+        self._registries.retire_all()
+
+    async def list(self) -> list[VolumeInfo]:
+        """All usable volumes, by name."""
+        async with self._registry() as volumes:
+            return [info for info in await volumes.list() if info.state == CREATED]
+
+    async def find(self, name: str) -> VolumeInfo | None:
+        """The volume with this name. Raises `S3Error` if no volume can have the name."""
+        if trio.current_time() >= self._names_expire:
+            self._names, self._names_expire = {}, trio.current_time() + NAME_LIFETIME
+        info = self._names.get(name)
+        if info is not None and (self._is_open(info, "rw") or self._is_open(info, "ro")):
+            return info
+        try:
+            check_name(name)
+        except InvalidArgument as e:
+            raise S3Error("InvalidBucketName", str(e)) from e
+        try:
+            async with self._registry() as volumes:
+                info = await volumes.find(name)
+        except VolumeNotFound:
+            return None
+        self._names[name] = info
+        return info
+
+    @contextlib.asynccontextmanager
+    async def use(self, info: VolumeInfo, *, write: bool) -> AsyncIterator[Bucket]:
+        """The bucket of a volume. Readers share a writable session, but do not keep it open."""
+        if write:
+            check_mode(info.name, info.volume_id, info.params, "rw")
+        mode = "rw" if write or self._is_open(info, "rw") else "ro"
+        key = info.volume_id, mode
+        if self._sessions.peek(key) and not self._is_open(info, mode):
+            self._sessions.retire(key)  # opening again either works or reports the reason
+        opener = partial(self._serve, info, mode)
+        async with self._sessions.use(key, opener, renew=write or mode == "ro") as opened:
+            yield opened.bucket
+
+    async def create(self, name: str) -> None:
+        """Create a volume with the default settings, unless a concurrent request does."""
+        try:
+            async with registry(self._cluster, timeout=self._timeout) as volumes:
+                await volumes.create(name)
+        except AlreadyExists as e:
+            if await self.find(name) is None:
+                raise S3Error("OperationAborted", str(e)) from e
+
+    async def delete(self, info: VolumeInfo) -> None:
+        """Delete a volume that has no files, snapshots, links or other writers."""
+        await self._require_empty(info)
+        with trio.move_on_after(self._timeout):  # otherwise the session is reported as a writer
+            await self._sessions.close((info.volume_id, "rw"))
+        try:
+            # The exclusive session keeps the volume empty until the forced deletion ends it.
+            async with (
+                registry(self._cluster, timeout=self._timeout) as volumes,
+                self._open(info, "rwx"),
+            ):
+                await self._require_empty(info)
+                await volumes.check_deletable(await volumes.find(info.name))
+                await volumes.delete(
+                    info.name, force=True, by=CLIENT_NAME, volume_id=info.volume_id
+                )
+        except DfsError as e:
+            self._names.pop(info.name, None)
+            if not caused_by(e, VolumeDeleted) or await self.find(info.name) == info:
+                raise
+        self._sessions.retire((info.volume_id, "ro"))
+
+    async def _require_empty(self, info: VolumeInfo) -> None:
+        async with self.use(info, write=False) as bucket:
+            if not await bucket.is_empty():
+                raise S3Error("BucketNotEmpty", f"The bucket has files: see `dfs ls {info.name}:`.")
+
+    def _is_open(self, info: VolumeInfo, mode: str) -> bool:
+        opened = self._sessions.peek((info.volume_id, mode))
+        return opened is not None and not opened.session.over
+
+    def _registry(self) -> contextlib.AbstractAsyncContextManager[Registry]:
+        opener = partial(registry, self._cluster, mode="ro", timeout=self._timeout)
+        return self._registries.use(None, opener)
+
+    @contextlib.asynccontextmanager
+    async def _serve(self, info: VolumeInfo, mode: str) -> AsyncIterator[_OpenBucket]:
+        async with self._open(info, mode) as fs, trio.open_nursery() as nursery:
+            opened = _OpenBucket(Bucket(fs), fs.session)
+            if mode == "rw":
+                nursery.start_soon(_clean_up, opened.bucket, info.name)
+            yield opened
+            nursery.cancel_scope.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _open(self, info: VolumeInfo, mode: str) -> AsyncIterator[FileSystem]:
+        # Without a write lease, a killed gateway does not block other clients.
+        opening = open_volume(
+            self._cluster,
+            info.name,
+            mode=mode,
+            timeout=self._timeout,
+            user=CLIENT_NAME,
+            delegate=False,
+        )
+        try:
+            async with opening as volume:
+                if volume.fs.session.volume != info.volume_id:
+                    raise S3Error("ServiceUnavailable", f"Volume {info.name} was replaced: retry.")
+                yield volume.fs
+        except ConfigError as e:  # the key of an encrypted volume is missing
+            raise S3Error("AccessDenied", f"The gateway cannot open {info.name}: {e}") from e
+
+
+async def _clean_up(bucket: Bucket, name: str) -> None:
+    while True:
+        try:
+            await bucket.clean_up()
+        except (DfsError, S3Error) as e:
+            log.warning("could not remove the abandoned uploads of %s; will retry: %s", name, e)
+        await trio.sleep(CLEAN_UP_INTERVAL)

@@ -1,0 +1,34 @@
+"""The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the S3 gateway."""
+
+import re
+import ssl
+from pathlib import Path
+
+from dfs.errors import ConfigError
+
+AUTHORITY = re.compile(r"(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
+
+
+def listen_address(listen: str) -> tuple[str, int]:
+    """Parse `[HOST:]PORT`. An IPv6 address keeps its brackets. Raises `ConfigError`."""
+    found = AUTHORITY.fullmatch(listen.lower() if ":" in listen else f"127.0.0.1:{listen}")
+    if not found or not found["port"] or int(found["port"]) > 65535:
+        raise ConfigError(f"--listen {listen!r} is not an address: write PORT or HOST:PORT")
+    return found["host"], int(found["port"])
+
+
+def load_tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
+    """The TLS context of a server, or None without a certificate. Raises `ConfigError`."""
+    if certificate is None:
+        if key is not None:
+            raise ConfigError("--tls-key needs its certificate: add --tls-cert")
+        return None
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(certificate, key, password="")  # never prompt
+    except OSError as e:
+        raise ConfigError(
+            f"the certificate {certificate} cannot be used with the key in {key or certificate}"
+            f" ({e}): give a PEM certificate and its unencrypted private key"
+        ) from e
+    return context

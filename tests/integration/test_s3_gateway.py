@@ -1,0 +1,467 @@
+"""`dfs s3 serve` on real processes: the protocol, grants, the life of volumes, and crashes."""
+
+import base64
+import contextlib
+import datetime as dt
+import hashlib
+import http.client
+import itertools
+import json
+import random
+import re
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import httpx
+import pytest
+from botocore.exceptions import BotoCoreError, ClientError
+from geoclusters import PATIENCE, linked
+from localcluster import wait_until
+
+from dfs.s3.operations.table import OPERATIONS
+from tests.s3gateway import GatewayProcess, add_user, refused
+
+MIB = 1 << 20
+full = pytest.mark.full
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def admin(seoul):
+    return add_user(seoul, "admin", "--admin")
+
+
+@pytest.fixture(scope="module")
+def gateway(seoul):
+    options = "--metrics", 0, "--audit-log", seoul.dir / "s3.audit"
+    with GatewayProcess(seoul, *options, env={"DFS_LOG": "debug"}) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def s3(gateway, admin):
+    return gateway.client(admin)
+
+
+@pytest.fixture
+def bucket(s3):
+    s3.create_bucket(Bucket=(name := f"bucket-{next(_numbers)}"))
+    return name
+
+
+@pytest.fixture
+def at(bucket):
+    """The arguments that name one object."""
+    return {"Bucket": bucket, "Key": "dir/object"}
+
+
+def read(s3, **arguments):
+    return s3.get_object(**arguments)["Body"].read()
+
+
+def succeeds(call, **arguments):
+    try:
+        return call(**arguments)
+    except ClientError:
+        return None
+
+
+@contextlib.contextmanager
+def uploading(s3, at, size):
+    """A connection whose PUT the gateway has admitted; the caller sends the body."""
+    url = urlsplit(s3.generate_presigned_url("put_object", at))
+    with contextlib.closing(http.client.HTTPConnection(url.netloc, timeout=PATIENCE)) as connection:
+        headers = {"Content-Length": size, "Expect": "100-continue"}
+        connection.request("PUT", f"{url.path}?{url.query}", headers=headers)
+        assert connection.sock.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
+        yield connection
+
+
+def test_an_object_keeps_its_data_and_headers(s3, at, seoul):
+    data = random.Random(1).randbytes(2 * MIB + 5)
+    headers = {"ContentType": "a/b", "CacheControl": "no-store", "Metadata": {"a": '<b c="&">'}}
+    etag = s3.put_object(**at, **headers, Body=data)["ETag"]
+    assert etag == f'"{hashlib.md5(data).hexdigest()}"'
+    assert read(s3, **at) == data
+    with seoul.open(at["Bucket"], mode="ro") as volume:
+        assert volume.read_bytes("/dir/object") == data
+    copy = at | {"Key": "copy"}
+    s3.copy_object(**copy, CopySource=at)
+    assert s3.head_object(**copy).items() >= {**headers, "ETag": etag}.items()
+    s3.copy_object(**copy, CopySource=copy, MetadataDirective="REPLACE", Metadata={"x": "y"})
+    assert s3.head_object(**copy)["Metadata"] == {"x": "y"}
+    assert read(s3, **copy) == data
+    s3.delete_object(**at)
+    with refused(404, "NoSuchKey"):
+        s3.get_object(**at)
+
+
+def test_ranges_and_conditions(s3, at):
+    etag = s3.put_object(**at, Body=b"0123456789")["ETag"]
+    modified = s3.head_object(**at)["LastModified"]
+    earlier = modified - dt.timedelta(seconds=1)
+    for span, data in {"2-4": b"234", "8-": b"89", "-3": b"789", "9-99": b"9"}.items():
+        assert (
+            read(s3, **at, Range=f"bytes={span}", IfMatch=etag, IfUnmodifiedSince=earlier) == data
+        )
+    for status, option in [
+        (416, {"Range": "bytes=10-"}),
+        (416, {"Range": "bytes=-0"}),
+        (400, {"Range": "lines=1-2"}),
+        (501, {"Range": "bytes=1-2,4-5"}),
+        (412, {"IfMatch": '"other"'}),
+        (412, {"IfUnmodifiedSince": earlier}),
+        (304, {"IfNoneMatch": f'"other", W/{etag}'}),
+        (304, {"IfModifiedSince": modified}),
+    ]:
+        for call in (s3.get_object, s3.head_object):
+            with refused(status):
+                call(**at, **option)
+    with refused(412):
+        s3.copy_object(**at | {"Key": "copy"}, CopySource=at, CopySourceIfNoneMatch=etag)
+    with refused(412):
+        s3.delete_object(**at, IfMatch='"other"')
+    url = s3.generate_presigned_url("get_object", at)
+    for version, data in {etag: b"9", '"old"': b"0123456789"}.items():
+        headers = {"Range": "bytes=-1", "If-Range": version}
+        assert httpx.get(url, headers=headers, trust_env=False, timeout=PATIENCE).content == data
+
+
+def test_keys_stay_text_in_listings_headers_and_logs(s3, bucket, gateway):
+    keys = sorted(["a b+c%20", "<Key>&amp;]]>", "한글/é", "x\r\nforged", " q?a=#", "d/", "d/e"])
+    for key in keys:
+        s3.put_object(Bucket=bucket, Key=key)
+    for version in ("list_objects", "list_objects_v2"):
+        pages = s3.get_paginator(version).paginate(Bucket=bucket, MaxKeys=2)
+        assert list(pages.search("Contents[].Key")) == keys
+        pages = s3.get_paginator(version).paginate(Bucket=bucket, MaxKeys=1, Delimiter="/")
+        assert list(filter(None, pages.search("CommonPrefixes[].Prefix"))) == ["d/", "한글/"]
+    with refused(400, "InvalidArgument"):
+        s3.get_object(Bucket=bucket, Key="d/e", ResponseContentType="a\r\nSet-Cookie: b")
+    with refused(404, "NoSuchKey"):
+        s3.get_object(Bucket=bucket, Key="\x1b[2J\nforged")
+    with refused(400, "KeyTooLongError"):
+        s3.put_object(Bucket=bucket, Key="k/" * 513)
+    objects = [{"Key": key} for key in keys]
+    assert s3.delete_objects(Bucket=bucket, Delete={"Objects": objects})["Deleted"] == objects
+    assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
+    assert "%0Aforged" in gateway.log()
+    assert not re.search("\nforged|\x1b|Signature=", gateway.log())
+
+
+def test_multipart_with_a_checksum_of_the_whole_object(s3, at):
+    blocks = [random.Random(2).randbytes(5 * MIB), b"end"]
+    created = s3.create_multipart_upload(
+        **at, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT"
+    )
+    upload = at | {"UploadId": created["UploadId"]}
+    for number, block in enumerate(blocks, 1):
+        s3.upload_part(**upload, PartNumber=number, Body=block)
+    listed = s3.get_paginator("list_parts").paginate(**upload, MaxParts=1)
+    parts = {"Parts": list(listed.search("Parts[].{PartNumber: PartNumber, ETag: ETag}"))}
+    with refused(400, "BadDigest"):
+        s3.complete_multipart_upload(**upload, MultipartUpload=parts, ChecksumCRC32="AAAAAA==")
+    (pending,) = s3.list_multipart_uploads(Bucket=at["Bucket"])["Uploads"]
+    assert pending["UploadId"] == upload["UploadId"]
+    crc = base64.b64encode(zlib.crc32(b"".join(blocks)).to_bytes(4)).decode()
+    s3.complete_multipart_upload(**upload, MultipartUpload=parts, ChecksumCRC32=crc)
+    assert s3.head_object(**at, ChecksumMode="ENABLED")["ChecksumCRC32"] == crc
+    assert [read(s3, **at, PartNumber=number) for number in (1, 2)] == blocks
+
+
+def test_unsupported_options_change_nothing(s3, at):
+    s3.put_object(**at, Body=b"old", ACL="private", StorageClass="STANDARD")
+    for call, options in [
+        (s3.put_object, {"ServerSideEncryption": "AES256"}),
+        (s3.put_object, {"ACL": "public-read"}),
+        (s3.put_object, {"WriteOffsetBytes": 3}),
+        (s3.put_object, {"IfNoneMatch": '"etag"'}),
+        (s3.put_object_acl, {"ACL": "private"}),
+        (s3.delete_object, {"VersionId": "1"}),
+        (s3.delete_object_tagging, {}),
+    ]:
+        with refused(501, "NotImplemented"):
+            call(**at, **options)
+    for option in ({"VersionId": "1"}, {"Size": 7}):
+        with refused(501, "NotImplemented"):
+            s3.delete_objects(
+                Bucket=at["Bucket"], Delete={"Objects": [{"Key": at["Key"], **option}]}
+            )
+    assert read(s3, **at) == b"old"
+
+
+def test_a_cut_or_damaged_body_leaves_the_old_object(s3, at):
+    s3.put_object(**at, Body=b"old")
+    with uploading(s3, at, 3 * MIB) as connection:
+        connection.send(bytes(2 * MIB))
+        connection.sock.shutdown(1)
+        assert b"IncompleteBody" in connection.getresponse().read()
+    with refused(400, "BadDigest"):
+        s3.put_object(**at, Body=b"new", ChecksumCRC32="AAAAAA==")
+    assert read(s3, **at) == b"old"
+
+
+@full
+def test_every_operation_needs_its_grant(s3, gateway, seoul, bucket, at):
+    s3.create_bucket(Bucket="own")
+    reader, writer, stranger = (
+        gateway.client(add_user(seoul, name, "--grant", "own:rw", *grant))
+        for name, *grant in [
+            ("reader", "--grant", f"{bucket}:ro"),
+            ("writer", "--grant", f"{bucket}:rw"),
+            ("stranger",),
+        ]
+    )
+    own, whole = {"Bucket": "own", "Key": "k"}, {"Bucket": bucket}
+    for target in (own, at):
+        etag = s3.put_object(**target, Body=b"data")["ETag"]
+    upload, aborted, own_upload = (
+        target | {"UploadId": s3.create_multipart_upload(**target)["UploadId"]}
+        for target in (at, at, own)
+    )
+    parts = {"MultipartUpload": {"Parts": [{"PartNumber": 1, "ETag": etag}]}}
+    cases = [  # the least privileged client that may call the operation
+        (reader, "head_bucket", whole),
+        (reader, "get_bucket_location", whole),
+        (reader, "get_bucket_versioning", whole),
+        (reader, "list_objects", whole),
+        (reader, "list_objects_v2", whole),
+        (reader, "list_multipart_uploads", whole),
+        (reader, "list_parts", upload),
+        (reader, "head_object", at),
+        (reader, "get_object", at),
+        (reader, "get_object_tagging", at),
+        (reader, "copy_object", own | {"CopySource": at}),
+        (reader, "upload_part_copy", own_upload | {"PartNumber": 1, "CopySource": at}),
+        (writer, "create_bucket", whole),
+        (writer, "put_object", at),
+        (writer, "copy_object", at | {"CopySource": own}),
+        (writer, "create_multipart_upload", at),
+        (writer, "upload_part", upload | {"PartNumber": 1, "Body": b"data"}),
+        (writer, "upload_part_copy", upload | {"PartNumber": 2, "CopySource": own}),
+        (writer, "complete_multipart_upload", upload | parts),
+        (writer, "abort_multipart_upload", aborted),
+        (writer, "delete_object", at),
+        (writer, "delete_objects", whole | {"Delete": {"Objects": [{"Key": "k"}]}}),
+        (s3, "delete_bucket", whole),
+        (s3, "create_bucket", whole),
+        (s3, "list_objects", whole),  # grants do not pass to a new volume of the same name
+    ]
+    names = {s3.meta.method_to_api_mapping[method] for _, method, _ in cases}
+    assert names | {"ListBuckets"} == {operation.name for operation in OPERATIONS}
+    assert [found["Name"] for found in stranger.list_buckets()["Buckets"]] == ["own"]
+    clients = [gateway.client(("unknown", "key")), stranger, reader, writer, s3]
+    for allowed, method, arguments in cases:
+        for client in clients[: clients.index(allowed)]:
+            with refused(403):
+                getattr(client, method)(**arguments)
+        if body := getattr(allowed, method)(**arguments).get("Body"):
+            assert body.read() == b"data"
+    audit = map(json.loads, (seoul.dir / "s3.audit").read_text().splitlines())
+    refusals = {line["refused"] for line in audit if line["who"] == "user stranger"}
+    assert refusals == {f"s3.{name}" for name in names}
+
+
+@full
+def test_only_an_empty_bucket_without_snapshots_or_writers_is_deleted(s3, seoul, bucket, at):
+    s3.put_object(**at)
+    with refused(409, "BucketNotEmpty"):
+        s3.delete_bucket(Bucket=bucket)
+    seoul.dfs("snapshot", "create", bucket, "kept")
+    s3.delete_object(**at)
+    with refused(409, "InvalidBucketState", "1 snapshot"):
+        s3.delete_bucket(Bucket=bucket)
+    seoul.dfs("snapshot", "delete", bucket, "kept")
+    with seoul.open(bucket), refused(409, "InvalidBucketState"):
+        s3.delete_bucket(Bucket=bucket)
+    s3.delete_bucket(Bucket=bucket)
+    with refused(404):
+        s3.head_bucket(Bucket=bucket)
+
+
+@full
+def test_a_volume_is_replaced_by_one_with_a_quota(s3, seoul, bucket, at):
+    s3.put_object(**at)
+    seoul.dfs("volume", "delete", "--yes", "--force", bucket)
+    with refused(404, "NoSuchBucket"):
+        s3.get_object(**at)
+    seoul.dfs("volume", "create", "--quota-bytes", "1MiB", bucket)
+    s3.put_object(**at, Body=b"new", IfNoneMatch="*")
+    with refused(403, "QuotaExceeded"):
+        s3.put_object(**at, Body=b"x" * 20 * MIB)
+    assert read(s3, **at) == b"new"
+
+
+@full
+def test_an_exclusive_client_blocks_only_writes(s3, seoul, bucket):
+    with seoul.open(bucket, mode="rwx") as volume:
+        volume.write_bytes("/file", b"data")
+        with refused(409, "InvalidBucketState"):
+            s3.put_object(Bucket=bucket, Key="file")
+        assert read(s3, Bucket=bucket, Key="file") == b"data"
+    s3.put_object(Bucket=bucket, Key="file")
+
+
+@full
+def test_a_mirror_is_read_only(s3, seoul, busan):
+    with linked("mirror", busan, seoul, {"file": b"data"}) as volume:
+        assert read(s3, Bucket=volume, Key="file") == b"data"
+        with refused(403, "AccessDenied", "read-only mirror"):
+            s3.put_object(Bucket=volume, Key="file")
+
+
+@full
+def test_an_encrypted_volume_needs_its_key_in_the_gateway(s3, seoul, admin, tmp_path, monkeypatch):
+    (tmp_path / "key").write_text("a secret")
+    monkeypatch.setitem(seoul.env, "DFS_KEY_FILE", str(tmp_path / "key"))
+    seoul.dfs("volume", "create", "--encrypt", "vault")
+    with GatewayProcess(seoul) as unlocked:
+        unlocked.client(admin).put_object(Bucket="vault", Key="file", Body=b"data")
+    assert seoul.dfs("cat", "vault:/file").stdout == "data"
+    with refused(403, "AccessDenied", "DFS_KEY_FILE"):
+        s3.get_object(Bucket="vault", Key="file")
+
+
+@full
+@pytest.mark.mount
+def test_a_write_through_a_mount_changes_the_etag(s3, seoul, bucket, at):
+    etags = [s3.put_object(**at, Body=b"one")["ETag"]]
+    with seoul.mounted(bucket) as top:
+        for data in (b"two", b"six"):
+            with open(top / at["Key"], "r+b") as file:
+                file.write(data)
+            with refused(412):
+                s3.put_object(**at, IfMatch=etags[-1])
+            assert read(s3, **at) == data  # boto3 would notice a stale checksum
+            etags.append(s3.head_object(**at)["ETag"])
+    assert len(set(etags)) == 3
+
+
+@full
+def test_two_gateways_agree_on_conditional_writes(s3, seoul, admin, bucket, at):
+    def wins(client, **arguments):
+        try:
+            return bool(client.put_object(**arguments))
+        except client.exceptions.ClientError as e:
+            if e.response["Error"]["Code"] != "PreconditionFailed":
+                raise
+            return False
+
+    def compete(client):
+        created = [n for n in range(15) if wins(client, Bucket=bucket, Key=f"{n}", IfNoneMatch="*")]
+        increments = 0
+        while increments < 8:
+            old = client.get_object(**at)
+            new = b"%d" % (int(old["Body"].read()) + 1)
+            increments += wins(client, **at, Body=new, IfMatch=old["ETag"])
+        return created
+
+    s3.put_object(**at, Body=b"0")
+    with GatewayProcess(seoul) as second, ThreadPoolExecutor(4) as pool:
+        created = list(pool.map(compete, [s3, second.client(admin)] * 2))
+    assert sorted(itertools.chain(*created)) == list(range(15))
+    assert read(s3, **at) == b"32"
+
+
+@full
+def test_a_killed_gateway_loses_nothing_that_it_acknowledged(s3, seoul, admin, bucket, at):
+    acknowledged = []
+
+    def content(number):
+        return random.Random(number).randbytes((10, 70_000, MIB + 1)[number % 3])
+
+    def write(first):
+        for number in itertools.count(first, 4):
+            client.put_object(Bucket=bucket, Key=str(number), Body=content(number))
+            acknowledged.append(number)
+            if len(acknowledged) >= 40:
+                doomed.process.kill()
+
+    with GatewayProcess(seoul) as doomed, ThreadPoolExecutor(4) as pool:
+        client = doomed.client(admin)
+        upload = at | {"UploadId": client.create_multipart_upload(**at)["UploadId"]}
+        etag = client.upload_part(**upload, PartNumber=1, Body=b"part")["ETag"]
+        for writer in [pool.submit(write, first) for first in range(4)]:
+            assert isinstance(writer.exception(), BotoCoreError)
+    listed = {int(item["Key"]) for item in s3.list_objects_v2(Bucket=bucket)["Contents"]}
+    assert len(acknowledged) >= 40
+    assert listed >= set(acknowledged)
+    for number in listed:
+        assert read(s3, Bucket=bucket, Key=str(number)) == content(number)
+    parts = {"Parts": [{"PartNumber": 1, "ETag": etag}]}
+    s3.complete_multipart_upload(**upload, MultipartUpload=parts)
+    assert read(s3, **at) == b"part"
+    seoul.assert_sound(bucket)
+
+
+@full
+def test_a_running_upload_counts_towards_the_limit_and_outlasts_sigterm(s3, seoul, admin, at):
+    with GatewayProcess(seoul, "--max-requests", 1) as small:
+        client = small.client(admin)
+        with uploading(client, at, 4) as connection:
+            with refused(503, "SlowDown"):
+                client.list_buckets()
+            assert httpx.get(f"{small.url}/-/healthz", trust_env=False, timeout=PATIENCE).is_success
+            small.process.terminate()
+            wait_until(lambda: "requests in progress: 1" in small.log(), PATIENCE)
+            connection.send(b"data")
+            with connection.getresponse() as response:
+                assert (response.status, response.headers["Connection"]) == (200, "close")
+        assert small.process.wait(PATIENCE) == 0
+    assert read(s3, **at) == b"data"
+
+
+@pytest.mark.parametrize(
+    "mebibytes", [pytest.param(384, marks=full), pytest.param(5120, marks=pytest.mark.slow)]
+)
+def test_memory_does_not_grow_with_the_object(seoul, admin, at, mebibytes):
+    def peak():
+        status = Path(f"/proc/{fresh.process.pid}/status").read_text()
+        return int(re.search(r"VmHWM:\s*(\d+)", status)[1]) >> 10
+
+    filler = random.Random(3).randbytes(MIB - 4)
+    with GatewayProcess(seoul) as fresh:
+        client, before = fresh.client(admin), peak()
+        with uploading(client, at, mebibytes * MIB) as connection:
+            for number in range(mebibytes):
+                connection.send(number.to_bytes(4) + filler)
+            assert connection.getresponse().status == 200
+        body = client.get_object(**at)["Body"]
+        for number in range(mebibytes):
+            assert body.read(MIB) == number.to_bytes(4) + filler
+        print(f"{mebibytes} MiB: {before} MiB of memory at the start, {peak()} MiB at the peak")
+        assert peak() - before < 300
+
+
+def test_metrics(s3, gateway):
+    with refused(404, "NoSuchBucket"):
+        s3.get_bucket_location(Bucket="missing")
+    url = re.search(r"metrics are at (\S+)", gateway.log())[1]
+    page = httpx.get(url, trust_env=False, timeout=PATIENCE).text
+    assert 'dfs_s3_requests_total{operation="GetBucketLocation",status="404"} 1.0' in page
+
+
+@full
+def test_unusable_options_are_explained(seoul, gateway):
+    assert "cannot listen" in seoul.refused("s3", "serve", "--listen", urlsplit(gateway.url).port)
+    add_user(seoul, "plain")
+    restricted = "--cluster", seoul.dir / "plain.dfs"
+    assert "operator access" in seoul.refused("s3", "serve", "--listen", 0, *restricted)
+
+
+@full
+def test_the_gateway_outlasts_an_outage(s3, seoul, admin, at):
+    with GatewayProcess(seoul, env={"DFS_TIMEOUT": "3"}) as impatient:
+        client = impatient.client(admin)
+        wait_until(lambda: succeeds(client.put_object, **at, Body=b"before"), PATIENCE)
+        seoul.kill("node1")
+        try:
+            with refused(503, "ServiceUnavailable"):
+                client.get_object(**at)
+        finally:
+            seoul.up()
+        copy = at | {"Key": "copy"}
+        wait_until(lambda: succeeds(client.copy_object, **copy, CopySource=at), PATIENCE)
+    assert seoul.dfs("cat", f"{at['Bucket']}:/copy").stdout == "before"
