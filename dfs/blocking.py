@@ -12,83 +12,27 @@ open.
 import contextlib
 import functools
 import os
-import threading
+import shutil
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
-
-import trio
+from typing import Any, BinaryIO, Concatenate, Generic, ParamSpec, TypeVar
 
 from dfs.client import kv
+from dfs.client.fileio import VolumeIO
 from dfs.client.opening import open_volume as open_async
-from dfs.client.volume import File, Path, Volume
-from dfs.errors import ConfigError
-from dfs.system.forkguard import ForkGuard
+from dfs.client.posix.attributes import Attr
+from dfs.client.volume import BLOCK, Path, Volume
+from dfs.system.contexts import ClusterChoice
+from dfs.system.trio_thread import TrioThread
 
 P = ParamSpec("P")
 T = TypeVar("T")
 S = TypeVar("S")
 
 
-class _Thread(Generic[S]):
-    """Enters an asynchronous block in a thread of its own, and runs what is asked inside it."""
-
-    def __init__(self, block: contextlib.AbstractAsyncContextManager[S]) -> None:
-        self.guard = ForkGuard()
-        self._block = block
-        self._entered = threading.Event()
-        self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name="dfs", daemon=True)
-
-    def __enter__(self) -> "tuple[_Thread[S], S]":
-        self._thread.start()
-        self._entered.wait()
-        if self._error is not None:
-            self._thread.join()
-            raise self._error
-        return self, self._value
-
-    def __exit__(self, *_: object) -> None:
-        """Commit; raises what goes wrong with that."""
-        if self.guard.forked:
-            return
-        self._token.run_sync_soon(self._left.set)
-        self._thread.join()
-        if self._error is not None:
-            raise self._error
-
-    def _run(self) -> None:
-        try:
-            trio.run(self._main)
-        except BaseException as e:  # raised in the calling thread
-            self._error = e
-        self._entered.set()
-
-    async def _main(self) -> None:
-        self._token = trio.lowlevel.current_trio_token()
-        self._left = trio.Event()
-        async with self._block as self._value:
-            self._entered.set()
-            await self._left.wait()
-
-    def run(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T:
-        """The result of an asynchronous call."""
-        self.guard.check()
-        try:
-            return trio.from_thread.run(fn, *args, trio_token=self._token)
-        except trio.RunFinishedError:
-            raise ConfigError(
-                "this object is closed: use it inside its `with` block"
-            ) from self._error
-
-    def clean_up(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T | None:
-        """`run` for the end of a block; does nothing in a forked child, which owns nothing."""
-        return None if self.guard.forked else self.run(fn, *args)
-
-
 class _Twin(Generic[S]):
     """Something asynchronous, and the thread that it lives in."""
 
-    def __init__(self, thread: _Thread[Any], inner: S) -> None:
+    def __init__(self, thread: TrioThread[Any], inner: S) -> None:
         self._thread = thread
         self._inner = inner
 
@@ -125,22 +69,36 @@ def _each(
     return iterate
 
 
-class BlockingFile(_Twin[File]):
-    """A `File` whose methods block instead of being awaited."""
+class BlockingFile(VolumeIO):
+    """An open binary file with all methods of `io.BufferedIOBase`, and the locks of `File`.
 
-    read = _call(File.read)
-    write = _call(File.write)
-    seek = _call(File.seek)
-    size = _call(File.size)
-    truncate = _call(File.truncate)
-    flush = _call(File.flush)
-    sync = _call(File.sync)
-    lock = _call(File.lock)
-    unlock = _call(File.unlock)
+    `flush` and `close` commit the writes. Only `readline` reads ahead; any other read, a seek or
+    a lock discards that data.
+    """
 
-    def tell(self) -> int:
-        """Return the current position."""
-        return self._inner.tell()
+    def size(self) -> int:
+        """Return the size in bytes, including writes that are not committed yet."""
+        return self._run(self._inner.size)
+
+    def stat(self) -> Attr:
+        """Return the attributes, including the effects of writes that are not committed yet."""
+        return self._run(self._inner.stat)
+
+    def sync(self) -> None:
+        """Commit the writes, like `flush`."""
+        self.flush()
+
+    def lock(
+        self, start: int = 0, length: int = 0, *, shared: bool = False, wait: bool = True
+    ) -> None:
+        """Lock a byte range against all clients; see `File.lock`."""
+        # Other threads may use the file during the wait.
+        self._thread.run(lambda: self._inner.lock(start, length, shared=shared, wait=wait))
+        self.seek(0, os.SEEK_CUR)  # what was read ahead may predate the previous holder's writes
+
+    def unlock(self, start: int = 0, length: int = 0) -> None:
+        """Commit the writes and release the lock on a byte range."""
+        self._run(self._inner.unlock, start, length)
 
     @contextlib.contextmanager
     def locked(self, *, shared: bool = False) -> Iterator[None]:
@@ -149,7 +107,8 @@ class BlockingFile(_Twin[File]):
         try:
             yield
         finally:
-            self._thread.clean_up(self._inner.unlock)
+            if not self.closed:  # a wrapper may have closed the file, which released the lock
+                self._thread.clean_up(self._inner.unlock)
 
 
 class BlockingVolume(_Twin[Volume]):
@@ -159,30 +118,47 @@ class BlockingVolume(_Twin[Volume]):
     write_bytes = _call(Volume.write_bytes)
     read_text = _call(Volume.read_text)
     write_text = _call(Volume.write_text)
-    copy_in = _call(Volume.copy_in)
-    copy_out = _call(Volume.copy_out)
     stat = _call(Volume.stat)
     exists = _call(Volume.exists)
     list = _call(Volume.list)
+    scandir = _each(Volume.scandir)
     walk = _each(Volume.walk)
     mkdir = _call(Volume.mkdir)
     rename = _call(Volume.rename)
     remove = _call(Volume.remove)
     symlink = _call(Volume.symlink)
     readlink = _call(Volume.readlink)
+    link = _call(Volume.link)
+    copy = _call(Volume.copy)
+    chmod = _call(Volume.chmod)
+    chown = _call(Volume.chown)
+    utime = _call(Volume.utime)
+    getxattr = _call(Volume.getxattr)
+    listxattr = _call(Volume.listxattr)
+    setxattr = _call(Volume.setxattr)
+    removexattr = _call(Volume.removexattr)
 
-    @contextlib.contextmanager
-    def open(self, path: Path, mode: str = "rb") -> Iterator[BlockingFile]:
-        """Open a file for the duration of a `with` block. Leaving the block commits the writes."""
-        block = self._inner.open(path, mode)
-        file = self._thread.run(block.__aenter__)
-        try:
-            yield BlockingFile(self._thread, file)
-        except BaseException as e:
-            if not self._thread.clean_up(block.__aexit__, type(e), e, e.__traceback__):
-                raise
-        else:
-            self._thread.clean_up(block.__aexit__, None, None, None)
+    def open(self, path: Path, mode: str = "rb") -> BlockingFile:
+        """Open a binary file. Closing it, or leaving its `with` block, commits the writes."""
+        inner = self._thread.run(self._inner.open_file, path, mode)
+        file = BlockingFile(self._thread, inner, os.fsdecode(path), mode)
+        if file.mode == "ab":  # wrappers take position 0 for an empty file
+            file.seek(0, os.SEEK_END)
+        return file
+
+    # These two use the caller's file in the caller's thread, so that file may block.
+
+    def copy_in(self, source: BinaryIO, path: Path) -> int:
+        """Copy an open binary file into the volume and return the number of bytes."""
+        with self.open(path, "wb") as file:
+            shutil.copyfileobj(source, file, BLOCK)
+            return file.tell()
+
+    def copy_out(self, path: Path, sink: BinaryIO) -> int:
+        """Copy a file of the volume to an open binary file and return the number of bytes."""
+        with self.open(path) as file:
+            shutil.copyfileobj(file, sink, BLOCK)
+            return file.tell()
 
 
 class BlockingKeys(_Twin[kv.KV]):
@@ -195,16 +171,14 @@ class BlockingKeys(_Twin[kv.KV]):
 
 
 @contextlib.contextmanager
-def open_volume(
-    cluster: str | os.PathLike[str], volume: str, **options: Any
-) -> Iterator[BlockingVolume]:
+def open_volume(cluster: ClusterChoice, volume: str, **options: Any) -> Iterator[BlockingVolume]:
     """Open a volume for the duration of a `with` block. Takes the options of `dfs.open_volume`."""
-    with _Thread(open_async(cluster, volume, **options)) as (thread, inner):
-        yield BlockingVolume(thread, inner)
+    with contextlib.closing(TrioThread(open_async(cluster, volume, **options))) as thread:
+        yield BlockingVolume(thread, thread.value)
 
 
 @contextlib.contextmanager
-def connect(cluster: str | os.PathLike[str], **options: Any) -> Iterator[BlockingKeys]:
+def connect(cluster: ClusterChoice = None, **options: Any) -> Iterator[BlockingKeys]:
     """Connect to the key-value store for a `with` block. Takes the options of `dfs.connect`."""
-    with _Thread(kv.connect(cluster, **options)) as (thread, inner):
-        yield BlockingKeys(thread, inner)
+    with contextlib.closing(TrioThread(kv.connect(cluster, **options))) as thread:
+        yield BlockingKeys(thread, thread.value)

@@ -30,6 +30,9 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
 # before it has become another program.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
+# A test that selects no cluster must not reach the developer's current context.
+os.environ["DFS_CONTEXT_DIR"] = os.devnull
+
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="leave out the tests marked `full`")

@@ -19,6 +19,7 @@ SECTIONS = {
         "cluster": ("cluster_cmd", "Create, start, stop, inspect and change a cluster."),
         "node": ("node_cmd", "Set up a node on this machine, and inspect running nodes."),
         "user": ("user_cmd", "Manage users, their credentials and their access rights."),
+        "context": ("context_cmd", "Name the clusters that you use, and select the default one."),
         "config": ("config_cmd", "Check the configuration file dfs.toml, or print a template."),
         "dashboard": ("dashboard_cmd", "Serve the web dashboard, or get a link to log in to it."),
     },
@@ -162,8 +163,8 @@ def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -
     "cluster_path",
     envvar="DFS_CLUSTER",
     metavar="FILE|DIR",
-    help="The cluster file (cluster.json or a user's credential file), or the cluster "
-    "directory. [env: DFS_CLUSTER]",
+    help="The cluster file (cluster.json or a user's credential file), the cluster "
+    "directory, or @CONTEXT. [env: DFS_CLUSTER]",
 )
 @click.option(
     "--timeout",
@@ -176,8 +177,9 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
     """Use and operate dfs, a distributed file system.
 
     Select the cluster with --cluster or the environment variable DFS_CLUSTER. Without either,
-    dfs tries ./.demo/cluster.json, ./cluster.json and /etc/dfs/cluster.json, in that order. A
-    path in a volume is written VOLUME:/PATH. `dfs COMMAND --help` describes a command.
+    dfs tries ./.demo/cluster.json, ./cluster.json, the current context (`dfs context`) and
+    /etc/dfs/cluster.json, in that order. A path in a volume is written VOLUME:/PATH.
+    `dfs COMMAND --help` describes a command.
 
     \b
     To get started:

@@ -16,6 +16,7 @@ import click
 from dfs.base.formatting import printable
 from dfs.cli.suggestions import files
 from dfs.errors import ConfigError, DfsError, leaves
+from dfs.system.contexts import chosen_cluster
 
 if TYPE_CHECKING:
     import trio
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 JsonObject = dict[str, Any]
-MACHINE = Path("/etc/dfs/cluster.json")  # written by `dfs.admin.machine`
-DEFAULTS = (Path(".demo/cluster.json"), Path("cluster.json"), MACHINE)
 DEFAULT_TIMEOUT = 20.0  # seconds a command waits for a quorum, unless --timeout says otherwise
 STANDARD_OUTPUT = "standard output"  # the file name in its errors
 _LINE_BREAK = re.compile(r"\s*\n\s*")
@@ -47,8 +46,8 @@ def cluster_option(command: F) -> F:
         "cluster_path",
         metavar="FILE|DIR",
         shell_complete=files,
-        help="The cluster file (cluster.json or a user's credential file), or the cluster "
-        "directory.",
+        help="The cluster file (cluster.json or a user's credential file), the cluster "
+        "directory, or @CONTEXT.",
     )(command)
 
 
@@ -86,10 +85,7 @@ def chosen_cluster_file(choice: str | None) -> Path | None:
     A command's own `--cluster` wins over that of `dfs`, which wins over DFS_CLUSTER.
     """
     choice = choice or click.get_current_context().find_root().params.get("cluster_path")
-    if not choice:
-        return next((path for path in DEFAULTS if path.exists()), None)
-    is_directory = os.path.isdir(choice)  # noqa: PTH112 - `Path.is_dir` raises without permission
-    return Path(choice, "cluster.json") if is_directory else Path(choice)
+    return chosen_cluster(choice)
 
 
 def cluster_file(choice: str | None) -> Path:
@@ -103,7 +99,7 @@ def cluster_file(choice: str | None) -> Path:
     if not path.exists():
         raise ConfigError(
             f"there is no cluster file {path}: create a cluster with `dfs cluster init`, or "
-            "choose another file with --cluster or DFS_CLUSTER"
+            "choose another file with --cluster or DFS_CLUSTER, or with `dfs context`"
         )
     return path
 

@@ -15,10 +15,8 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 """
 
 import contextlib
-import os
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple, TypedDict, Unpack
 
 import trio
@@ -42,6 +40,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.forkguard import ForkGuard
 
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
@@ -107,15 +106,15 @@ def _as_bytes(data: Buffer, what: str) -> bytes:
 
 @contextlib.asynccontextmanager
 async def connect(
-    cluster: str | os.PathLike[str], *, timeout: float = TIMEOUT
+    cluster: ClusterChoice = None, *, timeout: float = TIMEOUT
 ) -> "AsyncIterator[KV]":
     """Connect to the key-value store for the duration of a `with` block.
 
-    `cluster` is the path of `cluster.json` or of a user's credential file. `timeout` limits each
+    `cluster` selects the cluster in the same way as for `open_volume`. `timeout` limits each
     call, in seconds. Raises `ConfigError` for an unusable file, and `Unreachable` if no node
     replies.
     """
-    async with reached(Path(cluster)) as found:
+    async with reached(find_cluster(cluster)) as found:
         yield KV(found, timeout=timeout)
 
 

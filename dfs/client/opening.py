@@ -1,10 +1,8 @@
 """Finding and opening volumes by name, for programs, the command line and mounts."""
 
 import contextlib
-import os
 from collections.abc import AsyncIterator
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.ids import SYSTEM_VOLUME
@@ -27,6 +25,7 @@ from dfs.client.states import State
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, VolumeNotFound
 from dfs.rpc.hedging import first_answer
+from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.usertext import switched_on
 from dfs.volume import items
 
@@ -133,7 +132,7 @@ async def granted_volumes(
 
 @contextlib.asynccontextmanager
 async def open_volume(
-    cluster: str | os.PathLike[str] | Cluster,
+    cluster: ClusterChoice | Cluster,
     volume: str,
     *,
     mode: str = "rw",
@@ -149,7 +148,8 @@ async def open_volume(
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
 
-    - `cluster`: the path of `cluster.json` or of a user's credential file, or a `Cluster`.
+    - `cluster`: the path of `cluster.json` or of a user's credential file, `@CONTEXT`, or a
+      `Cluster`. None selects the cluster that the `dfs` command would use.
     - `mode`: "rw", "ro" (read-only) or "rwx" (exclusive: no other client may write).
     - `timeout`: the seconds after which an operation without a quorum fails, including this one.
     - `at`: a snapshot name or a point in time. The volume opens read-only in that state.
@@ -169,7 +169,7 @@ async def open_volume(
     required = require_encryption or switched_on(REQUIRE_ENCRYPTION)
     async with contextlib.AsyncExitStack() as stack:
         if not isinstance(cluster, Cluster):
-            cluster = await stack.enter_async_context(reached(Path(cluster)))
+            cluster = await stack.enter_async_context(reached(find_cluster(cluster)))
         cluster_watch: ClusterWatch | None = None
         mode = mode if at is None else "ro"
         if mode != "ro" if watch is None else watch:

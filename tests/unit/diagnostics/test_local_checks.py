@@ -6,11 +6,11 @@ import tarfile
 
 import pytest
 
-from dfs.cli import context
 from dfs.cli.runner import run
 from dfs.diagnostics import bundle, local_checks
 from dfs.diagnostics.connection_checks import check_clock, least_skew
 from dfs.diagnostics.redaction import Redactor
+from dfs.system import contexts
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def doctor(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("DFS_CLUSTER", raising=False)
-    monkeypatch.setattr(context, "DEFAULTS", ())
+    monkeypatch.setattr(contexts, "MACHINE_FILE", tmp_path / "missing")
     monkeypatch.setattr(local_checks, "mounts", list)
 
     def call(*words):

@@ -1,0 +1,458 @@
+"""`DfsFileSystem`, which fsspec loads for the protocol `dfs` through an entry point.
+
+The class is synchronous, because fsspec's asynchronous base class needs asyncio. An instance holds
+only its options, so it can be pickled and survives a fork. `dfs.fsspec.pool` has the sessions.
+
+fsspec's base class treats most errors as a missing file. The methods here do not: a cluster that is
+down must not look like an empty data set.
+"""
+
+import contextlib
+import errno
+import os
+import posixpath
+import secrets
+import shutil
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, TypeVar
+
+from fsspec import AbstractFileSystem
+from fsspec.config import apply_config
+from fsspec.core import has_magic
+from fsspec.utils import tokenize
+
+from dfs.client.diagnosis import reached
+from dfs.client.history.restore_points import When
+from dfs.client.opening import TIMEOUT, list_volumes
+from dfs.client.oserrors import as_os_error
+from dfs.client.paths import real_path, resolve_parent
+from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.volume import BLOCK, File, Volume
+from dfs.errors import Forbidden, FsError, VolumeNotFound
+from dfs.fsspec.file import DfsFile
+from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
+from dfs.system.contexts import ClusterChoice, find_cluster
+
+T = TypeVar("T")
+Info = dict[str, Any]
+
+MISSING = (FileNotFoundError, NotADirectoryError)
+FSSPEC_OPTIONS = {
+    "use_listings_cache",
+    "listings_expiry_time",
+    "max_paths",
+    "asynchronous",
+    "auto_mkdir",
+}
+ATTEMPTS = 10  # to open a path whose file other clients keep replacing
+
+
+class _SelectsCluster(type(AbstractFileSystem)):  # type: ignore[misc]
+    """Finds the cluster file before fsspec records the arguments for its cache and for pickle.
+
+    An instance then means the same cluster in every working directory and worker process.
+    """
+
+    def __call__(cls, cluster: ClusterChoice = None, **options: Any) -> Any:
+        file = find_cluster(cluster or apply_config(cls, {}).get("cluster"))
+        return super().__call__(cluster=str(file.absolute()), **options)
+
+
+class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ignore[misc]
+    """The volumes of one cluster. The first component of a path is the name of a volume."""
+
+    protocol = "dfs"
+
+    def __init__(
+        self,
+        cluster: ClusterChoice = None,
+        *,
+        at: When | None = None,
+        timeout: float = TIMEOUT,
+        require_encryption: bool = False,
+        **options: Any,
+    ) -> None:
+        """The arguments are those of `dfs.open_volume`. Nothing connects until the first call."""
+        if unknown := options.keys() - FSSPEC_OPTIONS:  # a misspelled `at` would read live data
+            raise TypeError(
+                f"unknown dfs option {min(unknown)!r}: the options are cluster, at, timeout and"
+                " require_encryption"
+            )
+        super().__init__(**options)
+        self._choice = VolumeChoice(str(cluster), "", "ro", at, float(timeout), require_encryption)
+
+    @classmethod
+    def _strip_protocol(cls, path: Any) -> Any:
+        stripped = super()._strip_protocol(path)
+        return stripped if isinstance(stripped, list) else stripped.lstrip("/")
+
+    def _split(self, path: str) -> tuple[str, str]:
+        """Return the name of the volume, and the path in it."""
+        volume, _, inside = self._strip_protocol(path).partition("/")
+        return volume, f"/{inside}"
+
+    @contextlib.contextmanager
+    def _errors(self, *paths: str) -> Iterator[None]:
+        """Raise errors about files, volumes and grants as `OSError`s that name the URLs."""
+        try:
+            yield
+        except (FsError, VolumeNotFound, Forbidden) as e:
+            urls = [f"dfs://{self._strip_protocol(path)}" for path in paths]
+            error, standard = as_os_error(e, *urls), os.strerror(e.errno)
+            plain = str(e).startswith(("b'", 'b"')) and str(e).endswith(standard)
+            error.args = (f"{' -> '.join(urls)}: {standard if plain else e}",)
+            raise error from e.__cause__
+
+    def _choose(self, volume: str, *, write: bool) -> VolumeChoice:
+        if not volume:
+            raise FsError("the path names no volume: use dfs://VOLUME/PATH", errno.EINVAL)
+        if write and self._choice.at is not None:
+            raise FsError("an earlier state is read-only: omit the option `at`", errno.EROFS)
+        return self._choice._replace(volume=volume, mode="rw" if write else "ro")
+
+    def _call(self, fn: Callable[..., Awaitable[T]], *paths: str, write: bool = False) -> T:
+        """Return `fn(volume, *paths in the volume)`, from the background thread."""
+        thread = pool_thread()
+        volumes, inside = zip(*map(self._split, paths), strict=True)
+
+        async def call() -> T:
+            if len(set(volumes)) > 1:
+                raise fs_error(errno.EXDEV)
+            loan = await thread.value.borrow(self._choose(volumes[0], write=write))
+            try:
+                return await fn(loan.volume, *inside)
+            finally:
+                loan.release()
+
+        with self._errors(*paths):
+            return thread.run(call)
+
+    # ------------------------------------------------------------------ attributes and listings
+
+    def info(self, path: str, **_: Any) -> Info:
+        """Describe a path. A symbolic link is followed."""
+        name = self._strip_protocol(path)
+
+        async def describe(volume: Volume, inside: str) -> Info:
+            attr = await volume.stat(inside, follow=False)
+            return await _describe(volume, name, inside, attr)
+
+        return self._call(describe, path) if name else _directory("")
+
+    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Any]:
+        """List a directory, sorted by name. The empty path lists the volumes."""
+        name = self._strip_protocol(path)
+
+        async def entries(volume: Volume, inside: str) -> list[Info]:
+            own = await _describe(volume, name, inside, await volume.stat(inside, follow=False))
+            if own["type"] != "directory":
+                return [own]
+            found = []
+            async with contextlib.aclosing(volume.scandir(inside)) as listing:
+                async for entry in listing:
+                    info = await _describe(volume, f"{name}/{entry.name}", entry.path, entry.attr)
+                    if info["islink"] and info["type"] == "directory":
+                        info["type"] = "link"  # a recursive removal must not descend into it
+                    found.append(info)
+            return found
+
+        found = self._call(entries, path) if name else pool_thread().run(self._volumes)
+        found.sort(key=lambda info: info["name"])
+        return found if detail else [info["name"] for info in found]
+
+    async def _volumes(self) -> list[Info]:
+        async with reached(Path(self._choice.cluster)) as cluster:
+            volumes = await list_volumes(cluster, timeout=self._choice.timeout)
+        return [_directory(volume.name) for volume in volumes]
+
+    def walk(
+        self,
+        path: str,
+        maxdepth: int | None = None,
+        topdown: bool = True,
+        on_error: Any = None,
+        **options: Any,
+    ) -> Any:
+        """Walk a tree. By default, a directory is skipped only if it does not exist."""
+        return super().walk(path, maxdepth, topdown, on_error or _raise_unless_missing, **options)
+
+    def _info_or_empty(self, path: str) -> Info:
+        try:
+            return self.info(path)
+        except MISSING:
+            return {}
+
+    def exists(self, path: str, **_: Any) -> bool:
+        """Whether the path exists."""
+        return bool(self._info_or_empty(path))
+
+    def isdir(self, path: str) -> bool:
+        """Whether the path is a directory."""
+        return self._info_or_empty(path).get("type") == "directory"
+
+    def isfile(self, path: str) -> bool:
+        """Whether the path is a regular file."""
+        return self._info_or_empty(path).get("type") == "file"
+
+    def created(self, path: str) -> datetime:
+        """Return the creation time."""
+        return datetime.fromtimestamp(self.info(path)["created"], UTC)
+
+    def modified(self, path: str) -> datetime:
+        """Return the modification time."""
+        return datetime.fromtimestamp(self.info(path)["mtime"], UTC)
+
+    def ukey(self, path: str) -> str:
+        """Return a key that changes whenever the content of the file changes."""
+        info = self.info(path)  # `version` alone repeats after a rollback
+        return str(tokenize([info[key] for key in ("name", "ino", "version", "size", "mtime")]))
+
+    def chmod(self, path: str, mode: int) -> None:
+        """Set the permission bits."""
+        self._call(lambda volume, inside: volume.chmod(inside, mode), path, write=True)
+
+    def touch(self, path: str, truncate: bool = True, **options: Any) -> None:
+        """Create an empty file. With `truncate=False`, an existing file only gets new times."""
+        if truncate or not self.exists(path):
+            self.open(path, "wb" if truncate else "ab", **options).close()
+        else:
+            self._call(Volume.utime, path, write=True)
+
+    # ------------------------------------------------------------------ names
+
+    def mkdir(self, path: str, create_parents: bool = True, **_: Any) -> None:
+        """Create a directory. Volumes are created with `dfs volume create`."""
+
+        async def make(volume: Volume, inside: str) -> None:
+            if inside == "/":
+                raise fs_error(errno.EEXIST)
+            if create_parents:
+                await _make_parents(volume, inside)
+            await volume.mkdir(inside)
+
+        self._call(make, path, write=True)
+
+    def makedirs(self, path: str, exist_ok: bool = False) -> None:
+        """Create a directory and its parents."""
+        try:
+            self.mkdir(path)
+        except FileExistsError:
+            if not (exist_ok and self.isdir(path)):
+                raise
+
+    def rmdir(self, path: str) -> None:
+        """Remove an empty directory."""
+
+        async def remove(volume: Volume, inside: str) -> None:
+            await volume.fs.rmdir(*await resolve_parent(volume.fs, os.fsencode(inside)))
+
+        self._call(remove, path, write=True)
+
+    def rm_file(self, path: str) -> None:
+        """Remove a file, a symbolic link or an empty directory."""
+        self._call(Volume.remove, path, write=True)
+
+    def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
+        """Remove paths or patterns. A path that exists is never taken as a pattern."""
+
+        async def remove(volume: Volume, inside: str) -> None:
+            if recursive and maxdepth is not None:
+                await _remove_levels(volume, inside, maxdepth)
+            else:
+                await volume.remove(inside, recursive=recursive)
+
+        paths: set[str] = set()
+        for given in self._strip_protocol(
+            [path] if isinstance(path, str | os.PathLike) else list(path)
+        ):
+            is_pattern = has_magic(given) and not self.exists(given)
+            paths.update(self.expand_path(given, maxdepth=maxdepth) if is_pattern else [given])
+        for each in paths:
+            if self._split(each)[1] == "/":
+                with self._errors(each):
+                    raise FsError("use `dfs volume delete` to remove a volume", errno.EPERM)
+        for each in sorted(paths, reverse=True):  # children before their parents
+            self._call(remove, each, write=True)
+
+    def replace(self, source: str, target: str) -> None:
+        """Rename atomically within a volume, like `os.replace`, and create missing parents."""
+
+        async def rename(volume: Volume, old: str, new: str) -> None:
+            await volume.stat(old, follow=False)
+            await _make_parents(volume, new)
+            await volume.rename(old, new)
+
+        self._call(rename, source, target, write=True)
+
+    def mv(
+        self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any
+    ) -> None:
+        """Move files or directories like mv(1). Within a volume, each move is an atomic rename."""
+        if maxdepth is not None:
+            raise ValueError("mv moves whole directories: use copy and rm with maxdepth")
+        if isinstance(path2, list):
+            moves = list(zip(path1, path2, strict=True))
+        else:
+            several = isinstance(path1, list) or (has_magic(str(path1)) and not self.exists(path1))
+            sources = self.expand_path(path1) if several else [self._strip_protocol(path1)]
+            target = self._strip_protocol(path2)
+            if sources == [target]:
+                return
+            into = several or str(path2).endswith("/") or self.isdir(target)
+            moves = [(s, f"{target}/{posixpath.basename(s)}" if into else target) for s in sources]
+        if len({target for _source, target in moves}) < len(moves):
+            raise ValueError(f"several sources would get the same name in {path2}: move them apart")
+        for source, target in moves:
+            if self._split(source)[0] == self._split(target)[0]:
+                self.replace(source, target)
+            else:
+                self._copy_tree(self.info(source), target)
+                self.rm(source, recursive=True)
+
+    def _copy_tree(self, source: Info, target: str) -> None:
+        """Copy to another volume, and keep symbolic links as links."""
+
+        async def link(volume: Volume, inside: str) -> None:
+            await _make_parents(volume, inside)
+            await volume.symlink(inside, source["destination"])
+
+        if source["islink"]:
+            self._call(link, target, write=True)
+            return
+        self.cp_file(source["name"], target)
+        if source["type"] == "directory":
+            for entry in self.ls(source["name"]):
+                self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
+
+    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        """Copy a file: by reference within a volume, and by its bytes to another volume."""
+
+        async def copy(volume: Volume, source: str, target: str) -> None:
+            await _make_parents(volume, target)
+            await volume.copy(source, target, replace=True)
+
+        if self.info(path1)["type"] == "directory":
+            self.makedirs(path2, exist_ok=True)
+        elif self._split(path1)[0] == self._split(path2)[0]:
+            self._call(copy, path1, path2, write=True)
+        else:
+            with self._open(path1) as source:
+                target = self._open(path2, "wb", autocommit=False)
+                try:
+                    shutil.copyfileobj(source, target, BLOCK)
+                    target.commit()
+                finally:
+                    target.discard()
+
+    # ------------------------------------------------------------------ contents
+
+    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> DfsFile:
+        mode = mode.replace("b", "") + "b"
+        staged = None
+        if not autocommit and mode != "rb":
+            if "w" not in mode:
+                raise ValueError(f"a transaction can only write whole files, not use mode {mode!r}")
+            staged = f"{self._parent(path)}/.dfs-fsspec-{secrets.token_hex(8)}"
+        thread, (volume, inside) = pool_thread(), self._split(staged or path)
+
+        async def open_file() -> tuple[VolumeLoan, File]:
+            loan = await thread.value.borrow(self._choose(volume, write=mode != "rb"))
+            try:
+                return loan, await _open_file(loan.volume, inside, mode)
+            except BaseException:
+                loan.release()
+                raise
+
+        with self._errors(path):
+            return DfsFile(self, path, mode, *thread.run(open_file), staged)
+
+    def cat_file(
+        self, path: str, start: int | None = None, end: int | None = None, **_: Any
+    ) -> bytes:
+        """Return the bytes of a file, or the slice `[start:end]` of them."""
+
+        async def read(volume: Volume, inside: str) -> bytes:
+            file = await _open_file(volume, inside, "rb")
+            try:
+                wanted = range(await file.size())[start:end]
+                file.seek_nowait(wanted.start)
+                return await file.read(len(wanted))
+            finally:
+                await file.close()
+
+        return self._call(read, path)
+
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
+        """Write a whole file. With `mode="create"`, only one of several writers succeeds."""
+        with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
+            file.write(value)
+
+
+def _directory(name: str) -> Info:
+    return {"name": name, "type": "directory", "size": 0}
+
+
+async def _describe(volume: Volume, name: str, inside: str, attr: Attr) -> Info:
+    info: Info = {"name": name, "islink": attr.is_symlink}
+    if attr.is_symlink:
+        info["destination"] = os.fsdecode(await volume.fs.readlink(attr.ino))
+        try:
+            attr = await volume.stat(inside)
+        except FsError as e:  # a dangling link is described itself
+            if e.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+                raise
+    other = "link" if attr.is_symlink else "other"
+    return info | {
+        "type": "file" if attr.is_file else "directory" if attr.is_dir else other,
+        "size": attr.size if attr.is_file else 0,
+        "mode": attr.st_mode,
+        "uid": attr.uid,
+        "gid": attr.gid,
+        "ino": attr.ino,
+        "nlink": attr.nlink,
+        "mtime": attr.mtime / 1e9,
+        "created": attr.btime / 1e9,
+        "version": attr.dataver,
+    }
+
+
+def _raise_unless_missing(error: OSError) -> None:
+    if not isinstance(error, MISSING):
+        raise error
+
+
+async def _make_parents(volume: Volume, inside: str) -> None:
+    if not await volume.exists(parent := posixpath.dirname(inside)):
+        await volume.mkdir(parent, parents=True)
+
+
+async def _remove_levels(volume: Volume, inside: str, depth: int) -> None:
+    """Remove a tree down to `depth` levels, and keep the directories that have deeper entries."""
+    if (await volume.stat(inside, follow=False)).is_dir:
+        for name in await volume.list(inside) if depth > 0 else ():
+            await _remove_levels(volume, f"{inside}/{name}", depth - 1)
+        if (await volume.stat(inside)).size:
+            return
+    await volume.remove(inside)
+
+
+async def _open_file(volume: Volume, inside: str, mode: str) -> File:
+    """Open a file as Python's `open` does, but create its parents for writing."""
+    if "r" not in mode:
+        await _make_parents(volume, inside)
+    attempts = ATTEMPTS
+    while True:
+        try:
+            file = await volume.open_file(inside, mode)
+            break
+        except FsError as e:
+            attempts -= 1
+            if not attempts or e.errno not in (errno.ESTALE, errno.ELOOP):
+                raise
+            if e.errno == errno.ELOOP:  # `Volume` does not write through a symbolic link
+                inside = os.fsdecode(await real_path(volume.fs, os.fsencode(inside)))
+    if "a" in mode:
+        await file.seek(0, os.SEEK_END)
+    return file
