@@ -13,6 +13,7 @@ from dfs.s3.errors import S3Error
 MAX_DOCUMENT = 4 << 20  # bytes of a request; enough for 10,000 parts with checksums
 MAX_ELEMENTS = 50_000
 XML_TYPE = {"Content-Type": "application/xml"}
+NOT_IN_XML = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _DECLARATION = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _NAMESPACE = "http://s3.amazonaws.com/doc/2006-03-01/"
 _SPECIAL = re.compile(r'[&<>"\x00-\x1f\ufffe\uffff]')

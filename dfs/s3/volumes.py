@@ -13,15 +13,13 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.links import check_mode
 from dfs.client.opening import open_volume, registry
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
-from dfs.client.session.session import Session
+from dfs.client.session.session import Session, open_session
 from dfs.errors import (
     AlreadyExists,
     ConfigError,
     DfsError,
     InvalidArgument,
-    VolumeDeleted,
     VolumeNotFound,
-    caused_by,
 )
 from dfs.s3.errors import S3Error
 from dfs.s3.pool import IdlePool
@@ -32,6 +30,7 @@ log = logging.getLogger(__name__)
 CLIENT_NAME = "dfs s3 serve"
 MAX_SESSIONS = 32
 NAME_LIFETIME = 1.0  # seconds for which the name of an open volume is not looked up again
+UPLOAD_WAIT = 10.0  # seconds for which DeleteBucket waits for running requests
 CLEAN_UP_INTERVAL = 3600.0  # seconds
 
 
@@ -115,24 +114,19 @@ class GatewayVolumes:
     async def delete(self, info: VolumeInfo) -> None:
         """Delete a volume that has no files, snapshots, links or other writers."""
         await self._require_empty(info)
-        with trio.move_on_after(self._timeout):  # otherwise the session is reported as a writer
-            await self._sessions.close((info.volume_id, "rw"))
-        try:
+        name, volume_id = info.name, info.volume_id
+        async with registry(self._cluster, timeout=self._timeout) as volumes:
+            await volumes.check_deletable(info)
+            with trio.move_on_after(UPLOAD_WAIT):  # after that, the session counts as a writer
+                await self._sessions.close((volume_id, "rw"))
             # The exclusive session keeps the volume empty until the forced deletion ends it.
-            async with (
-                registry(self._cluster, timeout=self._timeout) as volumes,
-                self._open(info, "rwx"),
+            async with open_session(
+                self._cluster, volume_id, mode="rwx", name=CLIENT_NAME, deadline=self._timeout
             ):
                 await self._require_empty(info)
-                await volumes.check_deletable(await volumes.find(info.name))
-                await volumes.delete(
-                    info.name, force=True, by=CLIENT_NAME, volume_id=info.volume_id
-                )
-        except DfsError as e:
-            self._names.pop(info.name, None)
-            if not caused_by(e, VolumeDeleted) or await self.find(info.name) == info:
-                raise
-        self._sessions.retire((info.volume_id, "ro"))
+                self._sessions.retire((volume_id, "ro"))
+                await volumes.check_deletable(await volumes.find(name))
+                await volumes.delete(name, force=True, by=CLIENT_NAME, volume_id=volume_id)
 
     async def _require_empty(self, info: VolumeInfo) -> None:
         async with self.use(info, write=False) as bucket:

@@ -138,6 +138,7 @@ def test_keys_stay_text_in_listings_headers_and_logs(s3, bucket, gateway):
         assert list(pages.search("Contents[].Key")) == keys
         pages = s3.get_paginator(version).paginate(Bucket=bucket, MaxKeys=1, Delimiter="/")
         assert list(filter(None, pages.search("CommonPrefixes[].Prefix"))) == ["d/", "한글/"]
+        assert getattr(s3, version)(Bucket=bucket, Prefix="a b+")["Prefix"] == "a b+"
     with refused(400, "InvalidArgument"):
         s3.get_object(Bucket=bucket, Key="d/e", ResponseContentType="a\r\nSet-Cookie: b")
     with refused(404, "NoSuchKey"):

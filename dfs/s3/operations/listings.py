@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import quote_from_bytes
 
-from dfs.s3.documents import moment
+from dfs.s3.documents import NOT_IN_XML, moment
 from dfs.s3.errors import S3Error
 from dfs.s3.operations.call import S3Call, S3Response, xml_response
 from dfs.s3.operations.conditions import quoted
@@ -44,6 +44,9 @@ async def list_objects(call: S3Call) -> S3Response:
     marker, encode = call.request.key_parameter("marker"), _key_encoder(call.request)
     fields, last = await _object_page(call, marker, owners=True)
     fields |= {"Marker": encode(marker), "NextMarker": last and encode(last)}
+    prefix = call.request.query.get("prefix", "")
+    if not NOT_IN_XML.search(prefix):
+        fields["Prefix"] = prefix  # in this version, clients do not decode it
     return xml_response("ListBucketResult", fields)
 
 
