@@ -36,6 +36,9 @@ SECTIONS = {
     "File commands": {
         "put": ("transfer_cmd", "Copy local files into a volume."),
         "get": ("transfer_cmd", "Copy files from a volume to the local file system."),
+        "sync": ("sync_cmd", "Make a directory equal to another, locally or in volumes."),
+        "cp": ("sync_cmd", "Copy files within a volume or to another volume."),
+        "find": ("find_cmd", "Search a volume by name, type, size and time."),
         "ls": ("file_cmd", "List a directory of a volume."),
         "cat": ("file_cmd", "Write files of a volume to standard output."),
         "stat": ("file_cmd", "Show the attributes of a file in a volume."),

@@ -106,7 +106,7 @@ def volumes_and_locations(ctx: click.Context, param: click.Parameter, incomplete
 def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a local file or, after the first operand, also the target in a volume."""
     return (
-        _local_or_remote(ctx, param, incomplete)
+        local_or_remote(ctx, param, incomplete)
         if _has_operand(ctx)
         else files(ctx, param, incomplete)
     )
@@ -115,7 +115,7 @@ def sources_to_put(ctx: click.Context, param: click.Parameter, incomplete: str) 
 def sources_to_get(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
     """Complete a path in a volume or, after the first operand, also the local target."""
     return (
-        _local_or_remote(ctx, param, incomplete)
+        local_or_remote(ctx, param, incomplete)
         if _has_operand(ctx)
         else locations(ctx, param, incomplete)
     )
@@ -126,7 +126,8 @@ def _has_operand(ctx: click.Context) -> bool:
     return ctx.get_parameter_source("target") is ParameterSource.COMMANDLINE
 
 
-def _local_or_remote(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
+def local_or_remote(ctx: click.Context, param: click.Parameter, incomplete: str) -> "Items":
+    """Complete a local path or a path in a volume."""
     found = _paths(ctx, incomplete, ctx.params.get("at"))
     if not found:
         return files(ctx, param, incomplete)

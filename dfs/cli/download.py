@@ -3,26 +3,25 @@
 import contextlib
 import errno
 import os
-import secrets
 import stat
-from typing import Any
 
 import trio
 
 from dfs.cli.context import warn
 from dfs.cli.location import VolumeLocation
 from dfs.cli.lookup import prefix_errors, stat_location
-from dfs.cli.output import PIECE, OutputStream, shown_path, write_all
-from dfs.cli.preserve import SET_ID, apply_locally
+from dfs.cli.output import PIECE, OutputStream, shown_path
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import resolve, walk
 from dfs.client.posix.attributes import Attr
+from dfs.client.transfer.local import write_at
+from dfs.client.transfer.preserve import SET_ID, apply_locally
+from dfs.client.transfer.staging import staged_locally
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 WORKERS = 8  # files copied concurrently
-SMALL = 1 << 20  # bytes up to which a local write needs no thread
 REPLACED = 10  # attempts to copy a file that keeps being replaced
 
 
@@ -41,7 +40,7 @@ class GetTransfer:
         """A file that cannot be copied is reported to `problems`, and the copy continues.
 
         `force` replaces existing local files, each atomically.  For `preserve`, see
-        `dfs.cli.preserve`.
+        `dfs.client.transfer.preserve`.
         """
         self._fs = fs
         self._problems = problems
@@ -174,40 +173,22 @@ class GetTransfer:
                 f"{shown_path(local)} is a device, pipe or socket, which dfs get -r does not"
                 " replace"
             )
-        directory, _ = os.path.split(local)
-        part = os.path.join(directory, b".dfs-get-" + secrets.token_hex(8).encode())
-        try:
-            await self._make(attr, local, part)
-        except OSError as e:
-            if e.filename in (None, part):  # do not show the temporary name
-                raise OSError(e.errno, e.strerror, local) from e
-            raise
-
-    async def _make(self, attr: Attr, local: bytes, part: bytes) -> None:
-        try:
+        with staged_locally(local, b".dfs-get-") as part:
             if attr.is_symlink:
                 os.symlink(await self._fs.readlink(attr.ino), part)
             else:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
                 with open(os.open(part, flags, 0o600), "wb", buffering=0) as out:
-                    await self._copy(attr.ino, out)
+                    await self._copy(attr.ino, out.fileno())
                     os.fchmod(out.fileno(), attr.mode & ~SET_ID)
             apply_locally(part, attr, preserve=self._preserve)
-            os.rename(part, local)
-        except BaseException:
-            if os.path.lexists(part):
-                os.unlink(part)
-            raise
 
-    async def _copy(self, ino: int, out: Any) -> None:
+    async def _copy(self, ino: int, descriptor: int) -> None:
         handle = await self._fs.open(ino)
         at = 0
         try:
             while data := await self._fs.read(handle, at, PIECE):
-                if len(data) < SMALL:
-                    write_all(out.write, data)
-                else:
-                    await trio.to_thread.run_sync(write_all, out.write, data)
+                await write_at(descriptor, at, data)
                 at += len(data)
                 self._meter.done(len(data))
         except BaseException:

@@ -50,7 +50,7 @@ def _on_volume(
     return run_async(work)
 
 
-def _on_each(
+def on_each(
     cluster_path: str | None,
     places: "Iterable[VolumeLocation]",
     fn: "Callable[[FileSystem, VolumeLocation, ErrorReporter], Awaitable[None]]",
@@ -58,10 +58,11 @@ def _on_each(
     mode: str = "ro",
     adds: bool = False,
     at: str | None = None,
+    globs: bool = True,
 ) -> "ErrorReporter":
     """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
     from dfs.cli.client import volume
-    from dfs.cli.lookup import prefix_errors
+    from dfs.cli.lookup import expand_location, prefix_errors
     from dfs.cli.problems import ErrorReporter
 
     file = cluster_file(cluster_path)
@@ -69,9 +70,11 @@ def _on_each(
 
     async def work(name: str, places: list[VolumeLocation]) -> None:
         async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
-            for place in places:
-                with problems.reporting(), prefix_errors(place):
-                    await fn(fs, place, problems)
+            for operand in places:
+                with problems.reporting():
+                    for place in await expand_location(fs, operand) if globs else [operand]:
+                        with problems.reporting(), prefix_errors(place):
+                            await fn(fs, place, problems)
 
     for name, group in groupby(places, attrgetter("volume")):
         with problems.reporting():
@@ -95,6 +98,7 @@ def _on_each(
 @click.option(
     "-h", "--human-readable", is_flag=True, help="With -l: print sizes with units, such as 1.5 MiB."
 )
+@click.option("-R", "--recursive", is_flag=True, help="List subdirectories too, as relative paths.")
 @click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
 def ls(
     cluster_path: str | None,
@@ -103,21 +107,35 @@ def ls(
     long: bool,
     directory: bool,
     human_readable: bool,
+    recursive: bool,
     place: VolumeLocation,
 ) -> None:
     """List a directory of a volume, or show one file.
 
+    For a pattern, the matches themselves are listed, with their paths.
+
     \b
     Examples:
       dfs ls -l photos:/docs
+      dfs ls 'photos:/**/*.jpg'
       dfs ls --at "2 hours ago" photos:/docs
     """
 
-    from dfs.cli.lookup import lstat_location, prefix_errors, stat_location
-    from dfs.client.paths import list_directory
+    from dfs.cli.lookup import expand_location, lstat_location, prefix_errors, stat_location
+    from dfs.client.paths import walk
 
     async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
         with prefix_errors(place):
+            if (matches := await expand_location(fs, place)) != [place]:
+                found: dict[bytes, Attr] = {}
+                depth = None if recursive and not directory else 0
+                for match in matches:
+                    if match.path not in found:
+                        below = walk(
+                            fs, match.path, await lstat_location(fs, match), max_depth=depth
+                        )
+                        found |= {path: attr async for path, attr in below}
+                return list(found.items())
             try:
                 attr = await stat_location(fs, place, follow=not directory)
             except FsError as e:
@@ -126,11 +144,12 @@ def ls(
                 attr = await lstat_location(fs, place)  # a dangling link
             if directory or not attr.is_dir:
                 return [(place.name or b"/", attr)]
-            return sorted([entry async for entry in list_directory(fs, attr.ino)])
+            below = walk(fs, b"", attr, max_depth=None if recursive else 1)
+            return [entry async for entry in below][1:]
 
     entries = _on_volume(cluster_path, place.volume, work, at=at)
     if as_json:
-        echo_json([{"name": os.fsdecode(name), **_as_dict(attr)} for name, attr in entries])
+        echo_json([{"name": os.fsdecode(name), **attributes_json(attr)} for name, attr in entries])
         return
     sizes = [
         human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
@@ -144,7 +163,7 @@ def ls(
                 f"{size:>{width}} {local_time(attr.mtime)} ",
                 nl=False,
             )
-        click.echo(printable(os.fsdecode(name)) if sys.stdout.isatty() else name)
+        print_name(name)
 
 
 @click.command()
@@ -166,7 +185,7 @@ def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         await out.write_file(fs, (await stat_location(fs, place)).ino)
 
-    _on_each(cluster_path, places, work, at=at).finish()
+    on_each(cluster_path, places, work, at=at).finish()
 
 
 @click.command()
@@ -193,7 +212,7 @@ def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeL
     attr, target = _on_volume(cluster_path, place.volume, work, at=at)
     if as_json:
         extra = {"target": os.fsdecode(target)} if attr.is_symlink else {}
-        echo_json({"path": place.text, **_as_dict(attr), **extra})
+        echo_json({"path": place.text, **attributes_json(attr), **extra})
         return
     arrow = f" -> {printable(os.fsdecode(target))}" if attr.is_symlink else ""
     click.echo(f"{place}{arrow}")
@@ -222,8 +241,8 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
     Example:
       dfs mkdir -p photos:/2026/summer
     """
-    from dfs.cli.preserve import caller
     from dfs.client.paths import make_directories, resolve_parent
+    from dfs.client.transfer.preserve import caller
 
     async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
         if parents:
@@ -234,7 +253,7 @@ def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation,
         parent, name = await resolve_parent(fs, place.path)
         await fs.mkdir(parent, name, 0o755, caller())
 
-    _on_each(cluster_path, places, work, mode="rw", adds=True).finish()
+    on_each(cluster_path, places, work, mode="rw", adds=True, globs=False).finish()
 
 
 @click.command()
@@ -255,7 +274,7 @@ def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation)
 
     if source.volume != target.volume:
         raise click.UsageError(
-            "mv works within one volume: to move files between volumes, use dfs get and dfs put"
+            "mv works within one volume: to move files between volumes, use dfs cp and dfs rm"
         )
 
     if source.path == b"/":
@@ -277,9 +296,16 @@ def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation)
 @cluster_option
 @click.option("-r", "--recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("-f", "--force", is_flag=True, help="Ignore paths that do not exist.")
+@click.option("-g", "--glob", is_flag=True, help="Expand patterns such as *.tmp in the paths.")
+@click.option("-n", "--dry-run", is_flag=True, help="List the paths instead of removing them.")
 @click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def rm(
-    cluster_path: str | None, recursive: bool, force: bool, places: tuple[VolumeLocation, ...]
+    cluster_path: str | None,
+    recursive: bool,
+    force: bool,
+    glob: bool,
+    dry_run: bool,
+    places: tuple[VolumeLocation, ...],
 ) -> None:
     """Remove files or directories from a volume.
 
@@ -287,15 +313,22 @@ def rm(
     `dfs history purge` removes them from the history.
 
     \b
-    Example:
+    Examples:
       dfs rm -r photos:/docs photos:/old.txt
+      dfs rm --glob --dry-run 'photos:/**/*.tmp'
     """
 
     from dfs.cli.lookup import lstat_location
+    from dfs.client.globs import has_wildcards
     from dfs.client.paths import resolve_parent
     from dfs.client.treeremoval import remove_tree
 
+    last_tree: str | None = None
+
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
+        nonlocal last_tree
+        if glob and last_tree is not None and place.text.startswith(last_tree):
+            return  # it went with the previous match
         if place.path == b"/":
             raise InvalidArgument(
                 f"{place} is the root of the volume: name the entries in it, or use `dfs volume "
@@ -303,20 +336,27 @@ def rm(
             )
         try:
             attr = await lstat_location(fs, place)
-            if recursive:
+            if attr.is_dir:
+                if not recursive:
+                    raise InvalidArgument(f"{place} is a directory: use -r")
+                last_tree = f"{place.text}/"
+            if dry_run:
+                print_name(os.fsencode(place.text))
+            elif recursive:
                 with ProgressLine(f"removing {place}") as line:
                     await remove_tree(
                         fs, place.path, problems.below(place), partial(line.update, "files")
                     )
-            elif attr.is_dir:
-                raise InvalidArgument(f"{place} is a directory: use -r")
             else:
                 await fs.unlink(*await resolve_parent(fs, place.path))
         except FsError as e:
-            if not (force and e.errno == errno.ENOENT):
-                raise
+            if force and e.errno == errno.ENOENT:
+                return
+            if e.errno == errno.ENOENT and not glob and has_wildcards(place.path):
+                raise FsError(f"{os.strerror(e.errno)}; --glob expands patterns", e.errno) from e
+            raise
 
-    _on_each(cluster_path, places, work, mode="rw").finish()
+    on_each(cluster_path, places, work, mode="ro" if dry_run else "rw", globs=glob).finish()
 
 
 @click.command()
@@ -329,12 +369,21 @@ def rm(
     is_flag=True,
     help="Accepted for compatibility with du(1). Sizes always have units.",
 )
+@click.option(
+    "-d",
+    "--max-depth",
+    type=click.IntRange(0),
+    default=0,
+    metavar="N",
+    help="Also show the directories up to N levels below each path.",
+)
 @click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
 def du(
     cluster_path: str | None,
     as_json: bool,
     at: str | None,
     human_readable: bool,
+    max_depth: int,
     places: tuple[VolumeLocation, ...],
 ) -> None:
     """Show the total size of the files under each path.
@@ -346,27 +395,44 @@ def du(
       dfs du photos:/docs
     """
     from dfs.cli.lookup import stat_location
-    from dfs.client.paths import disk_usage
+    from dfs.client.paths import usage_by_directory
 
     sums = []
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
         with ProgressLine(f"measuring {place}") as line:
-            size, files, directories = await disk_usage(
-                fs, place.path, attr, problems.below(place), partial(line.update, "files")
+            usage = await usage_by_directory(
+                fs,
+                place.path,
+                attr,
+                max_depth,
+                problems.below(place),
+                partial(line.update, "files"),
             )
-        sums.append({"path": place.text, "bytes": size, "files": files, "directories": directories})
-        if not as_json:
-            click.echo(f"{human_size(size):>10}  {files} files, {directories} directories  {place}")
+        for path, (size, files, directories) in usage.items():
+            top = place._replace(path=path)
+            sums.append(
+                {"path": top.text, "bytes": size, "files": files, "directories": directories}
+            )
+            if not as_json:
+                click.echo(
+                    f"{human_size(size):>10}  {files} files, {directories} directories  {top}"
+                )
 
-    problems = _on_each(cluster_path, places, work, at=at)
+    problems = on_each(cluster_path, places, work, at=at)
     if as_json:
         echo_json(sums)
     problems.finish()
 
 
-def _as_dict(attr: "Attr") -> dict[str, Any]:
+def print_name(name: bytes) -> None:
+    """Print a name on its own line. A terminal gets control characters escaped."""
+    click.echo(printable(os.fsdecode(name)) if sys.stdout.isatty() else name)
+
+
+def attributes_json(attr: "Attr") -> dict[str, Any]:
+    """Return the attributes of a file as the JSON output has them."""
     return {
         "type": KINDS.get(attr.kind, "special"),
         "mode": attr.mode,

@@ -10,7 +10,8 @@ from collections.abc import Iterator
 from dfs.base.formatting import local_time
 from dfs.cli.location import VolumeLocation
 from dfs.client.filesystem import FileSystem
-from dfs.client.paths import resolve
+from dfs.client.globs import expand_glob, has_wildcards
+from dfs.client.paths import exists, resolve
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.session.fixed import FixedSession
 from dfs.errors import DiskFull, FsError, caused_by
@@ -18,6 +19,16 @@ from dfs.errors import DiskFull, FsError, caused_by
 _REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
 # A file name as the client library quotes it in messages.
 _REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
+
+
+async def expand_location(fs: FileSystem, place: VolumeLocation) -> list[VolumeLocation]:
+    """Return the matches of a pattern. A path that exists or matches nothing stands for itself."""
+    with prefix_errors(place):
+        if not has_wildcards(place.path) or await exists(fs, place.path):
+            return [place]
+        matches = await expand_glob(fs, place.path)
+    paths = [path for path, attr in matches.items() if attr.is_dir or not place.directory]
+    return [place._replace(path=path) for path in paths] or [place]
 
 
 async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:

@@ -14,19 +14,21 @@ from dfs.cli.location import LOCATION, VolumeLocation, is_location
 from dfs.cli.suggestions import files
 from dfs.errors import InvalidArgument
 
-_RECURSIVE = click.option("-r", "--recursive", is_flag=True, help="Copy directories recursively.")
-_PRESERVE = click.option(
+recursive_option = click.option(
+    "-r", "--recursive", is_flag=True, help="Copy directories recursively."
+)
+preserve_option = click.option(
     "-p", "--preserve", is_flag=True, help="Preserve owner, group and all mode bits, as cp -p does."
 )
-_FORCE = click.option("-f", "--force", is_flag=True, help="Overwrite existing files.")
+force_option = click.option("-f", "--force", is_flag=True, help="Overwrite existing files.")
 
 
 @click.command()
 @cluster_option
 @json_option
-@_RECURSIVE
-@_FORCE
-@_PRESERVE
+@recursive_option
+@force_option
+@preserve_option
 @click.argument(
     "sources", nargs=-1, required=True, metavar="SOURCE...", shell_complete=sources_to_put
 )
@@ -101,9 +103,9 @@ def put(
 @click.command()
 @cluster_option
 @json_option
-@_RECURSIVE
-@_FORCE
-@_PRESERVE
+@recursive_option
+@force_option
+@preserve_option
 @at_option
 @click.argument(
     "sources",
@@ -135,11 +137,13 @@ def get(
     Examples:
       dfs get photos:/docs/report.pdf .
       dfs get -r photos:/Pictures /tmp/
+      dfs get 'photos:/docs/*.pdf' .
       dfs get photos:/src.tar - | tar t
       dfs get -r --at yesterday photos:/Pictures /tmp/
     """
     from dfs.cli.client import volume
     from dfs.cli.download import GetTransfer
+    from dfs.cli.lookup import expand_location
     from dfs.cli.output import output_stream
     from dfs.cli.problems import ErrorReporter
 
@@ -160,10 +164,13 @@ def get(
             download = GetTransfer(
                 fs, problems, recursive=recursive, force=force, preserve=preserve
             )
-            if into is not None:
-                await download.run_to_stream(sources[0], into)
+            places = [match for source in sources for match in await expand_location(fs, source)]
+            if into is None:
+                await download.run(places, os.fsencode(target))
+            elif len(places) > 1:
+                raise InvalidArgument(f"{sources[0]} matches several files: use `dfs cat`")
             else:
-                await download.run(list(sources), os.fsencode(target))
+                await download.run_to_stream(places[0], into)
         return download
 
     download = run_async(work)

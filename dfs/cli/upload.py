@@ -1,5 +1,6 @@
 """The implementation of `dfs put`, which copies local files into a volume."""
 
+import contextlib
 import errno
 import io
 import os
@@ -12,13 +13,13 @@ from dfs.cli.context import standard_stream, warn
 from dfs.cli.location import VolumeLocation
 from dfs.cli.lookup import prefix_errors
 from dfs.cli.output import shown_path
-from dfs.cli.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.progress import ProgressMeter
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import real_path, resolve, resolve_parent
-from dfs.client.posix.namespace import RENAME_NOREPLACE
+from dfs.client.transfer.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
+from dfs.client.transfer.staging import create_staged, staged_in_volume
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 WORKERS = 12  # files copied concurrently, so that their commits are batched
@@ -41,7 +42,7 @@ class PutTransfer:
     ) -> None:
         """A file that cannot be copied is reported to `problems`, and the copy continues.
 
-        `force` replaces existing files, each atomically.  For `preserve`, see `dfs.cli.preserve`.
+        `force` replaces existing files, each atomically.  For `preserve`, see `copy_attributes`.
         """
         self._fs = fs
         self._chunks = chunks
@@ -231,28 +232,22 @@ class PutTransfer:
             parent, name = await self._parent(place)
             if not self._force:
                 await self._refuse_existing(parent, name, place)
-            temporary = b".dfs-put-%016x" % self._fs.session.cluster.random.getrandbits(64)
-            with _shielded():
-                attr, handle = await self._fs.create(
-                    parent, temporary, attributes.mode, attributes.owner
-                )
+            staged = staged_in_volume(
+                self._fs, parent, name, b".dfs-put-", replace=self._force, warn=warn
+            )
             try:
-                try:
+                async with contextlib.AsyncExitStack() as stack, staged as temporary:
+                    attr, handle = await create_staged(
+                        stack, self._fs, parent, temporary, attributes.mode, attributes.owner
+                    )
                     await self._copy(source, handle)
-                except OSError as e:
-                    raise OSError(e.errno, e.strerror, path) from e  # add the file name
-                await apply_in_volume(self._fs, attr.ino, attributes)
-                flags = 0 if self._force else RENAME_NOREPLACE
-                await self._fs.rename(parent, temporary, parent, name, flags)
-            except BaseException as e:
-                with _shielded():
-                    await self._abandon(parent, temporary)
-                if isinstance(e, FsError) and e.errno == errno.EEXIST:
+                    await apply_in_volume(self._fs, attr.ino, attributes)
+            except FsError as e:
+                if e.errno == errno.EEXIST:
                     raise _exists(place) from e
                 raise
-            finally:
-                with _shielded():
-                    await self._fs.release(handle)
+            except OSError as e:
+                raise OSError(e.errno, e.strerror, path) from e  # add the file name
         self._meter.files += 1
         self._problems.note_progress()
 
@@ -278,13 +273,6 @@ class PutTransfer:
         except BaseException:
             self._meter.done(-at)
             raise
-
-    async def _abandon(self, parent: int, name: bytes) -> None:
-        try:
-            await self._fs.unlink(parent, name)
-        except FsError as e:
-            if e.errno != errno.ENOENT:
-                warn(f"could not remove the incomplete file {os.fsdecode(name)}: {e}")
 
 
 class LocalSource:
@@ -313,11 +301,6 @@ def _stdin() -> LocalSource:
         return LocalSource(stream.read)
     # Bypass the buffer, whose lock a blocked thread would still hold at exit.
     return LocalSource(lambda size: os.read(number, size), blocking=True)
-
-
-def _shielded() -> trio.CancelScope:
-    """Shield a clean-up step from cancellation, for at most five seconds."""
-    return trio.CancelScope(deadline=trio.current_time() + 5, shield=True)
 
 
 def _exists(place: VolumeLocation) -> AlreadyExists:

@@ -125,17 +125,23 @@ async def list_directory(fs: FileSystem, ino: int) -> AsyncGenerator[tuple[bytes
 
 
 async def walk(
-    fs: FileSystem, path: bytes, attr: Attr, on_error: OnError | None = None
+    fs: FileSystem,
+    path: bytes,
+    attr: Attr,
+    on_error: OnError | None = None,
+    *,
+    max_depth: int | None = None,
 ) -> AsyncGenerator[tuple[bytes, Attr], None]:
     """Yield everything at and below a path, with sorted names and parents first.
 
     If a directory cannot be listed, the walk calls `on_error` and continues, or raises without it.
+    `max_depth` limits the number of levels below the path.
     """
-    pending = [(path, attr)]
+    pending = [(path, attr, 0)]
     while pending:
-        place, found = pending.pop()
+        place, found, depth = pending.pop()
         yield place, found
-        if found.is_dir:
+        if found.is_dir and depth != max_depth:
             below: list[tuple[bytes, Attr]] = []
             try:
                 async for entry in list_directory(fs, found.ino):
@@ -146,7 +152,7 @@ async def walk(
                 on_error(place, e)
             below.sort(key=lambda entry: entry[0], reverse=True)
             prefix = place if place.endswith(b"/") or not place else place + b"/"
-            pending += [(prefix + name, a) for name, a in below]
+            pending += [(prefix + name, a, depth + 1) for name, a in below]
 
 
 async def make_directories(
@@ -178,10 +184,37 @@ async def disk_usage(
     A file with several names counts once. `attr` saves the lookup of `path`. See `walk` for
     `on_error`. `progress` receives the number of non-directories so far.
     """
+    attr = attr or await resolve(fs, path, follow=False)
+    return (await usage_by_directory(fs, path, attr, 0, on_error, progress))[path]
+
+
+async def usage_by_directory(
+    fs: FileSystem,
+    path: bytes,
+    attr: Attr,
+    depth: int,
+    on_error: OnError | None = None,
+    progress: Callable[[int], None] | None = None,
+) -> dict[bytes, tuple[int, int, int]]:
+    """Return the `disk_usage` of a path and of the directories up to `depth` levels below it.
+
+    A directory comes after its subdirectories. A file counts where its first name is.
+    """
     size = nodes = directories = 0
     seen: set[int] = set()
-    attr = attr or await resolve(fs, path, follow=False)
-    async for _, found in walk(fs, path, attr, on_error):
+    entered = [(path, 0, 0, 0)]  # one directory per level, with the totals before it
+    usage = {}
+
+    def leave(level: int) -> None:
+        while len(entered) > level:
+            place, *before = entered.pop()
+            usage[place] = size - before[0], nodes - before[1], directories - before[2]
+
+    async for place, found in walk(fs, path, attr, on_error):
+        if depth and 0 < (level := len(split(place[len(path) :]))) <= depth:
+            leave(level)
+            if found.is_dir:
+                entered.append((place, size, nodes, directories))
         if found.is_dir:
             directories += 1
             continue
@@ -193,7 +226,8 @@ async def disk_usage(
         if progress is not None:
             progress(nodes)
         size += found.size if found.is_file else 0
-    return size, nodes, directories
+    leave(0)
+    return usage
 
 
 # -------------------------------------------------------------------------------- whole files

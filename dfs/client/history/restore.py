@@ -129,7 +129,7 @@ class Restore:
         temporary = b".dfs-restore-%016x" % fs.session.cluster.random.getrandbits(64)
         place = b"/".join((*split(target)[:-1], temporary))
         try:
-            await self._tree(source.ino, parent, temporary)
+            await self.copy_into(source.ino, parent, temporary)
             await self._rename(parent, temporary, name, force=force)
             if await fs.find(parent, temporary) is not None:
                 await remove_tree(fs, place)  # what was replaced
@@ -180,7 +180,8 @@ class Restore:
 
     # ------------------------------------------------------------------ copying
 
-    async def _tree(self, top: int, parent: int, name: bytes) -> None:
+    async def copy_into(self, top: int, parent: int, name: bytes) -> None:
+        """Copy the inode `top` to a new name. Unlike `run`, an error leaves a partial copy."""
         pending = [(*await self._add(parent, name, top, b""), b"")]
         while pending:
             old, new, path = pending.pop()

@@ -7,10 +7,10 @@ import pytest
 
 from dfs.base.ids import ROOT_INO
 from dfs.cli.location import VolumeLocation
-from dfs.cli.preserve import copy_attributes
 from dfs.cli.problems import ErrorReporter
 from dfs.cli.upload import PutTransfer
 from dfs.client.paths import read_path, resolve
+from dfs.client.transfer.preserve import copy_attributes
 from tests.unit.client.support import filesystem, names, new_home, read_file
 
 ROOT = VolumeLocation("v", b"/", directory=True)

@@ -1,10 +1,11 @@
-"""The attributes that `dfs put` and `dfs get` keep: the time, and with -p also owner and mode."""
+"""The attributes that a copy keeps: the time, and on request also owner and mode."""
 
 import os
 import stat
 from typing import NamedTuple
 
 from dfs.client.filesystem import FileSystem
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr
 from dfs.client.posix.namespace import Caller
 
@@ -26,22 +27,33 @@ def caller() -> Caller:
 
 
 def copy_attributes(found: os.stat_result, *, preserve: bool) -> CopyAttributes:
-    """Return the attributes for the copy of a local file.
-
-    As with `cp -p`, only root preserves the owner, and other users preserve only groups that they
-    belong to.  Set-ID bits are attributes only if both owner and group are preserved.
-    """
+    """Return the attributes for the copy of a local file."""
     us = caller()
     mode = stat.S_IMODE(found.st_mode)
     if not preserve:
         return CopyAttributes(mode & ~SET_ID, us, found.st_mtime_ns)
-    owner = Caller(found.st_uid, found.st_gid)
-    if us.uid != 0:
-        known = found.st_gid in (us.gid, *os.getgroups())
-        owner = Caller(us.uid, found.st_gid if known else us.gid)
-    if owner != (found.st_uid, found.st_gid):
-        mode &= ~SET_ID
+    mode, owner = preserved(mode, Caller(found.st_uid, found.st_gid), us)
     return CopyAttributes(mode, owner, found.st_mtime_ns, exactly=True)
+
+
+def preserved(mode: int, original: Caller, fallback: Caller) -> tuple[int, Caller]:
+    """Return the mode and owner of a copy that would otherwise belong to `fallback`.
+
+    As with `cp -p`, only root preserves the owner, and other users preserve only groups that they
+    belong to. Set-ID bits are kept only if both owner and group are preserved.
+    """
+    us, owner = caller(), original
+    if us.uid != 0:
+        known = original.gid in (us.gid, *os.getgroups())
+        owner = Caller(fallback.uid, original.gid if known else fallback.gid)
+    return mode if owner == original else mode & ~SET_ID, owner
+
+
+def keeps_xattr(name: bytes) -> bool:
+    """Whether a copy keeps an extended attribute. An SELinux label belongs to its machine."""
+    if name.startswith((b"trusted.", b"security.")):
+        return os.geteuid() == 0 and name != b"security.selinux"
+    return name.startswith(b"user.") or name in (acl.ACCESS, acl.DEFAULT)
 
 
 async def apply_in_volume(fs: FileSystem, ino: int, attributes: CopyAttributes) -> None:

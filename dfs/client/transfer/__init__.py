@@ -1,0 +1,1 @@
+"""Copies files and trees between local directories and volumes."""

@@ -1,0 +1,107 @@
+"""What the parts of one copy share: its two trees, its options, its totals and its errors."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Literal, Protocol
+
+from dfs.client.transfer.exclusions import ExcludePatterns
+from dfs.client.transfer.tree import FileTree
+from dfs.errors import FsError
+
+Action = Literal["mkdir", "copy", "link", "update", "delete"]
+
+
+@dataclass(frozen=True, slots=True)
+class SyncOptions:
+    """How to copy. The defaults are those of `dfs sync`."""
+
+    existing: Literal["update", "replace", "refuse"] = "update"
+    """What happens to a file that the target has. Only "update" changes existing directories."""
+    preserve: bool = True  # owner, group and set-ID bits
+    xattrs: bool = True
+    delete: bool = False
+    checksum: bool = False
+    dry_run: bool = False
+    bandwidth: int = 0  # bytes per second; 0 is unlimited
+    exclude: ExcludePatterns = field(default_factory=ExcludePatterns)
+
+
+@dataclass(slots=True)
+class SyncTotals:
+    """What a copy has done, or would do in a dry run."""
+
+    files: int = 0  # copied or linked
+    directories: int = 0  # created
+    updated: int = 0  # files and directories whose attributes alone differed
+    deleted: int = 0
+    unchanged: int = 0  # files
+    bytes: int = 0  # the sizes of the copied files
+    bytes_shared: int = 0  # the part of `bytes` that was copied by reference
+    errors: int = 0
+
+
+class SyncObserver(Protocol):
+    """Receives the events of a copy."""
+
+    def changed(self, action: Action, path: str) -> None:
+        """A path in the target was changed."""
+
+    def failed(self, path: str, error: FsError | OSError) -> None:
+        """A path could not be read or written. The copy continues unless this raises."""
+
+    def notice(self, text: str) -> None:
+        """Something was left undone on purpose."""
+
+    def progress(self, expected: int, done: int) -> None:
+        """More bytes of the source were found, or were dealt with."""
+
+
+class _Located(Exception):
+    def __init__(self, path: str, error: FsError | OSError) -> None:
+        self.path = path
+        self.error = error
+
+
+@dataclass(frozen=True, slots=True)
+class SyncJob:
+    """One copy. If both sides are the same live volume, they must be the same object."""
+
+    source: FileTree
+    target: FileTree
+    options: SyncOptions
+    observer: SyncObserver
+    totals: SyncTotals = field(default_factory=SyncTotals)
+
+    @contextlib.contextmanager
+    def attempt(self, path: bytes) -> Iterator[None]:
+        """Report an error of the block as one of this path in the target, and continue."""
+        try:
+            yield
+        except _Located as e:
+            self.totals.errors += 1
+            self.observer.failed(e.path, e.error)
+        except (FsError, OSError) as e:
+            self.totals.errors += 1
+            self.observer.failed(self.target.describe(path), e)
+
+    @contextlib.contextmanager
+    def reading(self, path: bytes) -> Iterator[None]:
+        """Inside `attempt`, attribute the errors of the block to this path in the source."""
+        try:
+            yield
+        except (FsError, OSError) as e:
+            raise _Located(self.source.describe(path), e) from e
+
+    def record(self, action: Action, path: bytes) -> None:
+        """Count and report a change of the target."""
+        match action:
+            case "mkdir":
+                self.totals.directories += 1
+            case "copy" | "link":
+                self.totals.files += 1
+            case "update":
+                self.totals.updated += 1
+            case "delete":
+                self.totals.deleted += 1
+        self.observer.changed(action, self.target.describe(path))

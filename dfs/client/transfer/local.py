@@ -1,0 +1,251 @@
+"""The local file system as a `FileTree`."""
+
+import contextlib
+import errno
+import os
+import stat
+from collections import Counter
+from collections.abc import AsyncIterator, Iterator
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.posix.attributes import fs_error
+from dfs.client.posix.namespace import Caller
+from dfs.client.transfer.preserve import keeps_xattr
+from dfs.client.transfer.staging import staged_locally
+from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs
+from dfs.errors import FsError
+from dfs.system.mountinfo import KIND, mounts
+
+SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
+
+
+class LocalTree:
+    """See `FileTree` for the methods."""
+
+    def __init__(self, top: bytes) -> None:
+        """Read-only directories at and below `top` are made writable while they are changed."""
+        self._top = os.path.join(os.path.realpath(top), b"")
+        self._mounts = {  # the names of volumes by device number
+            os.makedev(*map(int, mount.device.split(":"))): mount.source.removeprefix("dfs:")
+            for mount in mounts()
+            if mount.kind == KIND
+        }
+        self._writers: Counter[bytes] = Counter()  # by read-only directory
+
+    def describe(self, path: bytes) -> str:
+        return os.fsdecode(path)
+
+    def volume_of(self, entry: TreeEntry) -> str | None:
+        return self._mounts.get(entry.device)
+
+    async def resolve(self, path: bytes) -> TreeEntry:
+        return _entry(os.path.realpath(path), os.stat(path))
+
+    async def find(self, slot: TreeSlot) -> TreeEntry | None:
+        try:
+            return _entry(slot.path, os.lstat(slot.path))
+        except FileNotFoundError:
+            return None
+
+    async def refresh(self, entry: TreeEntry) -> TreeEntry:
+        return _entry(entry.path, os.lstat(entry.path))
+
+    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+        return await trio.to_thread.run_sync(_list, directory.path)
+
+    async def readlink(self, entry: TreeEntry) -> bytes:
+        return os.readlink(entry.path)
+
+    async def xattrs(self, entry: TreeEntry) -> Xattrs:
+        try:
+            names = map(os.fsencode, os.listxattr(entry.path, follow_symlinks=False))
+        except OSError as e:
+            if e.errno != errno.ENOTSUP:
+                raise
+            return {}
+        return {
+            name: os.getxattr(entry.path, name, follow_symlinks=False)
+            for name in names
+            if keeps_xattr(name)
+        }
+
+    @contextlib.asynccontextmanager
+    async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
+        with _opened(entry.path, os.O_RDONLY | os.O_NONBLOCK) as descriptor:  # it may be a pipe now
+            yield _Content(descriptor)
+
+    @contextlib.asynccontextmanager
+    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
+        with self._changing(slot) as path, staged_locally(path, TEMPORARY) as temporary:
+            yield _Draft(temporary, slot._replace(name=os.path.basename(temporary)).path)
+            if not replace and os.path.lexists(path):
+                raise fs_error(errno.EEXIST)
+
+    async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
+        with self._changing(slot) as path:
+            os.mkdir(path, stat.S_IRWXU)
+            return _entry(slot.path, os.lstat(path))
+
+    async def remove(self, slot: TreeSlot, entry: TreeEntry) -> None:
+        with self._changing(slot) as path:
+            (os.rmdir if entry.is_dir else os.unlink)(path)
+
+    async def set_attributes(
+        self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
+    ) -> None:
+        has_mode = entry.kind != stat.S_IFLNK
+        with _pinned(entry.path) as path:
+            if owner != entry.owner:  # first, because it clears set-ID bits and capabilities
+                os.chown(path, *owner)
+            try:
+                if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
+                    if has_mode:
+                        os.chmod(path, mode | stat.S_IWUSR)
+                    _replace_xattrs(path, present, xattrs)
+            finally:
+                if has_mode:
+                    os.chmod(path, mode)
+            os.utime(path, ns=(os.stat(path).st_atime_ns, mtime))
+
+    @contextlib.contextmanager
+    def _changing(self, slot: TreeSlot) -> Iterator[bytes]:
+        """Yield a path for creating or removing a name, even in a read-only directory."""
+        directory = slot.directory
+        unlock = (
+            not directory.mode & stat.S_IWUSR
+            and directory.owner.uid == os.geteuid()
+            and slot.path.startswith(self._top)
+        )
+        with _pinned(directory.path) as path:
+            if unlock:
+                os.chmod(path, directory.mode | stat.S_IWUSR)
+                self._writers[directory.path] += 1
+            try:
+                yield path + b"/" + slot.name
+            finally:
+                if unlock:
+                    self._writers[directory.path] -= 1
+                    if not self._writers[directory.path]:
+                        os.chmod(path, directory.mode)
+
+
+class _Content:
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self.size = os.fstat(descriptor).st_size
+
+    async def next_data(self, offset: int) -> tuple[int, int]:
+        try:
+            start = os.lseek(self._descriptor, offset, os.SEEK_DATA)
+            end = os.lseek(self._descriptor, start, os.SEEK_HOLE)
+        except OSError as e:
+            if e.errno not in (errno.ENXIO, errno.EINVAL):
+                raise
+            only_holes = e.errno == errno.ENXIO and os.fstat(self._descriptor).st_size >= self.size
+            return self.size if only_holes else offset, self.size
+        return min(start, self.size), min(end, self.size)
+
+    async def read(self, offset: int, length: int) -> Buffer:
+        if length <= SMALL:
+            return os.pread(self._descriptor, length, offset)
+        return await trio.to_thread.run_sync(os.pread, self._descriptor, length, offset)
+
+
+class _Draft:
+    def __init__(self, pinned: bytes, path: bytes) -> None:
+        self._pinned = pinned
+        self._path = path
+
+    async def write(self, size: int, pieces: AsyncIterator[tuple[int, Buffer]]) -> TreeEntry:
+        descriptor = os.open(self._pinned, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        try:
+            end = 0
+            async for offset, data in pieces:
+                await write_at(descriptor, offset, data)
+                end = offset + len(data)
+            if end < size:
+                os.ftruncate(descriptor, size)
+        finally:
+            os.close(descriptor)
+        return self._created()
+
+    async def share(self, tree: FileTree, original: TreeEntry) -> TreeEntry | None:
+        return None
+
+    async def link(self, entry: TreeEntry) -> None:
+        above, name = os.path.split(entry.path)
+        with _opened(above, os.O_PATH) as directory:
+            os.link(name, self._pinned, src_dir_fd=directory, follow_symlinks=False)
+
+    async def symlink(self, target: bytes) -> TreeEntry:
+        os.symlink(target, self._pinned)
+        return self._created()
+
+    async def mknod(self, kind: int, rdev: int) -> TreeEntry:
+        os.mknod(self._pinned, kind | 0o600, rdev)
+        return self._created()
+
+    def _created(self) -> TreeEntry:
+        return _entry(self._path, os.lstat(self._pinned))
+
+
+async def write_at(descriptor: int, offset: int, data: Buffer) -> None:
+    """Write all of the data to a regular file."""
+    view = memoryview(data)
+    while view:
+        if len(view) <= SMALL:
+            written = os.pwrite(descriptor, view, offset)
+        else:
+            written = await trio.to_thread.run_sync(os.pwrite, descriptor, view, offset)
+        view, offset = view[written:], offset + written
+
+
+@contextlib.contextmanager
+def _opened(path: bytes, flags: int) -> Iterator[int]:
+    """Open a path, and fail if a symbolic link has taken the place of one of its directories."""
+    descriptor = os.open(path, flags | os.O_NOFOLLOW)
+    try:
+        if os.readlink(b"/proc/self/fd/%d" % descriptor) != path:
+            raise FsError("it was moved during the copy: run the command again", errno.ESTALE)
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _pinned(path: bytes) -> Iterator[bytes]:
+    """Yield a path to the same inode that no later rename or symbolic link can redirect."""
+    with _opened(path, os.O_PATH) as descriptor:
+        yield b"/proc/self/fd/%d" % descriptor
+
+
+def _list(path: bytes) -> dict[bytes, TreeEntry]:
+    entries = {}
+    with _opened(path, os.O_RDONLY | os.O_DIRECTORY) as directory:
+        for name in map(os.fsencode, os.listdir(directory)):
+            with contextlib.suppress(FileNotFoundError):  # removed since it was listed
+                entries[name] = _entry(os.path.join(path, name), os.lstat(name, dir_fd=directory))
+    return entries
+
+
+def _replace_xattrs(path: bytes, present: Xattrs, wanted: Xattrs) -> None:
+    try:
+        for name in present.keys() - wanted.keys():
+            os.removexattr(path, name)
+        # `user.*` comes before the ACL, which may take away the permission to write.
+        for name, value in sorted(wanted.items() - present.items(), reverse=True):
+            os.setxattr(path, name, value)
+    except OSError as e:
+        raise FsError(
+            f"cannot set its extended attributes ({e.strerror}): --no-xattrs leaves them out",
+            e.errno,
+        ) from e
+
+
+def _entry(path: bytes, s: os.stat_result) -> TreeEntry:
+    return TreeEntry(
+        path, s.st_dev, s.st_ino, s.st_mode, Caller(s.st_uid, s.st_gid), s.st_size, s.st_mtime_ns,
+        s.st_ctime_ns, s.st_nlink, s.st_rdev,
+    )  # fmt: skip

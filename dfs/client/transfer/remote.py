@@ -1,0 +1,188 @@
+"""A volume as a `FileTree`."""
+
+import contextlib
+import errno
+import logging
+import os
+from collections.abc import AsyncIterator
+from typing import NoReturn
+
+from dfs.base.codec import Buffer
+from dfs.client.chunks.client import ChunkClient
+from dfs.client.filesystem import FileSystem
+from dfs.client.history.restore import LiveCopy, RestoreProgress
+from dfs.client.paths import list_directory, real_path, resolve
+from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.posix.namespace import Caller
+from dfs.client.transfer.preserve import caller, keeps_xattr
+from dfs.client.transfer.staging import create_staged, staged_in_volume
+from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs
+from dfs.errors import FsError
+
+log = logging.getLogger(__name__)
+
+BLOCK = 4096  # bytes up to which a file is not searched for holes
+
+
+class VolumeTree:
+    """See `FileTree` for the methods. They address inodes, so no link can redirect them."""
+
+    def __init__(self, name: str, fs: FileSystem, chunks: ChunkClient) -> None:
+        self._name = name
+        self.fs = fs
+        self.chunks = chunks
+
+    def describe(self, path: bytes) -> str:
+        return f"{self._name}:{os.fsdecode(path)}"
+
+    def volume_of(self, entry: TreeEntry) -> str | None:
+        return self._name
+
+    async def resolve(self, path: bytes) -> TreeEntry:
+        real = await real_path(self.fs, path)
+        attr = await resolve(self.fs, real)
+        if path.endswith(b"/") and not attr.is_dir:
+            raise fs_error(errno.ENOTDIR)
+        return _entry(real, attr)
+
+    async def find(self, slot: TreeSlot) -> TreeEntry | None:
+        attr = await self.fs.find(slot.directory.ino, slot.name)
+        return None if attr is None else _entry(slot.path, attr)
+
+    async def refresh(self, entry: TreeEntry) -> TreeEntry:
+        return _entry(entry.path, await self.fs.getattr(entry.ino))
+
+    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
+        prefix = os.path.join(directory.path, b"")
+        entries = list_directory(self.fs, directory.ino)
+        return {name: _entry(prefix + name, attr) async for name, attr in entries}
+
+    async def readlink(self, entry: TreeEntry) -> bytes:
+        return await self.fs.readlink(entry.ino)
+
+    async def xattrs(self, entry: TreeEntry) -> Xattrs:
+        names = filter(keeps_xattr, await self.fs.listxattr(entry.ino))
+        return {name: await self.fs.getxattr(entry.ino, name) for name in names}
+
+    @contextlib.asynccontextmanager
+    async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
+        handle = await self.fs.open(entry.ino)
+        try:
+            yield _Content(self.fs, entry.ino, handle, (await self.fs.getattr(entry.ino)).size)
+        finally:
+            await self.fs.release(handle)
+
+    @contextlib.asynccontextmanager
+    async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
+        staged = staged_in_volume(
+            self.fs, slot.directory.ino, slot.name, TEMPORARY, replace=replace, warn=log.warning
+        )
+        async with contextlib.AsyncExitStack() as stack, staged as temporary:
+            yield _Draft(self, TreeSlot(slot.directory, temporary), stack)
+
+    async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
+        return _entry(slot.path, await self.fs.mkdir(slot.directory.ino, slot.name, mode, owner))
+
+    async def remove(self, slot: TreeSlot, entry: TreeEntry) -> None:
+        await (self.fs.rmdir if entry.is_dir else self.fs.unlink)(slot.directory.ino, slot.name)
+
+    async def set_attributes(
+        self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
+    ) -> None:
+        uid, gid = (None, None) if owner == entry.owner else owner
+        await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, mtime=mtime)
+        if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
+            for name in sorted(present.keys() - xattrs.keys()):
+                await self.fs.removexattr(entry.ino, name)
+            for name, value in sorted(xattrs.items() - present.items()):
+                await self.fs.setxattr(entry.ino, name, value)
+
+
+class _Content:
+    def __init__(self, fs: FileSystem, ino: int, handle: int, size: int) -> None:
+        self._fs = fs
+        self._ino = ino
+        self.handle = handle
+        self.size = size
+
+    async def next_data(self, offset: int) -> tuple[int, int]:
+        if self.size <= BLOCK:
+            return offset, self.size
+        try:
+            start = await self._fs.find_data(self.handle, offset)
+            end = await self._fs.find_hole(self.handle, start)
+        except FsError as e:
+            if e.errno != errno.ENXIO:
+                raise
+            only_holes = (await self._fs.getattr(self._ino)).size >= self.size
+            return self.size if only_holes else offset, self.size
+        return min(start, self.size), min(end, self.size)
+
+    async def read(self, offset: int, length: int) -> Buffer:
+        return await self._fs.read(self.handle, offset, length)
+
+
+class _Draft:
+    def __init__(self, tree: VolumeTree, slot: TreeSlot, stack: contextlib.AsyncExitStack) -> None:
+        self._tree = tree
+        self._fs = tree.fs
+        self._path = slot.path
+        self._place = slot.directory.ino, slot.name
+        self._stack = stack
+
+    async def write(self, size: int, pieces: AsyncIterator[tuple[int, Buffer]]) -> TreeEntry:
+        attr, handle = await create_staged(self._stack, self._fs, *self._place, 0o600, caller())
+        end = 0
+        async for offset, data in pieces:
+            end = offset + await self._fs.write(handle, offset, data)
+        await self._fs.flush(handle)
+        if end < size:
+            await self._fs.setattr(attr.ino, size=size)
+        return _entry(self._path, attr)
+
+    async def share(self, tree: FileTree, original: TreeEntry) -> TreeEntry | None:
+        if not isinstance(tree, VolumeTree):
+            return None
+        if tree.fs is self._fs:
+            return _entry(self._path, await self._share_within(original))
+        if tree.fs.session.params["salt"] == self._fs.session.params["salt"]:
+            return _entry(self._path, await self._share_from(tree.fs, original))
+        return None
+
+    async def _share_within(self, original: TreeEntry) -> Attr:
+        attr, handle = await create_staged(self._stack, self._fs, *self._place, 0o600, caller())
+        async with self._tree.open(original) as content:
+            at = 0
+            while at < content.size and (
+                copied := await self._fs.copy(content.handle, at, handle, at, content.size - at)
+            ):
+                at += copied
+        await self._fs.flush(handle)
+        return attr
+
+    async def _share_from(self, source: FileSystem, original: TreeEntry) -> Attr:
+        """Copy the extents of a file in a clone or a restore point."""
+
+        def fail(_path: bytes, error: FsError) -> NoReturn:
+            raise error
+
+        copy = LiveCopy(source, self._fs, self._tree.chunks, RestoreProgress(), unreadable=fail)
+        await copy.copy_into(original.ino, *self._place)
+        attr = await self._fs.lookup(*self._place)
+        for name in await self._fs.listxattr(attr.ino):  # the caller decides which ones to keep
+            await self._fs.removexattr(attr.ino, name)
+        return await self._fs.setattr(attr.ino, uid=os.geteuid(), gid=os.getegid(), mode=0o600)
+
+    async def link(self, entry: TreeEntry) -> None:
+        await self._fs.link(entry.ino, *self._place)
+
+    async def symlink(self, target: bytes) -> TreeEntry:
+        return _entry(self._path, await self._fs.symlink(*self._place, target, caller()))
+
+    async def mknod(self, kind: int, rdev: int) -> TreeEntry:
+        return _entry(self._path, await self._fs.mknod(*self._place, kind | 0o600, rdev, caller()))
+
+
+def _entry(path: bytes, a: Attr) -> TreeEntry:
+    owner = Caller(a.uid, a.gid)
+    return TreeEntry(path, 0, a.ino, a.st_mode, owner, a.size, a.mtime, a.ctime, a.nlink, a.rdev)

@@ -1,0 +1,244 @@
+"""Makes one directory tree equal to another. README.md describes the phases."""
+
+import errno
+import os
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from typing import NamedTuple, TypeVar
+
+import trio
+
+from dfs.base.clock import Clock
+from dfs.base.formatting import count
+from dfs.base.ids import ROOT_INO
+from dfs.client.transfer.files import FileSync
+from dfs.client.transfer.job import SyncJob
+from dfs.client.transfer.operands import resolve_operands, type_conflict
+from dfs.client.transfer.preserve import caller
+from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot
+from dfs.errors import FsError
+
+T = TypeVar("T")
+
+WORKERS = 12  # concurrent operations, so that their commits are batched
+LOOKAHEAD = 10_000  # files by which the walk may be ahead of the copies
+ABANDONED = 24 * 3600 * 10**9  # ns without a change after which a temporary file has no writer
+S3_STAGING = b".dfs-s3"
+RESERVED = (S3_STAGING, b".snapshots")  # in the root of a volume
+_TEMPORARY = re.compile(re.escape(TEMPORARY) + b"[0-9a-f]{16}")
+
+
+class _Pair(NamedTuple):
+    """An entry of the source, and its place in the target."""
+
+    original: TreeEntry
+    slot: TreeSlot
+    present: TreeEntry | None
+    relative: bytes  # the path that patterns see
+
+
+class _Extra(NamedTuple):
+    """An entry that only the target has."""
+
+    slot: TreeSlot
+    entry: TreeEntry
+    relative: bytes
+
+
+class TreeSync:
+    """Runs one job. Errors go to the job's observer."""
+
+    def __init__(self, job: SyncJob, clock: Clock) -> None:
+        self._job = job
+        self._options = job.options
+        self._clock = clock
+        self._files = FileSync(job)
+        self._extras: list[_Extra] = []
+        self._blocked: list[_Pair] = []  # files whose place is taken by one of the extras
+        self._directories: list[tuple[TreeEntry, TreeEntry]] = []  # (original, copy), parents first
+
+    async def run(self, sources: Sequence[bytes], target: bytes, *, into: bool = False) -> None:
+        """Copy each source to the target; see `resolve_operands` for `into`."""
+        send, receive = trio.open_memory_channel[_Pair](LOOKAHEAD)
+
+        async def work() -> None:
+            async for original, slot, present, _ in receive:
+                await self._files.sync(original, slot, present)
+
+        async with trio.open_nursery() as nursery, send:
+            for _ in range(WORKERS):
+                nursery.start_soon(work)
+            await self._walk(await self._operands(sources, target, into=into), send)
+        if self._extras and self._job.totals.errors:
+            errors = count(self._job.totals.errors, "error")
+            self._job.observer.notice(f"deletion was skipped because of {errors}")
+        else:
+            await self._delete_extras()
+        if not self._options.dry_run:
+            await _for_each(self._directories[::-1], self._finish_directory)
+
+    async def _operands(
+        self, sources: Sequence[bytes], target: bytes, *, into: bool
+    ) -> list[_Pair]:
+        pairs: dict[bytes, _Pair] = {}
+        for source in sources:
+            with self._job.attempt(target):
+                pair = _Pair(*await resolve_operands(self._job, source, target, into=into), b"")
+                with self._job.reading(source):
+                    if pairs.setdefault(pair.slot.path, pair) is not pair:
+                        raise FsError("not copied: an earlier source has its name", errno.EEXIST)
+        return list(pairs.values())
+
+    async def _walk(self, tops: list[_Pair], files: "trio.MemorySendChannel[_Pair]") -> None:
+        pending = tops[::-1]
+        while pending:
+            pair = pending.pop()
+            with self._job.attempt(pair.slot.path):
+                if pair.original.is_dir:
+                    await trio.lowlevel.checkpoint()
+                    pending += reversed(await self._enter(pair))
+                    continue
+                self._job.observer.progress(pair.original.size, 0)
+                if pair.present is not None and pair.present.is_dir:
+                    self._replace_directory(pair, pair.present)
+                else:
+                    await files.send(pair)
+
+    async def _enter(self, pair: _Pair) -> list[_Pair]:
+        """Find or create the copy of a directory, and match the entries of both."""
+        job, (original, _, copy, _) = self._job, pair
+        with job.reading(original.path):
+            originals = await job.source.list(original)
+        if copy is None or not copy.is_dir:
+            copy, copies = await self._make_directory(pair), {}
+            self._directories.append((original, copy))
+        else:
+            copies = await job.target.list(copy)
+            if self._options.existing == "update":
+                self._directories.append((original, copy))
+                if await self._files.attributes_differ(original, copy):
+                    job.record("update", copy.path)
+        reserved = RESERVED if _is_volume_root(job.target, copy) else ()
+        if _is_volume_root(job.source, original):
+            originals.pop(S3_STAGING, None)
+        pairs = []
+        for name in sorted(originals.keys() | copies.keys()):
+            wanted, present = originals.get(name), copies.get(name)
+            slot, relative = TreeSlot(copy, name), os.path.join(pair.relative, name)
+            if _TEMPORARY.fullmatch(name) and not (wanted or copies[name]).is_dir:
+                if present is not None and self._is_abandoned(present):
+                    await self._remove(_Extra(slot, present, relative))
+            elif self._excludes(relative, wanted):
+                continue
+            elif name in reserved or self._excludes(relative, present):
+                if wanted is not None:
+                    why = "reserved" if name in reserved else "excluded"
+                    path = job.source.describe(wanted.path)
+                    job.observer.notice(f"{path} was skipped: its place in the target is {why}")
+            elif wanted is not None:
+                pairs.append(_Pair(wanted, slot, present, relative))
+            elif self._options.delete:
+                self._extras.append(_Extra(slot, copies[name], relative))
+        return pairs
+
+    def _excludes(self, relative: bytes, entry: TreeEntry | None) -> bool:
+        return entry is not None and self._options.exclude.match(relative, is_dir=entry.is_dir)
+
+    def _is_abandoned(self, temporary: TreeEntry) -> bool:
+        """Without `delete`, another copy may be writing into the same directory."""
+        return self._options.delete or self._clock.time_ns() - temporary.ctime > ABANDONED
+
+    async def _make_directory(self, pair: _Pair) -> TreeEntry:
+        job, (original, slot, present, _) = self._job, pair
+        if present is not None and self._options.existing != "update":
+            raise type_conflict(present)
+        if self._options.dry_run:
+            copy = original._replace(path=slot.path, ino=0)
+        else:
+            if present is not None:
+                await job.target.remove(slot, present)
+            copy = await job.target.mkdir(slot, *self._files.mode_and_owner(original, caller()))
+        job.record("mkdir", slot.path)
+        return copy
+
+    def _replace_directory(self, pair: _Pair, directory: TreeEntry) -> None:
+        """Plan to put a file in the place of a directory. That waits for the deletions."""
+        if self._options.existing != "update":
+            raise type_conflict(directory)
+        if not self._options.delete:
+            raise FsError("a file replaces a directory only with --delete", errno.EISDIR)
+        self._extras.append(_Extra(pair.slot, directory, pair.relative))
+        self._blocked.append(pair)
+
+    async def _delete_extras(self) -> None:
+        """Remove the extras, except for excluded files and the directories that lead to them."""
+        kept: set[bytes] = set()  # paths that remain
+        directories: list[_Extra] = []  # parents first
+
+        async def remove(extra: _Extra) -> None:
+            if extra.entry.path in kept or not await self._remove(extra):
+                kept.update((extra.entry.path, extra.slot.directory.path))
+
+        async def empty(extras: list[_Extra]) -> None:
+            directories.extend(extra for extra in extras if extra.entry.is_dir)
+            await _for_each([extra for extra in extras if not extra.entry.is_dir], remove)
+
+        await empty(self._extras)
+        for _, directory, relative in directories:  # the list grows
+            kept.add(directory.path)
+            with self._job.attempt(directory.path):
+                entries = await self._job.target.list(directory)
+                extras = [
+                    _Extra(TreeSlot(directory, name), entry, relative + b"/" + name)
+                    for name, entry in sorted(entries.items())
+                    if not self._excludes(relative + b"/" + name, entry)
+                ]
+                if len(extras) == len(entries):
+                    kept.remove(directory.path)
+                await empty(extras)
+        for extra in reversed(directories):
+            await remove(extra)
+        for original, slot, _, _ in self._blocked:
+            with self._job.attempt(slot.path):
+                if slot.path in kept:
+                    raise FsError(
+                        "a file cannot replace this directory, which has excluded or undeletable"
+                        " files: remove them first",
+                        errno.ENOTEMPTY,
+                    )
+                await self._files.sync(original, slot, None)
+
+    async def _remove(self, extra: _Extra) -> bool:
+        """Remove one name, and return whether it is gone."""
+        await trio.lowlevel.checkpoint()
+        with self._job.attempt(extra.entry.path):
+            if not self._options.dry_run:
+                await self._job.target.remove(extra.slot, extra.entry)
+            self._job.record("delete", extra.entry.path)
+            return True
+        return False  # type: ignore[unreachable]  # `attempt` has reported an error
+
+    async def _finish_directory(self, pair: tuple[TreeEntry, TreeEntry]) -> None:
+        original, copy = pair
+        with self._job.attempt(copy.path):
+            copy = await self._job.target.refresh(copy)
+            if await self._files.attributes_differ(original, copy):
+                await self._files.copy_attributes(original, copy)
+        await trio.lowlevel.checkpoint()
+
+
+def _is_volume_root(tree: FileTree, directory: TreeEntry) -> bool:
+    return directory.ino == ROOT_INO and tree.volume_of(directory) is not None
+
+
+async def _for_each(items: Sequence[T], function: Callable[[T], Awaitable[None]]) -> None:
+    """Call a function on several items at once, starting them in order."""
+    left = iter(items)
+
+    async def work() -> None:
+        for item in left:
+            await function(item)
+
+    async with trio.open_nursery() as nursery:
+        for _ in items[:WORKERS]:
+            nursery.start_soon(work)

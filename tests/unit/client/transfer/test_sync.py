@@ -1,0 +1,303 @@
+"""`TreeSync` between local directories and a volume in memory."""
+
+import contextlib
+import errno
+import os
+import shutil
+import tempfile
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+from randomtrees import differences, mutate, paths
+
+from dfs.base.clock import SystemClock
+from dfs.base.ids import ROOT_INO
+from dfs.client.paths import make_directories, read_path, resolve, write_path
+from dfs.client.transfer.exclusions import ExcludePatterns
+from dfs.client.transfer.job import SyncJob, SyncOptions
+from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.remote import VolumeTree
+from dfs.client.transfer.sync import TreeSync
+from dfs.errors import FsError, InvalidArgument
+from tests.unit.client.support import filesystem, names, new_home
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
+SEEDS += [pytest.param(seed, marks=pytest.mark.slow) for seed in range(6, 60)]
+
+
+class Recorder:
+    def __init__(self, on_change):
+        self.changes, self.errors, self.notices = [], [], []
+        self.outstanding = 0
+        self.on_change = on_change
+
+    def changed(self, action, path):
+        self.changes.append((action, path))
+        self.on_change()
+
+    def failed(self, path, error):
+        self.errors.append((path, error.errno))
+
+    def notice(self, text):
+        self.notices.append(text)
+
+    def progress(self, expected, done):
+        self.outstanding += expected - done
+
+
+async def sync(fs, source, target, *, exclude=(), errors=(), on_change=lambda: None, **options):
+    """A `Path` is local, and bytes are a path in the volume."""
+    volume = fs and VolumeTree("v", fs, fs._chunks)
+    trees = [volume if isinstance(p, bytes) else LocalTree(bytes(p)) for p in (source, target)]
+    seen = Recorder(on_change)
+    job = SyncJob(*trees, SyncOptions(exclude=ExcludePatterns(exclude), **options), seen)
+    await TreeSync(job, SystemClock()).run([bytes(source)], bytes(target))
+    assert seen.errors == [(str(path), code) for path, code in errors]
+    return seen
+
+
+def make(root, *files):
+    for name in files:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(name)
+    return root
+
+
+def files_in(root):
+    return sorted(str(p.relative_to(root)) for p in root.rglob("*") if p.is_file())
+
+
+@contextlib.contextmanager
+def as_nobody():
+    """Yield a directory in which permission bits apply."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as directory:
+        os.chown(directory, 65534, 0)
+        os.seteuid(65534)
+        try:
+            yield Path(directory)
+        finally:
+            os.seteuid(0)
+
+
+@as_root
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_random_trees_in_every_direction(tmp_path, seed):
+    random = Random(seed)
+    source, fetched, last = tmp_path / "source", tmp_path / "fetched", tmp_path / "last"
+    hops = [(source, b"/one"), (b"/one", b"/two"), (b"/two", fetched), (fetched, last)]
+    async with filesystem(new_home(), delegate=bool(seed % 2)) as fs:
+
+        async def state():
+            await fs.session.sync()
+            return fs.session.view.seq, [(p, os.lstat(p).st_ctime_ns) for p in paths(tmp_path)]
+
+        for steps in (40, 15, 15):
+            mutate(source, random, steps)
+            mutate(fetched, random, 8)
+            for hop in hops:
+                options = {"delete": True, "checksum": random.random() < 0.3}
+                before = await state()
+                planned = await sync(fs, *hop, dry_run=True, **options)
+                assert await state() == before
+                done = await sync(fs, *hop, **options)
+                assert {path for _, path in planned.changes} == {path for _, path in done.changes}
+                assert done.outstanding == 0
+                after = await state()
+                assert after != before
+                assert (await sync(fs, *hop, **options)).changes == []
+                assert await state() == after
+            assert differences(source, last) == []
+
+
+@as_root
+async def test_an_unreadable_source_deletes_nothing():
+    async with filesystem(new_home()) as fs:
+        with as_nobody() as home:
+            source = make(home / "source", "d/f", "old", "turns/f")
+            await sync(fs, source, b"/")
+            (source / "old").rename(source / "new")
+            shutil.rmtree(source / "turns")
+            make(source, "turns")
+            for name, mode in ("new", 0), ("d", 0), ("d", 0o400), (".", 0):
+                (source / name).chmod(mode)
+                await sync(fs, source, b"/", delete=True, errors=[(source / name, errno.EACCES)])
+                (source / name).chmod(0o700)
+            await sync(fs, home / "no", b"/", delete=True, errors=[(home / "no", errno.ENOENT)])
+            for name in b"d/f", b"old", b"turns/f":
+                assert await read_path(fs, name) == name
+            await sync(fs, source, b"/", delete=True)
+            assert await names(fs, ROOT_INO) == [b"d", b"new", b"turns"]
+
+
+async def test_a_read_error_in_a_volume_keeps_the_old_copy(tmp_path, monkeypatch):
+    async def read(*_):
+        raise FsError("the chunk is lost", errno.EIO)
+
+    async with filesystem(new_home()) as fs:
+        await write_path(fs, b"/f", b"newer")
+        monkeypatch.setattr(fs, "read", read)
+        make(tmp_path, "extra", "f")
+        seen = await sync(fs, b"/", tmp_path, delete=True, errors=[("v:/f", errno.EIO)])
+    assert seen.notices == ["deletion was skipped because of 1 error"]
+    assert files_in(tmp_path) == ["extra", "f"]
+    assert (tmp_path / "f").read_text() == "f"
+
+
+@as_root
+async def test_a_user_updates_read_only_directories_of_another_owner():
+    async with filesystem(new_home()) as fs:
+        d = await make_directories(fs, b"/d", 0o555)
+        await write_path(fs, b"/d/old", b"x", 0o4444)
+        with as_nobody() as home:
+            await sync(fs, b"/", home)
+            await fs.rename(d.ino, b"old", d.ino, b"new")
+            await sync(fs, b"/", home, delete=True)
+            await fs.setxattr((await resolve(fs, b"/d/new")).ino, b"user.a", b"1")
+            assert (await sync(fs, b"/", home)).changes == [("update", f"{home}/d/new")]
+            assert (await sync(fs, b"/", home)).changes == []
+            assert files_in(home) == ["d/new"]
+            assert [os.stat(p).st_mode & 0o7777 for p in paths(home)] == [0o555, 0o444]
+
+
+async def test_links_in_the_target_are_replaced_and_never_followed(tmp_path):
+    source, top = make(tmp_path / "source", "d/new", "f"), make(tmp_path / "top", "outside/mine")
+    (top / "target").mkdir()
+    for name, to in ("d", "../outside"), ("f", "../outside/mine"), ("extra", "../outside"):
+        (top / "target" / name).symlink_to(to)
+    async with filesystem(new_home()) as fs:
+        await sync(fs, top, b"/")
+        await sync(fs, source, b"/target", delete=True)
+        await sync(fs, source, top / "target", delete=True)
+        assert (await sync(fs, top, b"/", delete=True)).changes == []
+    assert files_in(top) == ["outside/mine", "target/d/new", "target/f"]
+    assert (top / "outside/mine").read_text() == "outside/mine"
+
+
+async def test_a_link_that_appears_during_the_run_is_not_followed(tmp_path):
+    source, target = make(tmp_path / "source", "d/e/new"), make(tmp_path / "target", "d/e/old")
+    outside = make(tmp_path / "outside", "e/old")
+    os.utime(source / "d/e", ns=(0, 0))
+
+    def swap():
+        if (target / "d/e/new").exists():
+            (target / "d").rename(tmp_path / "moved")
+            (target / "d").symlink_to(outside)
+
+    with pytest.raises(AssertionError, match=f"d/e/old', {errno.ESTALE}"):
+        await sync(None, source, target, delete=True, on_change=swap)
+    assert files_in(outside) == ["e/old"]
+    assert (outside / "e").stat().st_mtime_ns != 0
+
+
+async def test_excluded_files_survive_deletion_and_type_changes(tmp_path):
+    source = make(tmp_path / "source", "a.o", "cache", "turns")
+    kept = ["b.o", "cache/x", "gone/deep/c.o", "turns/d.o"]
+    target = make(tmp_path / "target", *kept, "gone/x", "gone/other/x")
+    await sync(
+        None, source, target, exclude=["*.o", "cache/"], errors=[(target / "turns", errno.EISDIR)]
+    )
+    errors = [(target / "turns", errno.ENOTEMPTY)]
+    await sync(None, source, target, delete=True, exclude=["*.o", "cache/"], errors=errors)
+    assert files_in(target) == kept
+    assert not (target / "gone/other").exists()
+
+
+@pytest.mark.parametrize(
+    ("patterns", "copied"),
+    [
+        (["*.o"], ["a.c", "d/a.c"]),
+        (["/a.*", "# a comment", ""], ["d/a.c", "d/a.o", "l\nf/a.o"]),
+        (["*", "!*/", "!*.c"], ["a.c", "d/a.c"]),
+        (["d/*", "!d/a.c"], ["a.c", "d/a.c", "l\nf/a.o"]),
+        (["d/**", "!d/a.c"], ["a.c", "d/a.c", "l\nf/a.o"]),
+        (["*.o", "!d"], ["a.c", "d/a.c"]),
+        (["d/", "a.c/"], ["a.c", "l\nf/a.o"]),
+    ],
+)
+async def test_patterns(tmp_path, patterns, copied):
+    source = make(tmp_path / "source", "a.c", "d/a.c", "d/a.o", "l\nf/a.o")
+    await sync(None, source, tmp_path / "target", exclude=patterns)
+    assert files_in(tmp_path / "target") == copied
+
+
+@pytest.mark.parametrize("pattern", ["a\\", "[z-a]", "!", "./build"])
+def test_a_pattern_that_cannot_match_is_refused(pattern):
+    with pytest.raises(InvalidArgument, match="pattern"):
+        ExcludePatterns([pattern])
+
+
+async def test_overlapping_operands_are_refused(tmp_path):
+    make(tmp_path, "a/b/f", "a/g")
+    (tmp_path / "link").symlink_to("a/b")
+    async with filesystem(new_home()) as fs:
+        await sync(fs, tmp_path, b"/")
+        for one, other in ("a", "a"), ("a", "link/new"), ("link", "a"), ("a/g", "a"), ("a", ""):
+            errors = [(f"v:/{other}", errno.EINVAL)]
+            await sync(fs, f"/{one}".encode(), f"/{other}".encode(), delete=True, errors=errors)
+            errors = [(tmp_path / other, errno.EINVAL)]
+            await sync(fs, tmp_path / one, tmp_path / other, delete=True, errors=errors)
+
+
+async def test_reserved_and_temporary_names(tmp_path):
+    source = make(tmp_path / "source", ".snapshots/1", "d/.snapshots", "d/.dfs-s3")
+    temporary = b".dfs-sync-0123456789abcdef"
+    async with filesystem(new_home()) as fs:
+        await make_directories(fs, b"/.dfs-s3")
+        await write_path(fs, b"/.dfs-s3/part", b"")
+        await write_path(fs, temporary, b"")
+        await fs.setattr((await resolve(fs, temporary)).ino, ctime=SystemClock().time_ns())
+        assert "reserved" in (await sync(fs, source, b"/")).notices[0]
+        assert temporary in await names(fs, ROOT_INO)  # another copy may be writing it
+        await sync(fs, b"/", tmp_path / "back")
+        await sync(fs, source, b"/", delete=True)
+        assert await names(fs, ROOT_INO) == [b".dfs-s3", b"d"]
+    assert files_in(tmp_path / "back") == ["d/.dfs-s3", "d/.snapshots"]
+
+
+async def test_holes_are_kept_and_checksum_looks_into_them(tmp_path):
+    source, back = tmp_path / "source", tmp_path / "back"
+    with source.open("wb") as file:
+        os.pwrite(file.fileno(), b"data", 1 << 27)
+        file.truncate(1 << 28)
+    async with filesystem(new_home()) as fs:
+        for hop in (source, b"/a"), (b"/a", b"/b"), (b"/b", back):
+            await sync(fs, *hop)
+        assert back.stat().st_size == 1 << 28
+        assert 0 < back.stat().st_blocks < 10_000
+        with back.open("r+b") as file:
+            os.pwrite(file.fileno(), b"rot", 1 << 26)
+        shutil.copystat(source, back)
+        assert (await sync(fs, b"/b", back)).changes == []
+        assert (await sync(fs, b"/b", back, checksum=True)).changes == [("copy", str(back))]
+
+
+async def test_the_bandwidth_limit_is_shared_and_cancelling_leaves_nothing(tmp_path):
+    for name in "abcd":
+        (tmp_path / name).write_bytes(b"x" * 100_000)
+    async with filesystem(new_home()) as fs:
+        with trio.move_on_after(5):
+            await sync(fs, tmp_path / "a", b"/", bandwidth=10_000)
+        assert await names(fs, ROOT_INO) == []
+        began = trio.current_time()
+        await sync(fs, tmp_path, b"/", bandwidth=10_000)
+        assert trio.current_time() - began >= 38
+
+
+@pytest.mark.parametrize("stall", ["before", "after"])
+async def test_a_slow_creation_is_waited_for(tmp_path, monkeypatch, stall):
+    async with filesystem(new_home()) as fs:
+        transact = fs.session.transact
+
+        async def slow(op, **options):
+            await trio.sleep(15 * (stall == "before"))
+            result = await transact(op, **options)
+            await trio.sleep(15 * (stall == "after"))
+            return result
+
+        monkeypatch.setattr(fs.session, "transact", slow)
+        await sync(fs, make(tmp_path, "f"), b"/")
+        assert await names(fs, ROOT_INO) == [b"f"]
+        assert await read_path(fs, b"f") == b"f"
