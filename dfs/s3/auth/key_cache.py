@@ -47,6 +47,8 @@ class AccessKeyCache:
         except DfsError as e:
             # The client is not authenticated yet, so only the log gets the details.
             log.warning("cannot read access key %s: %s", key_id, e)
+            if cached and self._clock.monotonic() < cached.read_at + MAX_AGE:
+                return cached.key, cached.grants
             raise S3Error(
                 "ServiceUnavailable",
                 "The gateway cannot read access keys from the cluster. Try again; the gateway's log"
