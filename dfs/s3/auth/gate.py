@@ -13,6 +13,7 @@ from dfs.auth.grants import Grants
 from dfs.client.connect import Cluster
 from dfs.s3.auth import sigv4
 from dfs.s3.auth.body import VerifiedBody
+from dfs.s3.auth.checksums import HEADER_PREFIX
 from dfs.s3.auth.key_cache import AccessKeyCache
 from dfs.s3.auth.request import RequestHead
 from dfs.s3.errors import S3Error
@@ -66,7 +67,8 @@ class S3Caller:
 
     def body(self, source: AsyncIterable[bytes], *, checksums: bool = True) -> VerifiedBody:
         """Wrap the request's HTTP body; see `VerifiedBody`."""
-        return VerifiedBody(source, self._head.headers, self._chain, checksums=checksums)
+        headers = self._head.headers | _checksums_in_url(self._head)
+        return VerifiedBody(source, headers, self._chain, checksums=checksums)
 
     def _refuse(self, action: str, bucket: str, why: str) -> NoReturn:
         self._log("refused", action, bucket)
@@ -103,6 +105,11 @@ class Gatekeeper:
                 what = {"refused": "s3.authenticate", "access_key": key.id, "error": e.code}
                 self._audit.write("unauthenticated", head.peer, what)
             raise
+
+
+def _checksums_in_url(head: RequestHead) -> dict[str, str]:
+    """Return the checksum headers that a presigner has moved into the query."""
+    return {k.lower(): v for k, v in head.query if k.lower().startswith(HEADER_PREFIX)}
 
 
 def _current(key: AccessKey, grants: Grants | None, now: int) -> Grants:

@@ -96,6 +96,17 @@ def test_an_admin_may_do_everything(site):
     assert audited("did", "name") == [("s3.CreateBucket", "new")]
 
 
+def test_a_checksum_in_a_presigned_url_is_verified(site):
+    async def source(data):
+        yield data
+
+    head = signed("/b/k?X-Amz-Checksum-Crc32=y%2FQ5Jg%3D%3D", key=site.key, expires=600)
+    alice = trio.run(site.gate.authenticate, head)
+    assert trio.run(alice.body(source(b"123456789")).read, 9) == b"123456789"
+    with refused("BadDigest"):
+        trio.run(alice.body(source(b"other")).read, 9)
+
+
 def test_wrong_keys(site):
     for unknown in ("DFSK" + "A" * 16, "", "é" * 2000):
         with refused("InvalidAccessKeyId"):
