@@ -32,24 +32,24 @@ tools+=(chromium) # for the tests of the dashboard
 [[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
 (setup test "${tools[@]}") || exit 1
 require_fuse
-# The S3 tests need MinIO, which Debian lacks.  Without it they are skipped, except in CI.
-if [ ! -x "$VENV/minio/bin/minio" ] && command -v micromamba >/dev/null; then
-    say "installing MinIO into $VENV/minio"
-    micromamba create -q -y -p "$VENV/minio" -c conda-forge "minio-server>=2025" </dev/null ||
-        say "MinIO could not be installed"
-fi
-# The same goes for Helm and actionlint, which check the chart and the release workflow.
-if [ ! -x "$VENV/helm/bin/helm" ] && command -v micromamba >/dev/null; then
-    say "installing Helm and actionlint into $VENV/helm"
-    micromamba create -q -y -p "$VENV/helm" -c conda-forge "kubernetes-helm=4.2" actionlint </dev/null ||
-        say "Helm and actionlint could not be installed"
-fi
+
+# from_conda DIRECTORY PROGRAM PACKAGE...: install what Debian lacks, or has only in an old version.
+# Tests that need a missing program are skipped, except in CI.
+from_conda() {
+    local prefix="$VENV/$1" program=$2
+    shift 2
+    if [ ! -x "$prefix/bin/$program" ] && command -v micromamba >/dev/null; then
+        say "installing $* into $prefix"
+        micromamba create -q -y -p "$prefix" -c conda-forge "$@" </dev/null || say "$* could not be installed"
+    fi
+}
+from_conda minio minio "minio-server>=2025"
+from_conda helm helm "kubernetes-helm=4.2" actionlint
 export PATH="$PATH:$VENV/helm/bin"
-# Debian's Compose is too old for our file.
-if [[ " $* " == *" --slow "* && ! -x "$VENV/compose/bin/docker-compose" ]] && command -v micromamba >/dev/null; then
-    say "installing Docker Compose into $VENV/compose"
-    micromamba create -q -y -p "$VENV/compose" -c conda-forge docker-compose </dev/null ||
-        say "Docker Compose could not be installed"
+[ "${tier[*]:-}" = --quick ] || from_conda s3-clients rclone "rclone>=1.73" "restic>=0.18"
+if [[ " $* " == *" --slow "* ]]; then
+    from_conda compose docker-compose docker-compose
+    from_conda s3-slow-clients aws "awscli>=2"
 fi
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 

@@ -90,6 +90,7 @@ _NEUTRAL = {
     "versionId": ("null",),
     "x-amz-acl": ("", "private", "bucket-owner-full-control"),
     "x-amz-bucket-object-lock-enabled": ("false",),
+    "x-amz-object-annotation-directive": ("copy", "exclude"),  # no object has annotations
     "x-amz-object-ownership": ("bucketownerenforced",),
     "x-amz-storage-class": ("standard",),
     "x-amz-tagging": ("",),
