@@ -116,7 +116,7 @@ setup() {
         fi
         "$python" -m venv "$VENV" || die "could not create $VENV"
         "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
-            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[${extra:-mount,dashboard}]" </dev/null ||
+            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[${extra:-mount,s3,dashboard}]" </dev/null ||
             die "pip could not install dfs, see above"
         printf '%s\n' "$want" >"$stamp"
     fi

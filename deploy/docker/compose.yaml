@@ -99,7 +99,19 @@ services:
         chmod 0 /dfs/fs
         exec dfs mount --foreground --survive default /dfs/fs
 
+  # Serves S3 at http://127.0.0.1:9000 of the host. It has no TLS, so do not publish the port on another address.
+  #   docker compose -f deploy/docker/compose.yaml --profile s3 up -d s3
+  s3:
+    <<: *daemon
+    profiles: [s3]
+    stop_grace_period: 40s
+    networks: [storage, s3]
+    ports: ["127.0.0.1:9000:9000"]
+    volumes: ["cluster:/cluster:ro"]
+    command: [dfs, s3, serve, --listen, "0.0.0.0:9000", --behind-proxy, --metrics, "0.0.0.0:9100"]
+
 networks:
+  s3:  # Docker publishes no ports from an internal network
   storage:
     internal: true  # reachable from this project only
 

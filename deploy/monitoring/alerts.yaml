@@ -36,7 +36,7 @@ groups:
   - name: dfs-processes
     rules:
       - alert: DfsTargetDown
-        expr: up{job=~"dfs-daemons|dfs-mounts"} == 0
+        expr: up{job=~"dfs-daemons|dfs-mounts|dfs-s3"} == 0
         for: 2m
         labels: {severity: warning}
         annotations:

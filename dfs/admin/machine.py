@@ -68,7 +68,7 @@ async def prepare(*, renew: bool = False) -> None:
     ours = Path(sys.executable).parent
     _make_places()
     _link_helpers(ours, renew=renew)
-    services = ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard", "backup")
+    services = ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard", "s3", "backup")
     others = ("dfs-backup.timer", "dfs-daemons.target")
     units = {
         UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()

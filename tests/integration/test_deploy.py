@@ -95,8 +95,34 @@ def ask_as_stranger(machine, cluster_file):
     return machine.run(Container(command, [Volume(theirs, "/theirs")], uid=0), check=False)
 
 
+def check_s3_gateways(compose):
+    """Write through the gateway of Compose, and read through that of the systemd unit."""
+    machine = compose.machine
+    (start,) = re.findall(r"ExecStart=(.*)", (DEPLOY / "systemd/dfs-s3.service").read_text())
+    etc = Volume(machine.base / "volumes/cluster", "/etc/dfs", read_only=True)
+    command = ["sh", "-c", "exec " + start.replace("/.venv", "")]
+    machine.start("s3-unit", Container(command, [etc], read_only=True))
+    machine.start("s3", compose.container("s3"))
+    logs = [machine.logs / name for name in ("s3", "s3-unit")]
+    machine.until(lambda: all("gateway is at" in log.read_text() for log in logs), "S3 gateways")
+    script = """
+        dfs user add alice --grant photos:rw --output /tmp/alice.dfs
+        export $(dfs user key add alice)
+        s3() {
+            curl -sS --fail-with-body --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD \\
+                --user $AWS_ACCESS_KEY_ID:$AWS_SECRET_ACCESS_KEY "$@"
+        }
+        curl -sSf http://s3:9100/healthz
+        s3 -X PUT -d 'through S3' http://s3:9000/photos/object
+        s3 http://127.0.0.1:9000/photos/object
+    """
+    assert compose.cli("sh", "-ec", script).stdout.endswith("through S3")
+    assert machine.stop("s3", "s3-unit") == {"s3": 0, "s3-unit": 0}
+
+
 def test_compose(tmp_path):
-    with Machine(tmp_path / "machine", spec_hosts(DEPLOY / "docker/cluster.yaml")) as machine:
+    hosts = [*spec_hosts(DEPLOY / "docker/cluster.yaml"), "s3"]
+    with Machine(tmp_path / "machine", hosts) as machine:
         compose = Compose(machine)
         first = machine.run(compose.container("init")).stdout
         assert "made cluster" in first
@@ -119,6 +145,7 @@ def test_compose(tmp_path):
         # the container's root is read-only: what the command line writes goes to pipes
         sh = "head -c 3000000 /dev/urandom > /tmp/a && dfs put /tmp/a photos:/a && dfs get photos:/a - | cmp - /tmp/a"
         compose.cli("sh", "-ec", sh)
+        check_s3_gateways(compose)
 
         # the mount container waits for no one either; a machine's shell and pods see its mount
         compose.cli("dfs", "volume", "create", "default")

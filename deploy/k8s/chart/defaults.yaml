@@ -97,6 +97,19 @@ dashboard:
       memory: 128Mi
     limits:
       memory: 1Gi
+s3:
+  enabled: false
+  replicas: 2
+  tlsSecret: ''
+  clientNamespaces: []
+  keySecret: ''
+  extraArgs: []
+  resources:
+    requests:
+      cpu: 100m
+      memory: 256Mi
+    limits:
+      memory: 2Gi
 storageClasses:
 - name: dfs
   reclaimPolicy: Delete

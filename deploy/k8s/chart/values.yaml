@@ -24,7 +24,7 @@ hostPath: /var/lib/dfs
 # Start only as many daemons as there are nodes for, up to `replicas`. With false, the others stay pending.
 growWithNodes: true
 
-# Every component from here to `dashboard` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
+# Every component from here to `s3` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
 # and env.
 metadata:
   replicas: 3  # before you lower it, read "Scaling" in docs/kubernetes.md
@@ -62,6 +62,14 @@ dashboard:
   url: http://localhost:8480  # the address that browsers use; this one is for `kubectl port-forward`
   proxyNamespace: ""  # the namespace of the ingress controller that serves an https URL
   resources: {requests: {cpu: 20m, memory: 128Mi}, limits: {memory: 1Gi}}
+s3:  # the S3 gateway; see docs/s3.md
+  enabled: false
+  replicas: 2
+  tlsSecret: ""  # a Secret with tls.crt and tls.key; without one, the gateway speaks plain HTTP
+  clientNamespaces: []  # the namespaces that may connect; if empty, all clients with TLS and none without
+  keySecret: ""  # a Secret whose entry `key` opens encrypted volumes
+  extraArgs: []  # further flags of `dfs s3 serve`
+  resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
 
 # Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs
 # metadata and chunkserver to be installed with a storageClass that is not null.

@@ -13,15 +13,25 @@ import yaml
 from kubernetes_api import TOKEN, MemoryApi, serving
 
 from dfs.cli.kubernetes_setup_cmd import kubernetes_setup
+from dfs.cli.s3_cmd import serve
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import WANTED
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
 CHART = K8S / "chart"
-OPTIONAL = ("dashboard", "mountDefault", "serviceMonitor", "prometheusRule")
+OPTIONAL = ("dashboard", "s3", "mountDefault", "serviceMonitor", "prometheusRule")
 EVERYTHING = {name: {"enabled": True} for name in OPTIONAL} | {"snapshots": True}
-COMPONENTS = (*PORTS, "setup", "csiController", "csiNode", "mounts", "mountDefault", "dashboard")
+COMPONENTS = (
+    *PORTS,
+    "setup",
+    "csiController",
+    "csiNode",
+    "mounts",
+    "mountDefault",
+    "dashboard",
+    "s3",
+)
 KINDS = {
     "v1": "Namespace Node ConfigMap Secret Service ServiceAccount Pod",
     "apps/v1": "StatefulSet DaemonSet Deployment",
@@ -99,6 +109,7 @@ def test_a_new_installation_is_deterministic_and_has_no_secret_or_job(tmp_path):
     objects = render()
     assert objects == render() == render_over({}, tmp_path) == render_over(objects, tmp_path)
     assert not {d["kind"] for d in objects.values()} & {"Secret", "ConfigMap", "Job"}
+    assert "Deployment/s3" not in objects
     assert "DaemonSet/mount-default" not in objects
     assert objects["Namespace/dfs"]["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
     for role in PORTS:
@@ -175,6 +186,28 @@ def test_null_removes_a_default_and_the_driver_follows_the_mounts():
     assert pods(objects)["DaemonSet/csi-node"]["nodeSelector"] == {"a": "b"}
 
 
+@pytest.mark.parametrize("tls", ["", "certificate"])
+@pytest.mark.parametrize("clients", [[], ["apps"]])
+def test_the_s3_gateway_is_open_to_all_clients_only_with_tls(tls, clients):
+    values = {"tlsSecret": tls, "clientNamespaces": clients, "extraArgs": ["--region=seoul"]}
+    objects = render({"s3": values | {"enabled": True, "keySecret": "vault"}})
+    _metrics, *rules = objects["NetworkPolicy/s3"]["spec"]["ingress"]
+    if clients:
+        assert rules[0]["from"][0]["namespaceSelector"]["matchExpressions"][0]["values"] == clients
+    else:
+        assert rules == ([{"ports": [{"port": "s3"}]}] if tls else [])
+    pod = pods(objects)["Deployment/s3"]
+    (container,) = pod["containers"]
+    flags = dict(argument.partition("=")[::2] for argument in container["args"][3:])
+    assert flags.keys() <= {flag for option in serve.params for flag in option.opts}
+    assert ("--behind-proxy" in flags, flags["--region"]) == (not tls, "seoul")
+    assert container["readinessProbe"]["httpGet"]["scheme"] == ("HTTPS" if tls else "HTTP")
+    secrets = {v["name"]: v.get("secret", {}).get("secretName") for v in pod["volumes"]}
+    mounted = {m["mountPath"]: secrets[m["name"]] for m in container["volumeMounts"]}
+    assert mounted.get(os.path.dirname(flags.get("--tls-key", "")), "") == tls
+    assert mounted[os.path.dirname(container["env"][-1]["value"])] == "vault"
+
+
 def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
     own = {"name": "own", "default": True, "parameters": {"files": 10**7, "compress": False}}
     objects = render({role: {"storageClass": "ssd"} for role in PORTS} | {"storageClasses": [own]})
@@ -190,6 +223,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"metadata": {"replica": 3}}, "replica"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
+        ({"s3": {"clientNamespaces": "apps"}}, "clientNamespaces"),
         ({"metadata": {"storageClass": "dfs"}}, "own class"),
         ({"storageClasses": [{"name": "dfs", "default": True}]}, "own class"),
     ],

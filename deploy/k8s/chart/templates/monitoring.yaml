@@ -14,6 +14,13 @@ spec:
         - {targetLabel: job, replacement: dfs-daemons}
         - {targetLabel: cluster, replacement: main}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+    {{- if .Values.s3.enabled }}
+    - port: s3-metrics
+      relabelings:
+        - {targetLabel: job, replacement: dfs-s3}
+        - {targetLabel: cluster, replacement: main}
+        - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+    {{- end }}
     {{- if .Values.dashboard.enabled }}
     - port: http
       authorization:
