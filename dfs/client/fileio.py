@@ -33,7 +33,12 @@ class VolumeIO(io.BufferedIOBase):
     """
 
     def __init__(
-        self, thread: TrioThread[Any], inner: File, name: str, mode: str, buffering: int = 0
+        self,
+        thread: TrioThread[Any],
+        inner: File,
+        name: str = "",
+        mode: str = "r+b",
+        buffering: int = 0,
     ) -> None:
         self.name = name
         self.mode = mode if "b" in mode else f"{mode}b"

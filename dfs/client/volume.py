@@ -280,6 +280,10 @@ class Volume:
                     truncate="w" in kind,
                     readable=readable,
                 )
+                if "w" in kind and self.fs.handles.file(handle).file.handles == 1:
+                    # A pending error concerns data that was just truncated, and whose `close`
+                    # has failed already. It must not fail the retry as well.
+                    self.fs.files.errors.mark_reported(attr.ino)
             return File(
                 self.fs, handle, attr.ino, appends="a" in kind, writable=kind != "r", path=path
             )

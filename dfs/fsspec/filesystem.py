@@ -440,6 +440,8 @@ async def _remove_levels(volume: Volume, inside: str, depth: int) -> None:
 
 async def _open_file(volume: Volume, inside: str, mode: str) -> File:
     """Open a file as Python's `open` does, but create its parents for writing."""
+    if inside == "/":
+        raise fs_error(errno.EISDIR)
     if "r" not in mode:
         await _make_parents(volume, inside)
     attempts = ATTEMPTS

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.diagnosis import silent_volume
 from dfs.client.history.restore_points import When
 from dfs.client.opening import open_volume
 from dfs.client.volume import Volume
@@ -93,6 +94,8 @@ class VolumePool:
                 await loan.volume.fs.session.refresh()
             except DfsError as e:
                 loan.release()
+                if choice.mode == "rw" and silent_volume(e):
+                    raise  # keep the session: its delayed writes could overwrite those of a new one
                 self._forget(choice, entry)
                 if not (reused and caused_by(e, VolumeDeleted)):  # a new volume may have the name
                     raise

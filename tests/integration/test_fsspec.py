@@ -274,9 +274,14 @@ def test_an_encrypted_volume(cluster, fs, tmp_path, monkeypatch):
 
 
 @pytest.mark.full
-def test_a_volume_that_is_deleted_and_created_again(cluster, fs):
+def test_a_volume_that_is_rolled_back_or_deleted_and_created_again(cluster, fs):
     cluster.dfs("volume", "create", "brief")
     fs.pipe("brief/f", b"1")
+    cluster.dfs("snapshot", "create", "brief", "one")
+    fs.pipe("brief/f", b"2")
+    cluster.dfs("snapshot", "rollback", "brief", "one", "--force")
+    fs.copy("brief/f", "brief/g")
+    assert fs.cat("brief/g") == b"1"
     cluster.dfs("volume", "delete", "brief", "--yes", "--force")
     cluster.dfs("volume", "create", "brief")
     assert fs.ls("brief") == []
@@ -366,3 +371,20 @@ def test_the_examples_of_the_manual(cluster, tmp_path):
     run_program(cluster, tmp_path, first)
     cluster.dfs("snapshot", "create", "data", "before-cleanup")
     assert "\n42\n" in run_program(cluster, tmp_path, "\n".join(rest))
+
+
+@pytest.mark.slow
+def test_a_write_that_failed_in_an_outage_does_not_overwrite_its_retry(cluster, top):
+    fs = fsspec.filesystem("dfs", cluster=cluster.dir, timeout=4)
+    file = fs.open(path := f"{top}/f", "wb")
+    file.write(b"first attempt")
+    cluster.kill("node1")
+    try:
+        for call in file.close, lambda: fs.exists(path):
+            with pytest.raises(OSError, match="no quorum"):
+                call()
+    finally:
+        cluster.up()
+    fs.pipe(path, b"retry")
+    pool.pool_thread().close()
+    assert fs.cat(path) == b"retry"
