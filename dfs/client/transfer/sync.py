@@ -84,6 +84,12 @@ class TreeSync:
         for source in sources:
             with self._job.attempt(target):
                 pair = _Pair(*await resolve_operands(self._job, source, target, into=into), b"")
+                directory, name = pair.slot
+                if name in RESERVED and _is_volume_root(self._job.target, directory):
+                    raise FsError(
+                        f"the name {name.decode()} is reserved in a volume's root: choose another",
+                        errno.EINVAL,
+                    )
                 with self._job.reading(source):
                     if pairs.setdefault(pair.slot.path, pair) is not pair:
                         raise FsError("not copied: an earlier source has its name", errno.EEXIST)

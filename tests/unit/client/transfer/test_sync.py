@@ -252,6 +252,7 @@ async def test_reserved_and_temporary_names(tmp_path):
         assert "reserved" in (await sync(fs, source, b"/")).notices[0]
         assert temporary in await names(fs, ROOT_INO)  # another copy may be writing it
         await sync(fs, b"/", tmp_path / "back")
+        await sync(fs, source, b"/.snapshots", errors=[("v:/.snapshots", errno.EINVAL)])
         await sync(fs, source, b"/", delete=True)
         assert await names(fs, ROOT_INO) == [b".dfs-s3", b"d"]
     assert files_in(tmp_path / "back") == ["d/.dfs-s3", "d/.snapshots"]
