@@ -11,6 +11,7 @@ from dfs.version import VERSION
 WITHOUT_JSON = {
     "csi": "a server",
     "dashboard": "a server",
+    "kubernetes-setup": "a server",
     "mount-service": "a server",
     "s3 serve": "a server",
     "cat": "prints a file",
