@@ -151,3 +151,14 @@ def test_volumes_survive_restarts_of_the_cluster_and_of_the_engine(host):
     # The unsynced "stop" races with the end of the cluster. It must not block the engine.
     assert run("cat /photos/log", "--rm") in ("start\nstart\n", "start\nstop\nstart\n")
     engine.docker("volume", "rm", "photos")
+
+
+def test_the_host_reaches_the_s3_gateway(host):
+    host.sh("""
+        export COMPOSE_FILE=deploy/docker/compose.yaml
+        docker compose up -d
+        docker compose run --rm cli sh -ec 'dfs cluster bootstrap --wait 300; dfs volume create default'
+    """)
+    section = (REPO / "docs/s3.md").read_text().split("### Compose")[1]
+    host.sh(re.search(r"```sh\n(.*?)```", section, re.DOTALL)[1])
+    host.sh("curl -sSf --noproxy '*' --retry 7 --retry-all-errors http://127.0.0.1:9000/-/healthz")
