@@ -25,7 +25,7 @@ COPY deploy/build_hook.py deploy/
 COPY LICENSE .gi[t] .git/
 ARG DFS_COMMIT
 RUN python3 -m venv --without-pip /opt/dfs \
- && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,s3,csi,dashboard]"
+ && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,s3,csi,dashboard,fsspec]"
 RUN find /opt/dfs -name "*.so" -exec strip --strip-unneeded {} +
 
 FROM system
