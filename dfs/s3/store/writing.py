@@ -6,6 +6,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Callable, Sequence
 from functools import partial
 
 from dfs.base.codec import Buffer
+from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
@@ -92,7 +93,8 @@ class ObjectDraft:
             try:
                 attr, self._handle = await fs.create_unnamed(parent, 0o666, tree.owner, umask=UMASK)
             except FsError as e:
-                if e.errno != errno.ENOENT:  # otherwise a delete has just removed the parent
+                parent_was_deleted = e.errno == errno.ENOENT and parent != ROOT_INO
+                if not parent_was_deleted:
                     raise
             else:
                 self._ino = attr.ino

@@ -1,0 +1,301 @@
+"""Putting, reading, copying and deleting objects, beside other clients of the volume."""
+
+import errno
+import hashlib
+from pathlib import Path
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.codec import pack
+from dfs.base.ids import ROOT_INO
+from dfs.client.lifetime import open_filesystem
+from dfs.client.paths import read_path, resolve, write_path
+from dfs.client.posix.attributes import Attr, get_xattr
+from dfs.errors import FsError
+from dfs.s3.errors import S3Error
+from dfs.s3.store import records, sharing
+from dfs.s3.store.bucket import Bucket
+from dfs.s3.store.objects import ALWAYS, Condition
+from dfs.volume import items
+from tests.unit.client.support import PARAMS, filesystem, make_root, new_home
+from tests.unit.s3.store.support import (
+    BytesBody,
+    content,
+    get,
+    listed,
+    open_bucket,
+    put,
+    refused,
+    upload,
+    usage,
+)
+
+DATA = Random(1).randbytes(20_000)
+SMALL_AND_LARGE = pytest.mark.parametrize("data", [b"small", DATA], ids=len)
+
+
+async def overwrite(fs, path, data):
+    """Change a file in place and restore its mtime, as `rsync --inplace --times` can."""
+    await fs.session.refresh()
+    attr = await resolve(fs, path)
+    handle = await fs.open(attr.ino, writable=True)
+    await fs.write(handle, 0, data)
+    await fs.release(handle)
+    await fs.setattr(attr.ino, mtime=attr.mtime)
+
+
+@pytest.mark.parametrize("size", [0, 1, 4096, 4097, (5 << 20) + 1])
+async def test_an_object_is_a_file_with_its_md5_and_headers(size):
+    home, data = new_home(), Random(size).randbytes(size)
+    async with open_bucket(home) as bucket, open_bucket(home, 2, mode="ro") as reader:
+        info = await put(bucket, b"a/b/c", data, color="red")
+        assert home.chunks.durable == set(home.chunks.stored)
+        assert (info.size, info.etag) == (size, hashlib.md5(data).hexdigest())
+        assert info.headers == {"color": "red"}
+        assert await reader.head(b"a/b/c") == info
+        assert await get(reader, b"a/b/c") == await read_path(reader.fs, b"/a/b/c") == data
+        assert await get(reader, b"a/b/c", size // 3, size // 2) == data[size // 3 : size // 2]
+        await bucket.delete(b"a/b/c")
+        assert await reader.is_empty()
+
+
+@SMALL_AND_LARGE
+async def test_a_failed_or_cancelled_put_leaves_only_the_old_object(data):
+    async def fail():
+        raise S3Error("BadDigest", "wrong")
+
+    async with open_bucket(new_home()) as bucket:
+        await put(bucket, b"k", b"old")
+        for key in (b"k", b"new/k"):
+            with refused("BadDigest"):
+                await bucket.put(key, BytesBody(data, fail), {})
+            with trio.move_on_after(3):
+                await bucket.put(key, BytesBody(data, trio.sleep_forever), {})
+        assert await get(bucket, b"k") == b"old"
+        assert await usage(bucket) == (3, 1)
+        assert not len(bucket.fs.handles)
+
+
+@SMALL_AND_LARGE
+async def test_conditions_apply_at_the_end_of_the_body(data):
+    home = new_home()
+    async with open_bucket(home) as bucket, open_bucket(home, 2) as rival:
+        with refused("NoSuchKey"):
+            await put(bucket, b"k", data, Condition("*"))
+        body = BytesBody(data, lambda: put(rival, b"k", b"first"))
+        with refused("PreconditionFailed"):
+            await bucket.put(b"k", body, {}, Condition(if_none_match=True))
+        first = Condition((await bucket.head(b"k")).etag)
+        with refused("PreconditionFailed"):
+            await bucket.put(
+                b"k", BytesBody(data, lambda: overwrite(rival.fs, b"k", b"F")), {}, first
+            )
+        errors = await bucket.delete_many([(b"k", first), (b"missing", first)] * 20)
+        assert [e and e.code for e in errors] == ["PreconditionFailed", None] * 20
+        info = await put(bucket, b"k", data, Condition((await rival.head(b"k")).etag))
+        await rival.delete(b"k", Condition(info.etag))
+        assert await bucket.is_empty()
+
+
+async def test_a_reader_keeps_its_version_or_gets_an_error():
+    home = new_home()
+    async with open_bucket(home) as bucket, open_bucket(home, 2) as other:
+        for writer in (bucket, other):
+            await put(bucket, b"k", DATA)
+            async with bucket.open(b"k") as opened:
+                await put(writer, b"k", b"new")
+                await trio.sleep(10)
+                assert await content(opened) == DATA
+        async with bucket.open(b"k") as opened:
+            await overwrite(other.fs, b"k", b"N")
+            await bucket.fs.session.refresh()
+            with refused("ServiceUnavailable"):
+                await content(opened)
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        b"",
+        b"/",
+        b"/a",
+        b"a//b",
+        b"./a",
+        b"a/..",
+        b"a\0",
+        b"\xff",
+        b".dfs-s3",
+        b".dfs-s3/",
+        b"x" * 256,
+        b"x/" * 513,
+    ],
+    ids=lambda key: repr(key[:10]),
+)
+async def test_keys_that_are_not_paths_name_nothing(key):
+    async with open_bucket(new_home()) as bucket:
+        with refused("KeyTooLongError" if len(key) > 255 else "InvalidArgument"):
+            await put(bucket, key)
+        with refused("NoSuchKey"):
+            await bucket.head(key)
+        await bucket.delete(key)
+        assert await usage(bucket) == (0, 0)
+
+
+async def test_links_are_not_followed_and_files_and_directories_exclude_each_other():
+    async with open_bucket(new_home()) as bucket:
+        await put(bucket, b"d/f", b"x")
+        await bucket.fs.symlink(ROOT_INO, b"to-d", b"d")
+        await bucket.fs.symlink(ROOT_INO, b"to-f", b"d/f")
+        for key in (b"to-d/f", b"to-d/", b"to-f", b"d", b"d/f/", b"d/f/g"):
+            with refused("KeyConflict"):
+                await put(bucket, key)
+            with refused("NoSuchKey"):
+                await bucket.head(key)
+            await bucket.delete(key)
+        with refused("InvalidArgument"):
+            await put(bucket, b"e/", b"content")
+        assert await listed(bucket) == [b"d/f"]
+        assert await listed(bucket, b"to-d/") == []
+        assert await usage(bucket) == (1, 4)
+
+
+async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
+    home, keys = new_home(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
+    async with open_bucket(home) as bucket, open_bucket(home, 2) as other:
+        for key in keys:
+            await put(bucket, key)
+        assert await listed(other) == sorted(keys)
+        async with trio.open_nursery() as nursery:
+            for n, key in enumerate(keys):
+                nursery.start_soon((bucket, other)[n % 2].delete, key)
+        assert await bucket.is_empty()
+
+
+async def test_the_etag_follows_the_content():
+    home = new_home()
+    async with open_bucket(home) as bucket, filesystem(home) as mount:
+        first = await put(bucket, b"old", b"aaa", color="red")
+        await mount.rename(ROOT_INO, b"old", ROOT_INO, b"k")
+        assert await bucket.head(b"k") == first._replace(key=b"k")
+        key = items.inode_key((await resolve(mount, b"k")).ino)
+        inode, etags = mount.session.view.get(key), {first.etag}
+        for data in (b"bbb", b"ccc"):  # as after a rollback, both get the same `dataver`
+            await mount.session.transact(lambda txn: txn.put(key, inode))
+            await overwrite(mount, b"k", data)
+            etags.add((await bucket.head(b"k")).etag)
+        assert len(etags) == 3
+        await write_path(mount, b"k", b"longer")
+        info = await bucket.head(b"k")
+        assert (info.etag[-2:], info.headers, info.checksums) == ("-1", {}, {})
+
+
+async def test_a_record_on_another_inode_keeps_only_its_headers():
+    """Another site, a restore and `cp -a` all copy the record and count `dataver` anew."""
+    async with open_bucket(new_home()) as bucket:
+        fs, first = bucket.fs, await put(bucket, b"k", b"aaa", color="red")
+        await write_path(fs, b"copy", b"bbb")
+        old, new = await resolve(fs, b"k"), await resolve(fs, b"copy")
+        value = await fs.getxattr(old.ino, records.OBJECT_XATTR)
+        await fs.setxattr(new.ino, records.OBJECT_XATTR, value)
+        await fs.setattr(new.ino, mtime=old.mtime)
+        info = await bucket.head(b"copy")
+        assert (info.headers, info.checksums) == (first.headers, {})
+        assert info.etag != first.etag
+
+
+async def test_malformed_records_are_ignored():
+    async with open_bucket(new_home()) as bucket:
+        etag = (await put(bucket, b"k", b"x")).etag
+        attr = await resolve(bucket.fs, b"k")
+        good = records.ObjectRecord(etag, {"a": "b"}, {})
+        bad = [
+            {"etag": '"'},
+            {"headers": {"a": "\r\n"}},
+            {"checksums": {1: 2}},
+            {"part_runs": [(1, 1 << 60)]},
+        ]
+        values = [pack((records.version_of(attr), *good._replace(**each))) for each in bad]
+        for value in (b"", b"\xc1", b"\x81\x80\x01", pack(7), *values):
+            await bucket.fs.setxattr(attr.ino, records.OBJECT_XATTR, records.OBJECT_MAGIC + value)
+            info = await bucket.head(b"k")
+            assert (info.etag[-2:], info.headers) == ("-1", {})
+        with refused("MetadataTooLarge"):
+            await put(bucket, b"k", a="x" * records.MAX_HEADERS)
+
+
+async def test_the_stored_formats_are_stable():
+    record = records.ObjectRecord("0" * 32 + "-2", {"a": "b"}, {"crc32": "AA=="}, ((3, 2),), "id")
+    begun = records.UploadInfo(b"k", "id", 5, {"a": "b"}, "crc32", "COMPOSITE")
+    attr = Attr(ROOT_INO, items.Inode(items.REG, 0o644, size=6, mtime=7, dataver=8))
+    async with filesystem(new_home()) as fs:
+        txn = fs.session.view.begin()
+        records.write_object(txn, attr, record, 0)
+        records.write_upload(txn, ROOT_INO, begun)
+        values = [get_xattr(txn, ROOT_INO, n) for n in (b"user.dfs.s3", b"user.dfs.s3.upload")]
+        golden = Path(__file__).parents[3] / "data" / "s3-records-v1.txt"
+        assert [value.hex() for value in values] == golden.read_text().split()
+        assert records.describe(txn, b"k", attr) == (b"k", 6, 7, *record)
+        assert records.read_upload(txn, ROOT_INO, "id") == begun
+
+
+@pytest.mark.parametrize("target", ["same", "clone", "unrelated"])
+async def test_a_copy_moves_data_only_between_unrelated_volumes(target, monkeypatch):
+    monkeypatch.setattr(sharing, "STEP", 2)
+    home, volume = new_home(), b"o" * 16
+    home.create(volume, PARAMS | ({"salt": b"another salt ..."} if target == "unrelated" else {}))
+    async with (
+        open_bucket(home) as source,
+        open_filesystem(home.client(), volume, lambda _: home.chunk_client(), delegate=False) as fs,
+    ):
+        await fs.session.transact(lambda txn: make_root(txn, 1))
+        attr, handle = await source.fs.create(ROOT_INO, b"sparse", 0o644)
+        for n in range(1, 10):
+            await source.fs.write(handle, n * 30_000, DATA[n : None if n % 3 else 50])
+            await source.fs.flush(handle)
+        await source.fs.setattr(attr.ino, size=400_000)
+        await source.fs.release(handle)
+        bucket, puts = source if target == "same" else Bucket(fs), home.chunks.puts
+        async with source.open(b"sparse") as opened:
+            info = await bucket.copy(opened, b"copy", {"a": "b"})
+            assert (home.chunks.puts > puts) == (target == "unrelated")
+            assert await get(bucket, b"copy") == await content(opened)
+        async with bucket.open(b"copy") as opened:
+            again = await bucket.copy(opened, b"copy")
+        assert (again.etag, again.headers) == (info.etag, {"a": "b"})
+
+
+@SMALL_AND_LARGE
+async def test_puts_and_copies_obey_the_quota(data):
+    async with open_bucket(new_home(quota_bytes=len(data) + 2)) as bucket:
+        await put(bucket, b"k", data)
+        async with bucket.open(b"k") as opened:
+            for write in (put(bucket, b"d/new", data), bucket.copy(opened, b"d/new")):
+                with pytest.raises(FsError) as raised:
+                    await write
+                assert raised.value.errno == errno.EDQUOT
+        assert await usage(bucket) == (len(data), 1)
+
+
+async def test_the_metadata_of_an_encrypted_volume_has_no_content_or_digest():
+    home, body = new_home(), BytesBody(b"secret")
+    async with filesystem(home) as fs:
+        secret = items.encode_secret(bytes(16), 15, bytes(60))
+        await fs.session.transact(lambda txn: txn.put(items.SECRET_KEY, secret))
+    async with open_bucket(home) as bucket:
+        bucket.fs.chunk_store.encrypts = True
+        info = await bucket.put(b"k", body, {})
+        assert info.etag == (await bucket.head(b"k")).etag
+        begun = await upload(bucket, b"m", b"secret")
+        stored = b"".join(value for _, value in bucket.fs.session.view.scan())
+        for text in ("secret", body.md5.hex(), body.checksums["sha1"]):
+            assert text.encode() not in stored
+        await bucket.uploads.complete(*begun, ALWAYS)
+        assert await get(bucket, b"k") == await get(bucket, b"m") == b"secret"
+
+
+async def test_a_session_with_write_leases_is_refused():
+    async with filesystem(new_home(), delegate=True) as fs:
+        with pytest.raises(ValueError, match="delegate=False"):
+            Bucket(fs)
