@@ -49,6 +49,25 @@ def _session():
     return boto3.Session(region_name=REGION)
 
 
+def s3_client(url, key, verify=None, **config):
+    """A boto3 client that does not retry. `verify` is the file of a certificate to trust."""
+    defaults = {
+        "signature_version": "s3v4",
+        "s3": {"addressing_style": "path"},
+        "retries": {"total_max_attempts": 1},
+        "read_timeout": TIMEOUT,
+        "proxies": {},
+    }
+    return _session().client(
+        "s3",
+        endpoint_url=url,
+        aws_access_key_id=key[0],
+        aws_secret_access_key=key[1],
+        verify=verify and str(verify),
+        config=Config(**defaults | config),
+    )
+
+
 class GatewayProcess:
     """Runs for the duration of a `with` block, and must then stop cleanly unless it was killed."""
 
@@ -89,22 +108,8 @@ class GatewayProcess:
         return Path(self._log.name).read_text()
 
     def client(self, key, verify=None, **config):
-        """A boto3 client that does not retry. `verify` is the file of a certificate to trust."""
-        defaults = {
-            "signature_version": "s3v4",
-            "s3": {"addressing_style": "path"},
-            "retries": {"total_max_attempts": 1},
-            "read_timeout": TIMEOUT,
-            "proxies": {},
-        }
-        client = _session().client(
-            "s3",
-            endpoint_url=self.url,
-            aws_access_key_id=key[0],
-            aws_secret_access_key=key[1],
-            verify=verify and str(verify),
-            config=Config(**defaults | config),
-        )
+        """An `s3_client` that is closed with the gateway."""
+        client = s3_client(self.url, key, verify, **config)
         self._stack.callback(client.close)
         return client
 

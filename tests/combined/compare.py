@@ -58,6 +58,11 @@ def read_all(fd):
     return data
 
 
+def read_xattrs(file):
+    """The extended attributes of a path or descriptor, without that of the S3 gateway."""
+    return {name: os.getxattr(file, name) for name in os.listxattr(file) if name != "user.dfs.s3"}
+
+
 def expect_names(what, root, tree, *, links=True):
     """The directory `root` has the names of a tree, and each name leads to the right file."""
     for directory in tree.directories:

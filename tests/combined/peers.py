@@ -7,7 +7,7 @@ so the model keeps no tree for it.
 import os
 from typing import NamedTuple
 
-from tests.combined.compare import eventually, expect, expect_tree
+from tests.combined.compare import eventually, expect, expect_tree, read_xattrs
 
 SITE, MIRROR = ROLES = "site", "mirror"
 NEAR = "near"  # the name of the first cluster in every link
@@ -61,7 +61,7 @@ def _expect_mount(rig, volume, peer):
     expect_tree(f"mount of {peer.name}", peer.root(rig), volume.tree)
     for path, file in volume.tree.files.items():
         real = peer.root(rig) / path
-        found = {name: os.getxattr(real, name) for name in os.listxattr(real)}
+        found = read_xattrs(real)
         expect(f"extended attributes of /{path} at {peer.name}", found, file.xattrs)
 
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import shutil
+from unittest import mock
 
 from tests import forkserver
 from tests.combined.actions import CHECKS, enabled
@@ -11,6 +12,7 @@ from tests.combined.compare import Mismatch, expect_tree
 from tests.combined.visibility import Visibility
 
 QUORUM_TIMEOUT = 60  # seconds
+S3_USER = "gateway"  # it outlives the seeds of a cluster
 
 
 class Rig:
@@ -22,6 +24,7 @@ class Rig:
         self.fds = {}  # handle -> descriptor
         self.mappings = {}  # handle -> mmap
         self.real_names = {}  # snapshot in the model -> the name that dfs chose for it
+        self.etags = {}  # ETag -> the content that the S3 gateway returned with it
         self._model = model
 
     def run(self, *arguments, key=None, user=None, far=False):
@@ -56,6 +59,13 @@ class Rig:
         path = self.directory / f"{key}.key"
         path.write_text(f"the secret of {key}\n")
         return path
+
+    @contextlib.contextmanager
+    def key_in_environment(self, volume):
+        """Lets the library open a volume in this process; yields the cluster file."""
+        key = volume.settings["key"]
+        with mock.patch.dict(os.environ, {"DFS_KEY_FILE": str(self.key_file(key))} if key else {}):
+            yield self.cluster.dir / "cluster.json"
 
     def user_file(self, user):
         return self.directory / f"{user}.dfs"

@@ -12,10 +12,20 @@ from tests.combined.plan import FEATURES
 
 ROOT = Path(__file__).resolve().parents[2]
 # Mirrors and sites would double the cost of the long seeds, so they have a brief one of their own.
-IN_ONE_CLUSTER = ",".join(name for name in FEATURES if name not in ("mirrors", "sites"))
+# The same goes for the interfaces besides mounts.
+SEPARATE = ("mirrors", "sites", "s3", "fsspec", "transfers")
+IN_ONE_CLUSTER = ",".join(name for name in FEATURES if name not in SEPARATE)
 SHORT_RUNS = (
     ("--features", IN_ONE_CLUSTER, "--seeds", "15,100", "--steps", "150"),
     ("--features", "mirrors,sites,encryption", "--seeds", "1465", "--steps", "43"),
+    (
+        "--features",
+        "s3,fsspec,transfers,encryption,clones,rollback",
+        "--seeds",
+        "9",
+        "--steps",
+        "35",
+    ),
 )
 
 # The model loses the last byte of each append.

@@ -6,6 +6,7 @@ from tests.combined.features.files import Put
 from tests.combined.features.mounts import MountVolume
 from tests.combined.features.volumes import any_volume
 from tests.combined.peers import peers_of
+from tests.combined.rig import S3_USER
 
 NAMES = ("alice", "bob")
 
@@ -72,6 +73,7 @@ class MountAsUser(MountVolume):
 @check
 def listed_grants(rig, model, volume):
     listed = {user["name"]: user["volumes"].get(volume.name) for user in rig.json("user", "list")}
+    listed.pop(S3_USER, None)
     expected = {user: grants(volume).get(user) for user in users(model)}
     listed = {name.rsplit("-", 1)[0]: mode for name, mode in listed.items()}  # geo-PEER-ID
     for other in model.volumes.values():

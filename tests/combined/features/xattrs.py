@@ -3,7 +3,7 @@
 import os
 
 from tests.combined.actions import MOUNT_OPTIONS, Action, Pick
-from tests.combined.compare import eventually, expect
+from tests.combined.compare import eventually, expect, read_xattrs
 from tests.combined.features.handles import READABLE
 
 MOUNT_OPTIONS["--xattrs"] = "xattrs"
@@ -38,7 +38,7 @@ class ReadXattrs(Action):
         fd, expected = rig.fds[self.handle], model.handles[self.handle].file.xattrs
 
         def compare():
-            found = {name: os.getxattr(fd, name) for name in os.listxattr(fd)}
+            found = read_xattrs(fd)
             expect(f"extended attributes of handle {self.handle}", found, expected)
 
         eventually(compare)  # another mount may have set them
