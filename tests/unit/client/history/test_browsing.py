@@ -114,7 +114,7 @@ async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
         handle = await v.fs.open((await v.stat(".snapshots/s0/f")).ino)
         for i in range(5):
             assert (await v.read_bytes(f".snapshots/s{i}/f"))[-1:] == b"%d" % i
-        opened = v.fs._pool._opened
+        opened = v.fs.restore_points._opened
         assert [state.name for state in opened] == ["s0", "s3", "s4"]
         assert bytes(await v.fs.read(handle, len(BIG), 9)) == b"0"
         await v.fs.release(handle)
