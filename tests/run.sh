@@ -50,6 +50,7 @@ export PATH="$PATH:$VENV/helm/bin"
 if [[ " $* " == *" --slow "* ]]; then
     from_conda compose docker-compose docker-compose
     from_conda s3-slow-clients aws "awscli>=2"
+    from_conda s3-duckdb duckdb duckdb-cli duckdb-extension-httpfs
 fi
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 

@@ -5,6 +5,7 @@ The scheme matters, because most clients encode and sign their bodies differentl
 
 import hashlib
 import io
+import json
 import os
 import ssl
 import subprocess
@@ -219,3 +220,25 @@ def test_aws_cli(bench):
     assert bench.fetch("GET", aws("s3 presign s3://BUCKET/moved/large").strip()) == LARGE
     aws("s3 rm --recursive s3://BUCKET")
     assert not bench.names_in_volume()
+
+
+@pytest.mark.slow
+def test_duckdb(bench):
+    scheme, address = bench.url.split("://")
+    root = f"s3://{bench.bucket}"
+    script = f"""
+        SET autoinstall_known_extensions = false;
+        LOAD httpfs;
+        SET ca_cert_file = '{bench.certificate}';
+        CREATE SECRET (TYPE s3, KEY_ID '{bench.key[0]}', SECRET '{bench.key[1]}', REGION '{REGION}',
+            ENDPOINT '{address}', URL_STYLE 'path', USE_SSL {scheme == "https"});
+        SET s3_uploader_max_filesize = '50GB';  -- for parts of 5 MiB
+        CREATE TABLE t AS SELECT range AS n, md5(n::text) AS h, n % 3 AS part FROM range(200000);
+        COPY t TO '{root}/t' (FORMAT parquet, PARTITION_BY part);
+        COPY t TO '{root}/t.csv';
+        SELECT count(*) AS same FROM t NATURAL JOIN '{root}/t/*/*.parquet' p NATURAL JOIN '{root}/t.csv' c;
+    """
+    # conda-forge builds httpfs itself, so it lacks DuckDB's signature. Nothing is downloaded.
+    output = bench.run(installed("bin/duckdb"), "-unsigned", "-json", "-bail", "-c", script)
+    assert json.loads(output.splitlines()[-1]) == [{"same": 200000}]
+    assert bench.names_in_volume("/t") == {"part=0", "part=1", "part=2"}
