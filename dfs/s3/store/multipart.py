@@ -20,9 +20,17 @@ from dfs.client.posix.attributes import Attr
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
-from dfs.s3.store.keys import STAGING, KeyPath, common_prefix, parse_key, shown
+from dfs.s3.store.keys import (
+    BEYOND,
+    STAGING,
+    KeyPath,
+    common_prefix,
+    parse_key,
+    possible_path,
+    shown,
+)
 from dfs.s3.store.listing import BATCH, read_each
-from dfs.s3.store.name_index import NameIndexes
+from dfs.s3.store.name_index import Entries, NameIndex, NameIndexes
 from dfs.s3.store.objects import ALWAYS, Body, Condition, ObjectInfo
 from dfs.s3.store.reading import OpenObject
 from dfs.s3.store.records import MAX_PARTS, ObjectRecord, UploadInfo
@@ -40,6 +48,7 @@ T = TypeVar("T")
 MIN_PART = 5 << 20  # bytes of each part except the last
 EXPIRY = 7 * 86400 * 10**9  # nanoseconds after the last part
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")  # the start time, then random bits
+_STAGING_PATH = KeyPath((STAGING,), is_dir=True)
 _PART_NAME = re.compile(rb"[0-9]{5}")
 
 
@@ -79,6 +88,7 @@ class MultipartUploads:
     def __init__(self, tree: ObjectTree, indexes: NameIndexes) -> None:
         self._tree = tree
         self._indexes = indexes
+        self._by_key = NameIndexes(tree.fs.session, _upload_names)
         self._session = tree.fs.session
 
     async def create(
@@ -292,20 +302,57 @@ class MultipartUploads:
         limit: int = 1000,
     ) -> UploadPage:
         """List uploads by key and start time. Without `after_id`, skip all those of `after_key`."""
+        staging = await self._tree.read(lambda txn: self._tree.find(txn, _STAGING_PATH))
+        if staging is None or limit <= 0:
+            return UploadPage([], [], None)
+        index = await self._by_key.get(staging.ino)
+        first = max(prefix, _index_name(after_key, after_id or "~") + b"\0")
         rows: dict[tuple[bytes, str], UploadInfo | None] = {}  # None marks a common prefix
-        for _, upload in filter(None, await self._read_all(self._find, await self._all_ids())):
-            if not upload.key.startswith(prefix):
-                continue
-            if group := common_prefix(upload.key, prefix, delimiter):
-                rows[group, ""] = None
-            else:
-                rows[upload.key, upload.id] = upload
-        order = sorted(row for row in rows if row > (after_key, after_id or "~"))
+        while first != BEYOND and len(rows) <= limit:
+            # A delimiter can make all names after the first one irrelevant.
+            count = 1 if delimiter else min(BATCH, limit + 1 - len(rows))
+            uploads, first = await self._session.read(
+                partial(self._look_up, index, prefix, first, count)
+            )
+            for upload in uploads:
+                if group := common_prefix(upload.key, prefix, delimiter):
+                    first = group + BEYOND
+                    if group > after_key:
+                        rows[group, ""] = None
+                else:
+                    rows[upload.key, upload.id] = upload
+            await trio.lowlevel.checkpoint()
+        page = [*rows][:limit]
         return UploadPage(
-            [*filter(None, map(rows.get, order[:limit]))],
-            [key for key, upload_id in order[:limit] if not upload_id],
-            order[limit - 1] if 0 < limit < len(order) else None,
+            [*filter(None, map(rows.get, page))],
+            [key for key, upload_id in page if not upload_id],
+            page[-1] if len(rows) > limit else None,
         )
+
+    def _look_up(
+        self, index: NameIndex, prefix: bytes, first: bytes, count: int, txn: Txn
+    ) -> tuple[Sequence[UploadInfo], bytes]:
+        """Return the uploads that have the next names, and the name at which to continue."""
+        names = [n for n in index.page(first, count) if n.partition(b"\0")[0].startswith(prefix)]
+
+        def look_up(name: bytes) -> UploadInfo | None:
+            key, _, upload_id = name.partition(b"\0")
+            found = self._find(txn, upload_id.decode())
+            return found[1] if found and found[1].key == key else None
+
+        uploads = read_each(look_up, names)
+        index.discard([name for name, upload in zip(names, uploads, strict=True) if not upload])
+        return [*filter(None, uploads)], names[-1] + b"\0" if len(names) == count else BEYOND
+
+
+def _index_name(key: bytes, upload_id: str) -> bytes:
+    """Return a name that sorts like (key, ID), because no key contains NUL."""
+    return key + b"\0" + upload_id.encode(errors="replace")
+
+
+def _upload_names(txn: Txn, entries: Entries) -> list[bytes]:
+    uploads = read_each(lambda e: records.read_upload(txn, e[1], e[0].decode("latin-1")), entries)
+    return [_index_name(u.key, u.id) for u in uploads if u and possible_path(u.key)]
 
 
 def _directory(upload_id: str) -> KeyPath:

@@ -6,7 +6,7 @@ large directories are therefore cached and updated from the journal.
 
 import heapq
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
@@ -23,9 +23,17 @@ BUDGET = 32 << 20  # bytes of all cached indexes except the largest
 NAME_OVERHEAD = 48  # bytes of memory per name, besides its characters
 MAX_CHANGES = 20_000  # changed entries after which an unused index is dropped
 
+Entries = Sequence[tuple[bytes, int, int]]  # (name, inode, type)
+Naming = Callable[[Txn, Entries], Iterable[bytes]]
+
+
+def key_names(_txn: Txn, entries: Entries) -> list[bytes]:
+    """Return the names of files and, with `/` appended, those of subdirectories."""
+    return [name + b"/" if kind == DIR else name for name, _, kind in entries if kind in (DIR, REG)]
+
 
 class NameIndex:
-    """The sorted names of one directory's files and, with `/` appended, its subdirectories.
+    """The sorted names of one directory's entries.
 
     The journal does not say which name a removed entry had. The index therefore keeps a removed
     name until a reader finds it missing and calls `discard`.
@@ -62,7 +70,9 @@ class NameIndex:
 class NameIndexes:
     """The cache of the indexes of one session."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, naming: Naming = key_names) -> None:
+        """`naming` gives entries the names by which they sort. Such a name must never change."""
+        self._naming = naming
         self._session = session
         self._cached: dict[bytes, NameIndex] = {}  # by group of entries, least recently used first
         session.on_change(self._on_change)
@@ -84,14 +94,14 @@ class NameIndexes:
         if group not in self._cached:
             page = await self._session.read(partial(_scan, group, b"", SMALL))
             if len(page) < SMALL:
-                return NameIndex(_sorted_names(value for _, value in page))
+                return NameIndex(await self._sorted_names(page))
         index = self._cached[group] = self._cached.pop(group, NameIndex([]))
         async with index.updating:
             if not index.loaded:
                 await self._load(group, index)
             changed = list(index.changed)
             for at in range(0, len(changed), SMALL):
-                await self._session.read(partial(_update, index, changed[at : at + SMALL]))
+                await self._session.read(partial(self._update, index, changed[at : at + SMALL]))
                 await trio.lowlevel.checkpoint()
         self._evict()
         return index
@@ -99,7 +109,7 @@ class NameIndexes:
     async def _load(self, group: bytes, index: NameIndex) -> None:
         runs, after = [], b""
         while page := await self._session.read(partial(_scan, group, after, RUN)):
-            runs.append(_sorted_names(value for _, value in page))
+            runs.append(await self._sorted_names(page))
             after = page[-1][0]
             await trio.lowlevel.checkpoint()
         index.names, index.memory = [], 0
@@ -109,6 +119,22 @@ class NameIndexes:
             index.memory += _memory(names)
             await trio.lowlevel.checkpoint()
         index.loaded = True
+
+    async def _sorted_names(self, page: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
+        names: list[bytes] = []
+        for at in range(0, len(page), SMALL):
+            buckets = [value for _, value in page[at : at + SMALL]]
+            names += await self._session.read(partial(self._names, buckets))
+        return sorted(names)
+
+    def _names(self, buckets: Iterable[bytes], txn: Txn) -> Iterable[bytes]:
+        return self._naming(txn, [e for bucket in buckets for e in items.decode_entries(bucket)])
+
+    def _update(self, index: NameIndex, keys: Sequence[bytes], txn: Txn) -> None:
+        for name in self._names(filter(None, map(txn.get, keys)), txn):
+            index.add(name)
+        for key in keys:
+            index.changed.pop(key, None)
 
     def _evict(self) -> None:
         """Drop unused indexes. The largest is exempt, or each of its pages could sort it again."""
@@ -124,22 +150,6 @@ class NameIndexes:
 
 def _scan(group: bytes, after: bytes, limit: int, txn: Txn) -> list[tuple[bytes, bytes]]:
     return txn.scan(group, after, limit)
-
-
-def _update(index: NameIndex, keys: Sequence[bytes], txn: Txn) -> None:
-    for name in _sorted_names(filter(None, map(txn.get, keys))):
-        index.add(name)
-    for key in keys:
-        index.changed.pop(key, None)
-
-
-def _sorted_names(buckets: Iterable[bytes]) -> list[bytes]:
-    return sorted(
-        name + b"/" if kind == DIR else name
-        for bucket in buckets
-        for name, _, kind in items.decode_entries(bucket)
-        if kind in (DIR, REG)
-    )
 
 
 def _memory(names: Sequence[bytes]) -> int:

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
-from dfs.s3.store import multipart
+from dfs.s3.store import multipart, name_index, records
 from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import ALWAYS, Condition
 from tests.unit.client.support import new_home
@@ -118,6 +118,49 @@ async def test_uploads_are_listed_by_key_and_start():
             found += uploads + prefixes
         assert found == [a1, a2, b"b/", c]
         assert [u.key for u in (await bucket.uploads.list(b"b", b"", b"b/1")).uploads] == [b"b/2"]
+
+
+@pytest.mark.parametrize("delimiter", [b"", b"/"])
+async def test_paging_through_changing_uploads_takes_linear_work(delimiter, monkeypatch):
+    reads, read_upload = [], records.read_upload
+    monkeypatch.setattr(name_index, "SMALL", 4)
+    monkeypatch.setattr(records, "read_upload", lambda *a: reads.append(1) or read_upload(*a))
+    async with open_bucket(new_home()) as bucket:
+        begun = [await bucket.uploads.create(b"k%03d" % n, {}) for n in range(150)]
+        found, after = [], (b"", "")
+        while after:
+            uploads, _, after = await bucket.uploads.list(b"", delimiter, *after, 5)
+            found += uploads
+            await bucket.uploads.abort(*uploads[-1][:2])
+            await bucket.uploads.create(b"earlier", {})
+        assert found == begun
+        assert len(reads) < 4 * len(begun)
+
+
+async def test_random_listings_of_uploads_equal_a_sorted_list(monkeypatch):
+    monkeypatch.setattr(name_index, "SMALL", 3)
+    random, home, live = Random(1), new_home(), []
+    async with open_bucket(home) as a, open_bucket(home, 2) as b:
+        for _ in range(100):
+            writer, reader = random.choices([a.uploads, b.uploads], k=2)
+            if live and random.random() < 0.4:
+                await writer.abort(*live.pop(random.randrange(len(live))))
+            else:
+                key = random.choice(b"a a-1 a/1 a/2 a/b/1 a0 b/ c".split())
+                live.append((await writer.create(key, {}))[:2])
+            prefix, delimiter = random.choice([b"", b"a", b"a/"]), random.choice([b"", b"/"])
+            expected = set()
+            for key, upload_id in live:
+                if key.startswith(prefix):
+                    name, slash, _ = key[len(prefix) :].partition(delimiter or b"?")
+                    expected.add((prefix + name + slash, "" if slash else upload_id))
+            found, after = [], (b"", "")
+            while after:
+                uploads, groups, after = await reader.list(
+                    prefix, delimiter, *after, random.randint(1, 4)
+                )
+                found += sorted([u[:2] for u in uploads] + [(group, "") for group in groups])
+            assert found == sorted(expected)
 
 
 async def test_an_upload_expires_a_week_after_its_last_part():
