@@ -2,6 +2,7 @@
 
     user.dfs.s3         "S3O" 1 | msgpack (version, ETag, headers, checksums, part runs, upload ID)
     user.dfs.s3.upload  "S3U" 1 | msgpack (key, initiated, headers, checksum algorithm and type)
+    user.dfs.s3.parent  "S3P" 1 | msgpack (uid, gid, mode) of a directory that a gateway created
 
 `version` is the file's (inode, dataver, size, mtime) when the record was written. README.md says
 when a record applies. Users of a mount can set any value, so a malformed record counts as absent.
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
-from dfs.client.posix.attributes import Attr, set_xattr
+from dfs.client.posix.attributes import Attr, get_inode, set_xattr
 from dfs.errors import RemoteProtocolError
 from dfs.s3.errors import S3Error
 from dfs.s3.store.objects import ObjectInfo
@@ -21,6 +22,7 @@ from dfs.volume.view import Txn
 
 OBJECT_XATTR, OBJECT_MAGIC = b"user.dfs.s3", b"S3O\x01"
 UPLOAD_XATTR, UPLOAD_MAGIC = b"user.dfs.s3.upload", b"S3U\x01"
+PARENT_XATTR, PARENT_MAGIC = b"user.dfs.s3.parent", b"S3P\x01"
 MAX_HEADERS = 16 << 10  # encoded bytes
 MAX_PARTS = 10_000
 MAX_RUNS = 4000  # more sizes of parts do not fit into an extended attribute
@@ -80,6 +82,22 @@ def write_object(txn: Txn, attr: Attr, record: ObjectRecord, now: int) -> None:
 def has_record(txn: Txn, ino: int) -> bool:
     """Whether the inode was written as an object."""
     return txn.get(items.xattr_key(ino, OBJECT_XATTR)) is not None
+
+
+def mark_parent(txn: Txn, ino: int, now: int) -> None:
+    """Record that a gateway created this directory to hold keys."""
+    set_xattr(txn, ino, PARENT_XATTR, PARENT_MAGIC + pack(_ownership(txn, ino)), now)
+
+
+def is_implicit(txn: Txn, ino: int) -> bool:
+    """Whether a directory exists only for its keys. A new owner or mode makes it permanent."""
+    marked = _read(txn, ino, PARENT_XATTR, PARENT_MAGIC)
+    return marked == _ownership(txn, ino) and not has_record(txn, ino)
+
+
+def _ownership(txn: Txn, ino: int) -> tuple[int, int, int]:
+    inode = get_inode(txn, ino)
+    return inode.uid, inode.gid, inode.mode
 
 
 def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:

@@ -129,6 +129,7 @@ class ObjectTree:
         found = self.directories(txn, names)
         for name in names[len(found) - 1 :]:
             found.append(self.create(txn, found[-1], name, DIR, mode))
+            records.mark_parent(txn, found[-1], self.now())
         return found[-1]
 
     def vacate(self, txn: Txn, path: KeyPath, is_open: IsOpen) -> int:
@@ -153,7 +154,8 @@ class ObjectTree:
             txn.delete(items.xattr_key(attr.ino, records.OBJECT_XATTR))
         cookie = self._namespace.cookie(names[-1])
         for depth in range(len(found) - 1, 0, -1):
-            if records.has_record(txn, found[depth]) or _has_entries(txn, found[depth], cookie):
+            ino, named = found[depth], depth == len(names)
+            if _has_entries(txn, ino, cookie) or not (named or records.is_implicit(txn, ino)):
                 break
             self._namespace.rmdir(txn, found[depth - 1], names[depth - 1], now)
 

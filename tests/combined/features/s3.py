@@ -75,7 +75,7 @@ class PutObject(Put):
 
 
 class DeleteObject(Action):
-    """It also removes the directory of the last object."""
+    """It also deletes the key of the directory, which removes the directory if it is empty."""
 
     weight = 0.5
     volume = Pick(volume_for_commands)
@@ -87,6 +87,8 @@ class DeleteObject(Action):
     def perform(self, rig, model):
         with gateway(rig, model.volumes[self.volume]) as s3:
             s3.delete_object(Bucket=self.volume, Key=self.path)
+            if "/" in self.path:
+                s3.delete_object(Bucket=self.volume, Key=f"{DIRECTORY}/")
         rig.visibility.changed_names(None, model.volumes[self.volume])
 
     def update(self, model):

@@ -12,7 +12,7 @@ from dfs.base.codec import pack
 from dfs.base.ids import ROOT_INO
 from dfs.client.lifetime import open_filesystem
 from dfs.client.paths import read_path, resolve, write_path
-from dfs.client.posix.attributes import Attr, get_xattr
+from dfs.client.posix.attributes import Attr, get_xattr, set_attr
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records, sharing
@@ -173,6 +173,23 @@ async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
         assert await bucket.is_empty()
 
 
+@pytest.mark.parametrize("change", [None, {"uid": 7}, {"gid": 7}, {"mode": 0o770}], ids=str)
+async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(change):
+    home = new_home()
+    async with open_bucket(home) as bucket, filesystem(home) as mount:
+        if change is None:
+            await mount.mkdir(ROOT_INO, b"inbox", 0o755)
+        await put(bucket, b"inbox/implicit/k")
+        before = await mount.setattr((await resolve(mount, b"inbox")).ino, **change or {})
+        for key in (b"inbox/", b"inbox/implicit/k", b"inbox/missing"):
+            await bucket.delete(key)
+        assert await listed(bucket) == await listed(bucket, b"", b"/") == [b"inbox/"]
+        assert (await bucket.head(b"inbox/")).size == 0
+        assert (await resolve(bucket.fs, b"inbox")).ino == before.ino
+        await bucket.delete(b"inbox/")
+        assert await bucket.is_empty()
+
+
 async def test_the_etag_follows_the_content():
     home = new_home()
     async with open_bucket(home) as bucket, filesystem(home) as mount:
@@ -233,7 +250,11 @@ async def test_the_stored_formats_are_stable():
         txn = fs.session.view.begin()
         records.write_object(txn, attr, record, 0)
         records.write_upload(txn, ROOT_INO, begun)
-        values = [get_xattr(txn, ROOT_INO, n) for n in (b"user.dfs.s3", b"user.dfs.s3.upload")]
+        set_attr(txn, ROOT_INO, 0, uid=1, gid=2, mode=0o750)
+        records.mark_parent(txn, ROOT_INO, 0)
+        values = [
+            get_xattr(txn, ROOT_INO, b"user.dfs.s3" + n) for n in (b"", b".upload", b".parent")
+        ]
         golden = Path(__file__).parents[3] / "data" / "s3-records-v1.txt"
         assert [value.hex() for value in values] == golden.read_text().split()
         assert records.describe(txn, b"k", attr) == (b"k", 6, 7, *record)
