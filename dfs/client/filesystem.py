@@ -263,18 +263,7 @@ class FileSystem:
 
     async def statfs(self) -> FsStats:
         """Return the volume's usage and size. The size is its quota, or the cluster's capacity."""
-        quota = self.quota
-        (used, inodes), limits = await self.session.read_committed(
-            lambda txn: (quota.usage(txn.get), quota.limits(txn.get))
-        )
-        total, free = self._capacity()
-        if limits[0]:
-            room = max(0, limits[0] - used - quota.reserved)
-            total, free = limits[0], min(free, room) if total else room
-        free_inodes = max(0, (limits[1] or 1 << 40) - inodes)
-        if quota.full or quota.full_of_data:
-            total, free = total or used, 0
-        return FsStats(total, free, used, inodes, 0 if quota.full else free_inodes)
+        return FsStats(*await self.quota.statfs(self._capacity))
 
     async def getxattr(self, ino: int, name: bytes) -> bytes:
         """Value of an extended attribute; raises ENODATA."""
@@ -872,14 +861,14 @@ class FileSystem:
         resume between names with the same cookie.
         """
         h = self.handles.directory(handle)
-        return await self.list(h.ino, cookie, limit, h.names if cookie == h.cookie else ())
+        return await self.list(h.ino, cookie, limit, h.taken(cookie))
 
     async def readdir_names(
         self, handle: int, cookie: int = 0, limit: int = SCAN
     ) -> builtins.list[Name]:
         """Like `readdir`, but without attributes, so that no inodes are read."""
         h = self.handles.directory(handle)
-        ino, taken = h.ino, h.names if cookie == h.cookie else ()
+        ino, taken = h.ino, h.taken(cookie)
 
         def op(txn: Txn) -> list[Name]:
             self.namespace.directory(txn, ino)
@@ -889,12 +878,7 @@ class FileSystem:
 
     def returned(self, handle: int, name: bytes, cookie: int) -> None:
         """Record that the reader of a directory has consumed an entry."""
-        h = self.handles.directory(handle)
-        if cookie != h.cookie:
-            h.cookie = cookie
-            h.names = {name}
-        else:
-            h.names.add(name)
+        self.handles.directory(handle).advance(name, cookie)
 
     async def list(
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()

@@ -1,6 +1,7 @@
 """File and directory handles, and the table that gives them numbers."""
 
 import errno
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Protocol
 
 from dfs.client.data.openfile import OpenFile
@@ -77,6 +78,18 @@ class DirHandle:
         self.cookie = 0
         self.names: set[bytes] = set()
         self.loss_unreported = False  # see `dfs.client.data.write_errors`
+
+    def advance(self, name: bytes, cookie: int) -> None:
+        """Record that the reader has consumed an entry."""
+        if cookie != self.cookie:
+            self.cookie = cookie
+            self.names = {name}
+        else:
+            self.names.add(name)
+
+    def taken(self, cookie: int) -> Collection[bytes]:
+        """Return the names at `cookie` that the reader has consumed."""
+        return self.names if cookie == self.cookie else ()
 
 
 class HandleLossListener(Protocol):

@@ -9,7 +9,7 @@ and the pending operations of other lease holders.
 
 import contextlib
 import errno
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import trio
@@ -54,6 +54,22 @@ class Quota(VolumeLimits):
         """See `VolumeLimits.usage`. Includes the operations that are pending in subtree leases."""
         (size, inodes), added = super().usage(get), self._session.added_usage
         return size + added[0], inodes + added[1]
+
+    async def statfs(
+        self, capacity: Callable[[], tuple[int, int]]
+    ) -> tuple[int, int, int, int, int]:
+        """Return the fields of `FsStats`. `capacity` returns the cluster's (total, free) bytes."""
+        (used, inodes), limits = await self._session.read_committed(
+            lambda txn: (self.usage(txn.get), self.limits(txn.get))
+        )
+        total, free = capacity()
+        if limits[0]:
+            room = max(0, limits[0] - used - self.reserved)
+            total, free = limits[0], min(free, room) if total else room
+        free_inodes = max(0, (limits[1] or 1 << 40) - inodes)
+        if self.full or self.full_of_data:
+            total, free = total or used, 0
+        return total, free, used, inodes, 0 if self.full else free_inodes
 
     def refuse(self, full: str, full_of_data: str, *, coming: bool = False) -> None:
         """See `VolumeLimits.refuse`. Also wakes the writes that wait for space."""
