@@ -4,19 +4,12 @@ with DashboardServer(cluster) as dashboard:
     wait_until(lambda: dashboard.codes() == {"NODE_DOWN"})
 """
 
-import contextlib
 import html
 import re
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
 
 import httpx
 
-from tests.localcluster import wait_until
-
-TIMEOUT = 120  # seconds
+from tests.servingcommand import TIMEOUT, ServingCommand
 
 
 def marked(response, kind):
@@ -25,48 +18,19 @@ def marked(response, kind):
     return [html.unescape(value) for value in re.findall(f'data-{kind}="([^"]*)"', response.text)]
 
 
-class DashboardServer:
+class DashboardServer(ServingCommand):
     """Runs for the duration of a `with` block. `http` is logged in as an operator."""
 
+    ANNOUNCEMENT = r"(\S+/login#\w+)\n"
+
     def __init__(self, cluster, *options, verify=True):
+        super().__init__(["dashboard", "--listen", 0, *options], cluster.env)
         self.cluster = cluster
-        self._options = [*map(str, options)]
         self._verify = verify
 
-    def __enter__(self):
-        with contextlib.ExitStack() as self._stack:
-            self._log = self._stack.enter_context(tempfile.NamedTemporaryFile())
-            command = ["dashboard", "--listen", "0", *self._options]
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "dfs.cli.main", *command],
-                env=self.cluster.env,
-                stdout=self._log,
-                stderr=subprocess.STDOUT,
-            )
-            self._stack.callback(self.stop)
-            wait_until(self._first_link, TIMEOUT, self.log)
-            link = self._first_link()
-            self.url = link.partition("/login")[0]
-            self.http = self.client(link)
-            self._stack = self._stack.pop_all()
-        return self
-
-    def __exit__(self, *_):
-        with self._stack:
-            status = self.stop()
-            assert (status, "Traceback" in self.log()) == (0, False), self.log()
-
-    def stop(self):
-        """End the process, and return its exit status."""
-        self.process.terminate()
-        try:
-            return self.process.wait(TIMEOUT)
-        finally:
-            self.process.kill()
-
-    def log(self):
-        """All output of the process."""
-        return Path(self._log.name).read_text()
+    def _started(self, announced):
+        self.url = announced.partition("/login")[0]
+        self.http = self.client(announced)
 
     def link(self, credential=None):
         """A new login link for a user's credential file, or for the operator."""
@@ -97,8 +61,3 @@ class DashboardServer:
         """The verdict on the overview: "OK", "WARNING" or "ERROR"."""
         (verdict,) = marked(self.http.get("/"), "verdict")
         return verdict
-
-    def _first_link(self):
-        assert self.process.poll() is None, self.log()
-        found = re.search(r"(\S+/login#\w+)\n", self.log())
-        return found and found[1]

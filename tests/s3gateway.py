@@ -8,21 +8,15 @@ import contextlib
 import functools
 import json
 import os
-import re
 import signal
-import subprocess
-import sys
-import tempfile
-from pathlib import Path
 
 import boto3
 import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from tests.localcluster import wait_until
+from tests.servingcommand import TIMEOUT, ServingCommand
 
-TIMEOUT = 120  # seconds
 REGION = "us-east-1"
 
 
@@ -68,52 +62,20 @@ def s3_client(url, key, verify=None, **config):
     )
 
 
-class GatewayProcess:
+class GatewayProcess(ServingCommand):
     """Runs for the duration of a `with` block, and must then stop cleanly unless it was killed."""
 
+    ANNOUNCEMENT = r"The S3 gateway is at (\S+)\n"
+    STATUSES = (0, -signal.SIGKILL)
+
     def __init__(self, cluster, *options, env=None):
-        self._command = ["s3", "serve", "--listen", "0", *map(str, options)]
-        self._env = cluster.env | (env or {})
+        super().__init__(["s3", "serve", "--listen", 0, *options], cluster.env | (env or {}))
 
-    def __enter__(self):
-        with contextlib.ExitStack() as self._stack:
-            self._log = self._stack.enter_context(tempfile.NamedTemporaryFile())
-            self.process = subprocess.Popen(
-                [sys.executable, "-m", "dfs.cli.main", *self._command],
-                env=self._env,
-                stdout=self._log,
-                stderr=subprocess.STDOUT,
-            )
-            self._stack.callback(self.stop)
-            wait_until(self._announced_url, TIMEOUT, self.log)
-            self.url = self._announced_url()
-            self._stack = self._stack.pop_all()
-        return self
-
-    def __exit__(self, *_):
-        with self._stack:
-            assert self.stop() in (0, -signal.SIGKILL), self.log()
-            assert "Traceback" not in self.log(), self.log()
-
-    def stop(self):
-        """End the process, and return its exit status."""
-        self.process.terminate()
-        try:
-            return self.process.wait(TIMEOUT)
-        finally:
-            self.process.kill()
-
-    def log(self):
-        """All output of the process."""
-        return Path(self._log.name).read_text()
+    def _started(self, announced):
+        self.url = announced
 
     def client(self, key, verify=None, **config):
         """An `s3_client` that is closed with the gateway."""
         client = s3_client(self.url, key, verify, **config)
         self._stack.callback(client.close)
         return client
-
-    def _announced_url(self):
-        assert self.process.poll() is None, self.log()
-        found = re.search(r"The S3 gateway is at (\S+)\n", self.log())
-        return found and found[1]

@@ -19,24 +19,13 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import ConnectionState
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dfs.errors import ConfigError, leaves
+from dfs.errors import leaves
 
 log = logging.getLogger(__name__)
 
 STALL_TIMEOUT = 300  # seconds for which a client may leave a response unread
 MAX_BODY = 4096  # bytes of a request body; the dashboard has only small forms
 BODY_TIMEOUT = 30.0  # seconds
-
-
-async def listen(host: str, port: int) -> list[trio.SocketListener]:
-    """Open the listening sockets. Raises `ConfigError`."""
-    try:
-        return await trio.open_tcp_listeners(port, host=host.strip("[]"))
-    except OSError as e:
-        raise ConfigError(
-            f"the dashboard cannot listen on {host}:{port} ({e.strerror}): choose another"
-            " address with --listen, or run `dfs dashboard login` if a dashboard is running there"
-        ) from e
 
 
 async def serve(

@@ -8,9 +8,10 @@ import trio
 
 from dfs.admin.nodes import reach
 from dfs.client.opening import granted_volumes
+from dfs.daemon.listening import listen
 from dfs.dashboard.app import DashboardApp
 from dfs.dashboard.feed import ReportFeed
-from dfs.dashboard.listener import listen, serve
+from dfs.dashboard.listener import serve
 from dfs.dashboard.logins import DashboardLogins
 from dfs.dashboard.settings import DashboardSettings
 from dfs.errors import Forbidden
@@ -29,7 +30,8 @@ async def run(
                 "running a dashboard requires operator access: to use one that is running, get a"
                 " link with `dfs dashboard login`"
             )
-        listeners = await listen(settings.host, settings.port)
+        log_in = "run `dfs dashboard login` if a dashboard is running there"
+        listeners = await listen("the dashboard", settings.host, settings.port, log_in)
         settings = replace(settings, port=listeners[0].socket.getsockname()[1])
         python_gc.freeze_startup_objects()
         monitor = ClusterMonitor(cluster)

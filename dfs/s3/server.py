@@ -12,8 +12,9 @@ import trio
 from dfs.admin.nodes import reach
 from dfs.auth.audit import AuditLog
 from dfs.client.opening import granted_volumes
+from dfs.daemon.listening import listen
 from dfs.daemon.metrics import MetricsServer
-from dfs.errors import ConfigError, Forbidden
+from dfs.errors import Forbidden
 from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.gateway import S3Gateway
 from dfs.s3.http import ConnectionTable
@@ -44,7 +45,7 @@ async def serving(file: Path, settings: GatewaySettings) -> AsyncIterator[str]:
         metrics = GatewayMetrics(connections, volumes)
         gate = Gatekeeper(cluster, audit)
         gateway = S3Gateway(gate, volumes, connections, metrics, settings.region)
-        listeners = await _listen(settings.host, settings.port)
+        listeners = await listen("the S3 gateway", settings.host, settings.port)
         port = listeners[0].socket.getsockname()[1]
         async with trio.open_nursery() as requests:
             async with trio.open_nursery() as accepting:
@@ -71,13 +72,3 @@ def _tune_process() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     allocator.tune_allocator()
     python_gc.freeze_startup_objects()
-
-
-async def _listen(host: str, port: int) -> list[trio.SocketListener]:
-    try:
-        return await trio.open_tcp_listeners(port, host=host.strip("[]"))
-    except OSError as e:
-        raise ConfigError(
-            f"the S3 gateway cannot listen on {host}:{port} ({e.strerror}): choose another address"
-            " with --listen"
-        ) from e
