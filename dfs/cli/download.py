@@ -19,6 +19,7 @@ from dfs.client.posix.attributes import Attr
 from dfs.client.transfer.local import write_at
 from dfs.client.transfer.preserve import SET_ID, apply_locally
 from dfs.client.transfer.staging import staged_locally
+from dfs.client.transfer.tree import MAY_BE_TORN
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 WORKERS = 8  # files copied concurrently
@@ -155,7 +156,7 @@ class GetTransfer:
         """Copy a file, and start again if another file replaces it meanwhile."""
         for _ in range(REPLACED):
             try:
-                await self._fetch(attr, local)
+                await self._fetch(attr, place, local)
             except FsError as e:
                 if e.errno != errno.ESTALE:
                     raise
@@ -164,7 +165,7 @@ class GetTransfer:
                 return
         raise FsError("it was replaced each time that it was read", errno.EAGAIN)
 
-    async def _fetch(self, attr: Attr, local: bytes) -> None:
+    async def _fetch(self, attr: Attr, place: VolumeLocation, local: bytes) -> None:
         """Write under a temporary name, so that an incomplete file never has the final name."""
         if not self._force and os.path.lexists(local):
             raise AlreadyExists(f"{shown_path(local)} exists already: -f replaces it")
@@ -179,18 +180,21 @@ class GetTransfer:
             else:
                 flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
                 with open(os.open(part, flags, 0o600), "wb", buffering=0) as out:
-                    await self._copy(attr.ino, out.fileno())
+                    await self._copy(attr.ino, place, out.fileno())
                     os.fchmod(out.fileno(), attr.mode & ~SET_ID)
             apply_locally(part, attr, preserve=self._preserve)
 
-    async def _copy(self, ino: int, descriptor: int) -> None:
+    async def _copy(self, ino: int, place: VolumeLocation, descriptor: int) -> None:
         handle = await self._fs.open(ino)
         at = 0
         try:
+            old = await self._fs.getattr(ino)
             while data := await self._fs.read(handle, at, PIECE):
                 await write_at(descriptor, at, data)
                 at += len(data)
                 self._meter.done(len(data))
+            if (await self._fs.getattr(ino)).dataver != old.dataver:
+                warn(f"{place} {MAY_BE_TORN}")
         except BaseException:
             self._meter.done(-at)
             raise

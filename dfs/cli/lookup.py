@@ -91,8 +91,11 @@ async def final_target(
 
 
 @contextlib.contextmanager
-def prefix_errors(what: object) -> Iterator[None]:
-    """Prefix the block's file system errors with the name of `what`."""
+def prefix_errors(what: object, *, always: bool = False) -> Iterator[None]:
+    """Prefix the block's file system errors with the name of `what`.
+
+    A message that contains the name stays as it is, unless `always` is set.
+    """
     try:
         yield
     except FsError as e:
@@ -104,6 +107,6 @@ def prefix_errors(what: object) -> Iterator[None]:
             )
         elif e.errno == errno.ENOSPC and _REASON.search(text):
             text = f"no space left: {_REASON.sub('', text)}"
-        if str(what) in text:
+        if not always and str(what) in text:
             raise
         raise FsError(f"{what}: {text}", e.errno) from e

@@ -104,16 +104,16 @@ def sync(
     """
     from dfs.base.clock import SystemClock
     from dfs.cli.sync_report import SyncPrinter
-    from dfs.client.transfer.exclusions import ExcludePatterns
+    from dfs.client.transfer.exclusions import ExcludePatterns, pattern_lines
     from dfs.client.transfer.job import SyncJob, SyncOptions
     from dfs.client.transfer.sync import TreeSync
 
     if at is not None and isinstance(source, bytes):
         raise click.UsageError("--at needs a SOURCE in a volume")
-    patterns = [os.fsdecode(line) for file in exclude_from for line in file.read().splitlines()]
-    patterns += ["\\" + text if text.startswith("#") else text for text in exclude]  # no comments
+    given = ["\\" + text if text.startswith("#") else text for text in exclude]  # no comments
     try:
-        excluded = ExcludePatterns(patterns)
+        lines = [line for file in exclude_from for line in pattern_lines(file.read(), file.name)]
+        excluded = ExcludePatterns(lines + given)
     except InvalidArgument as e:
         raise click.UsageError(str(e)) from e
     options = SyncOptions(

@@ -38,7 +38,7 @@ class SyncPrinter:
         """Print the error, or raise it if all further work would fail too."""
         with self.problems.reporting():
             if isinstance(error, FsError):
-                with prefix_errors(printable(path)):
+                with prefix_errors(printable(path), always=True):
                     raise error
             if error.filename == STANDARD_OUTPUT:
                 raise error

@@ -20,6 +20,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.paths import real_path, resolve, resolve_parent
 from dfs.client.transfer.preserve import CopyAttributes, apply_in_volume, caller, copy_attributes
 from dfs.client.transfer.staging import create_staged, staged_in_volume
+from dfs.client.transfer.tree import MAY_BE_TORN
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
 WORKERS = 12  # files copied concurrently, so that their commits are batched
@@ -190,10 +191,12 @@ class PutTransfer:
                         await self._symlink(os.readlink(path), place, attributes)
                         continue
                     with open(path, "rb", buffering=0) as source:
-                        attributes = copy_attributes(
-                            os.fstat(source.fileno()), preserve=self._preserve
-                        )
+                        old = os.fstat(source.fileno())
+                        attributes = copy_attributes(old, preserve=self._preserve)
                         await self._stream(LocalSource(source.read), path, place, attributes)
+                        new = os.fstat(source.fileno())
+                    if (new.st_size, new.st_mtime_ns) != (old.st_size, old.st_mtime_ns):
+                        warn(f"{shown_path(path)} {MAY_BE_TORN}")
 
     async def _read_special(self, path: bytes, place: VolumeLocation) -> None:
         """Copy the data from a pipe or device, which may block indefinitely."""

@@ -1,5 +1,6 @@
 """Patterns in the syntax of gitignore that leave files out of a copy."""
 
+import codecs
 import os
 import re
 from collections.abc import Iterable
@@ -36,7 +37,26 @@ class ExcludePatterns:
         return False
 
 
+def pattern_lines(content: bytes, name: str) -> list[str]:
+    """Split the content of the pattern file `name`. Raises `InvalidArgument` unless it is text."""
+    message = f"cannot read the patterns in {name!r}: save it as UTF-8, with one pattern per line"
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        try:
+            content = content.decode("utf-16").encode()
+        except UnicodeError as e:
+            raise InvalidArgument(message) from e
+    if b"\0" in content:
+        raise InvalidArgument(message)
+    # Concatenated files have byte order marks on later lines too.
+    return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in content.splitlines()]
+
+
 def _rule(line: str) -> _Rule:
+    if line.startswith(("- ", "+ ")):
+        raise InvalidArgument(
+            f"the pattern {line!r} is an rsync filter rule: write NAME to exclude, !NAME to"
+            " include, or a leading backslash if the sign is part of the name"
+        )
     if line.startswith(("./", "../")):
         raise InvalidArgument(f"the pattern {line!r} never matches: /NAME is a name at the top")
     _compile(line, line)

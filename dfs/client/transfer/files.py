@@ -13,7 +13,14 @@ from dfs.base.throttle import BandwidthLimit
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.preserve import SET_ID, preserved
-from dfs.client.transfer.tree import FileContent, FileDraft, TreeEntry, TreeSlot, Xattrs
+from dfs.client.transfer.tree import (
+    FileContent,
+    FileDraft,
+    TreeEntry,
+    TreeSlot,
+    Xattrs,
+    source_changed,
+)
 from dfs.errors import FsError
 
 PIECE = 4 << 20  # bytes read at once: one chunk
@@ -135,7 +142,14 @@ class FileSync:
             return await draft.symlink(await self._readlink(original))
         if original.kind != stat.S_IFREG:
             return await draft.mknod(original.kind, original.rdev)
-        if (copy := await draft.share(self._job.source, original)) is not None:
+        try:
+            copy = await draft.share(self._job.source, original)
+        except FsError as e:
+            if e.errno != errno.EBUSY:
+                raise
+            with self._job.reading(original.path):  # the source has changed
+                raise
+        if copy is not None:
             self._job.totals.bytes_shared += original.size
             return copy
         async with contextlib.AsyncExitStack() as stack:
@@ -192,11 +206,12 @@ class FileSync:
                     if self._limit is not None:
                         await trio.sleep(self._limit.delay(trio.current_time(), length))
                     if not (data := await content.read(at, length)):
-                        raise FsError(
-                            "it shrank while it was read: run the command again", errno.EAGAIN
-                        )
+                        raise source_changed()
                     yield at, data
                     at += len(data)
                     reached(at)
             if at < content.size:
                 await trio.lowlevel.checkpoint()
+        with self._job.reading(original.path):
+            if await content.changed():
+                raise source_changed()

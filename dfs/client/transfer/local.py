@@ -134,7 +134,12 @@ class LocalTree:
 class _Content:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self.size = os.fstat(descriptor).st_size
+        self._opened = os.fstat(descriptor)
+        self.size = self._opened.st_size
+
+    async def changed(self) -> bool:
+        now = os.fstat(self._descriptor)  # the ctime would also count a rename or a new link
+        return (now.st_size, now.st_mtime_ns) != (self.size, self._opened.st_mtime_ns)
 
     async def next_data(self, offset: int) -> tuple[int, int]:
         try:

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import stat
 
 from dfs.client.transfer.job import SyncJob
 from dfs.client.transfer.local import LocalTree
@@ -35,6 +36,8 @@ async def resolve_operands(
             raise FsError("it is a symbolic link to nothing: remove it first", errno.EEXIST)
     if present is not None and present.is_dir != original.is_dir:
         raise type_conflict(present)
+    if present is not None and present.kind not in (original.kind, stat.S_IFREG, stat.S_IFLNK):
+        raise FsError("it is a device, pipe or socket: choose another target", errno.EEXIST)
     inside = [(original, e) for e in await _lineage(job.target, present or slot.directory)]
     around = [(e, present) for e in await _lineage(job.source, original) if present]
     if any(_same_file(job, *pair) for pair in inside + around):

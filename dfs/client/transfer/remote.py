@@ -16,7 +16,14 @@ from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.preserve import caller, keeps_xattr
 from dfs.client.transfer.staging import create_staged, staged_in_volume
-from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs
+from dfs.client.transfer.tree import (
+    TEMPORARY,
+    FileTree,
+    TreeEntry,
+    TreeSlot,
+    Xattrs,
+    source_changed,
+)
 from dfs.errors import FsError
 
 log = logging.getLogger(__name__)
@@ -68,7 +75,7 @@ class VolumeTree:
     async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
         handle = await self.fs.open(entry.ino)
         try:
-            yield _Content(self.fs, entry.ino, handle, (await self.fs.getattr(entry.ino)).size)
+            yield _Content(self.fs, await self.fs.getattr(entry.ino), handle)
         finally:
             await self.fs.release(handle)
 
@@ -99,11 +106,16 @@ class VolumeTree:
 
 
 class _Content:
-    def __init__(self, fs: FileSystem, ino: int, handle: int, size: int) -> None:
+    def __init__(self, fs: FileSystem, attr: Attr, handle: int) -> None:
         self._fs = fs
-        self._ino = ino
+        self._ino = attr.ino
+        self._dataver = attr.dataver
         self.handle = handle
-        self.size = size
+        self.size = attr.size
+
+    async def changed(self) -> bool:
+        now = await self._fs.getattr(self._ino)
+        return (now.size, now.dataver) != (self.size, self._dataver)
 
     async def next_data(self, offset: int) -> tuple[int, int]:
         if self.size <= BLOCK:
@@ -157,6 +169,8 @@ class _Draft:
                 copied := await self._fs.copy(content.handle, at, handle, at, content.size - at)
             ):
                 at += copied
+            if await content.changed():
+                raise source_changed()
         await self._fs.flush(handle)
         return attr
 

@@ -1,5 +1,6 @@
 """The interface that makes a local directory and a volume look alike to `TreeSync`."""
 
+import errno
 import os
 import stat
 from collections.abc import AsyncIterator
@@ -8,8 +9,10 @@ from typing import NamedTuple, Protocol
 
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import Caller
+from dfs.errors import FsError
 
 TEMPORARY = b".dfs-sync-"  # the prefix of incomplete files
+MAY_BE_TORN = "changed while it was being copied, so the copy may mix two versions: copy it again"
 
 Xattrs = dict[bytes, bytes]
 
@@ -71,6 +74,16 @@ class FileContent(Protocol):
 
     async def read(self, offset: int, length: int) -> Buffer:
         """Read bytes. The result is shorter only at the end of the file."""
+
+    async def changed(self) -> bool:
+        """Whether the file was written since it was opened, so that reads may mix two versions."""
+
+
+def source_changed() -> FsError:
+    """Return the error for a file that was written during its copy."""
+    return FsError(
+        "it changed while it was being copied: try again, or copy from a snapshot", errno.EBUSY
+    )
 
 
 class FileDraft(Protocol):

@@ -156,3 +156,17 @@ async def test_new_directories_get_their_modes_and_existing_ones_keep_theirs(tmp
             assert await download(fs, b"/", tmp_path, force=True) == (4, 0)
             found = {path: (tmp_path / path).stat().st_mode & 0o7777 for path in (*modes, ".")}
             assert found == {**modes, "existing": 0o550, ".": 0o1770}
+
+
+async def test_a_file_that_changes_is_copied_with_a_warning(tmp_path, monkeypatch, capsys):
+    async with filesystem(new_home()) as fs:
+        await write_path(fs, b"/f", b"old")
+        read = fs.read
+
+        async def change_and_read(*args):
+            await write_path(fs, b"/f", b"new")
+            return await read(*args)
+
+        monkeypatch.setattr(fs, "read", change_and_read)
+        assert await download(fs, b"/f", tmp_path) == (1, 0)
+    assert "v:/f changed while" in capsys.readouterr().err

@@ -166,3 +166,17 @@ def test_only_root_gives_files_away(tmp_path, monkeypatch):
     monkeypatch.setattr("os.getgroups", lambda: [5])
     kept = copy_attributes(os.stat(tmp_path / "f"), preserve=True)
     assert (kept.owner, kept.mode) == ((1000, 5), 0o755)
+
+
+async def test_a_file_that_changes_is_copied_with_a_warning(tmp_path, monkeypatch, capsys):
+    (source := tmp_path / "f").write_bytes(b"old")
+    async with filesystem(new_home()) as fs:
+        write = fs.write
+
+        async def change_and_write(*args):
+            source.write_bytes(b"newer")
+            return await write(*args)
+
+        monkeypatch.setattr(fs, "write", change_and_write)
+        assert await upload(fs, source) == (1, 0)
+    assert f"{source} changed while" in capsys.readouterr().err

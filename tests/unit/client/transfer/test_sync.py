@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 import shutil
+import stat
 import tempfile
 from pathlib import Path
 from random import Random
@@ -14,6 +15,7 @@ from randomtrees import differences, mutate, paths
 
 from dfs.base.clock import SystemClock
 from dfs.base.ids import ROOT_INO
+from dfs.cli.runner import run
 from dfs.client.paths import make_directories, read_path, resolve, write_path
 from dfs.client.transfer.exclusions import ExcludePatterns
 from dfs.client.transfer.job import SyncJob, SyncOptions
@@ -223,7 +225,7 @@ async def test_patterns(tmp_path, patterns, copied):
     assert files_in(tmp_path / "target") == copied
 
 
-@pytest.mark.parametrize("pattern", ["a\\", "[z-a]", "!", "./build"])
+@pytest.mark.parametrize("pattern", ["a\\", "[z-a]", "!", "./build", "- *.o", "+ a"])
 def test_a_pattern_that_cannot_match_is_refused(pattern):
     with pytest.raises(InvalidArgument, match="pattern"):
         ExcludePatterns([pattern])
@@ -302,3 +304,77 @@ async def test_a_slow_creation_is_waited_for(tmp_path, monkeypatch, stall):
         await sync(fs, make(tmp_path, "f"), b"/")
         assert await names(fs, ROOT_INO) == [b"f"]
         assert await read_path(fs, b"f") == b"f"
+
+
+@pytest.mark.parametrize("size", [10, 100_000, 200_000])
+async def test_a_local_file_that_changes_is_not_copied(tmp_path, size):
+    source, target = make(tmp_path, "old") / "new", tmp_path / "old"
+    source.write_bytes(b"a" * 100_000)
+    os.utime(source, (0, 0))
+
+    async def rewrite():
+        await trio.sleep(5)
+        source.write_bytes(b"b" * size)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rewrite)
+        await sync(None, source, target, bandwidth=10_000, errors=[(source, errno.EBUSY)])
+    assert (files_in(tmp_path), target.read_text()) == (["new", "old"], "old")
+
+
+@pytest.mark.parametrize("method", ["read", "copy"])
+async def test_a_file_that_changes_in_a_volume_is_not_copied(tmp_path, monkeypatch, method):
+    async with filesystem(new_home()) as fs:
+        await write_path(fs, b"/f", b"aa")
+        real = getattr(fs, method)
+
+        async def one_byte_and_a_write(*args):
+            monkeypatch.setattr(fs, method, real)
+            result = await real(*args[:-1], 1)
+            await write_path(fs, b"/f", b"bb")
+            return result
+
+        monkeypatch.setattr(fs, method, one_byte_and_a_write)
+        target = tmp_path if method == "read" else b"/g"
+        await sync(fs, b"/f", target, errors=[("v:/f", errno.EBUSY)])
+        assert (files_in(tmp_path), await names(fs, ROOT_INO)) == ([], [b"f"])
+
+
+@pytest.mark.parametrize("kind", [stat.S_IFCHR, stat.S_IFBLK, stat.S_IFSOCK, stat.S_IFIFO])
+async def test_special_files_are_copied_but_are_no_target(tmp_path, kind):
+    source, back = make(tmp_path / "source", "f"), tmp_path / "back"
+    try:
+        os.mknod(source / "node", kind | 0o640, os.makedev(240, 300))
+    except PermissionError:
+        pytest.skip("creating devices needs CAP_MKNOD")
+    async with filesystem(new_home()) as fs:
+        for hop in (source, b"/a"), (b"/a", b"/b"), (b"/b", back):
+            await sync(fs, *hop)
+            assert (await sync(fs, *hop, checksum=True)).changes == []
+        await sync(fs, b"/a/f", back / "node", errors=[(back / "node", errno.EEXIST)])
+    original, copy = (source / "node").stat(), (back / "node").stat()
+    assert (copy.st_mode, copy.st_rdev) == (original.st_mode, original.st_rdev)
+
+
+@pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_a_pattern_file_protects_files_or_is_refused(tmp_path, encoding, newline):
+    source, target = make(tmp_path / "source", "new"), make(tmp_path / "target", "a", "old", "é")
+    (tmp_path / "list").write_text("a\n\n# old\né\n", encoding, newline=newline)
+    status = run(["sync", "--delete", f"--exclude-from={tmp_path}/list", str(source), str(target)])
+    expected, name = (2, "old") if encoding in ("utf-16-le", "utf-32") else (0, "new")
+    assert (status, files_in(target)) == (expected, ["a", name, "é"])
+
+
+def test_no_xattrs_neither_copies_nor_removes_attributes(tmp_path):
+    source, target = make(tmp_path / "source", "f"), make(tmp_path / "target", "old")
+    for path in source / "f", target:
+        os.setxattr(path, "user.a", b"1")
+    for flags, holder in (["--no-xattrs"], target), ([], target / "f"):
+        assert run(["sync", *flags, str(source), str(target)]) == 0
+        assert [p for p in (target, target / "f") if "user.a" in os.listxattr(p)] == [holder]
+
+
+def test_an_error_names_a_target_that_is_a_prefix_of_the_source(tmp_path, capsys):
+    assert run(["sync", str(make(tmp_path / "d", "f")), str(tmp_path)]) == 1
+    assert f"{tmp_path}: it overlaps" in capsys.readouterr().err
