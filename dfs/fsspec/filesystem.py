@@ -19,9 +19,11 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from fsspec import AbstractFileSystem
+from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.config import apply_config
 from fsspec.core import has_magic
-from fsspec.utils import tokenize
+from fsspec.implementations.local import make_path_posix
+from fsspec.utils import other_paths, tokenize
 
 from dfs.client.diagnosis import reached
 from dfs.client.history.restore_points import When
@@ -29,6 +31,7 @@ from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import real_path, resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import BLOCK, File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
 from dfs.fsspec.file import DfsFile
@@ -49,7 +52,7 @@ FSSPEC_OPTIONS = {
 ATTEMPTS = 10  # to open a path whose file other clients keep replacing
 
 
-class _SelectsCluster(type(AbstractFileSystem)):  # type: ignore[misc]
+class _SelectsCluster(type(AbstractFileSystem)):  # type: ignore[misc]  # a computed base class
     """Finds the cluster file before fsspec records the arguments for its cache and for pickle.
 
     An instance then means the same cluster in every working directory and worker process.
@@ -60,7 +63,7 @@ class _SelectsCluster(type(AbstractFileSystem)):  # type: ignore[misc]
         return super().__call__(cluster=str(file.absolute()), **options)
 
 
-class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ignore[misc]
+class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ignore[misc]  # fsspec is untyped
     """The volumes of one cluster. The first component of a path is the name of a volume."""
 
     protocol = "dfs"
@@ -177,6 +180,30 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
     ) -> Any:
         """Walk a tree. By default, a directory is skipped only if it does not exist."""
         return super().walk(path, maxdepth, topdown, on_error or _raise_unless_missing, **options)
+
+    def expand_path(
+        self, path: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
+    ) -> list[str]:
+        """Expand patterns and directories. A path that exists is never taken as a pattern."""
+        found: set[str] = set()
+        for given in [path] if isinstance(path, str | os.PathLike) else path:
+            if self._only_looks_like_pattern(name := self._strip_protocol(given)):
+                found.add(name)
+                found.update(self.find(name, maxdepth, withdirs=True) if recursive else ())
+            else:
+                with contextlib.suppress(FileNotFoundError):  # an error only if nothing matches
+                    found.update(super().expand_path([name], recursive, maxdepth, **options))
+        if not found:
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
+        return sorted(found)
+
+    def _only_looks_like_pattern(self, path: Any) -> bool:
+        return (
+            isinstance(path, str)
+            and has_magic(path)
+            and not has_magic(self._split(path)[0])
+            and self.exists(path)
+        )
 
     def _info_or_empty(self, path: str) -> Info:
         try:
@@ -308,11 +335,29 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             if self._split(source)[0] == self._split(target)[0]:
                 self.replace(source, target)
             else:
-                self._copy_tree(self.info(source), target)
-                self.rm(source, recursive=True)
+                self._move_between_volumes(source, target)
 
-    def _copy_tree(self, source: Info, target: str) -> None:
-        """Copy to another volume, and keep symbolic links as links."""
+    def _move_between_volumes(self, source: str, target: str) -> None:
+        """Remove only what was copied, so that files written meanwhile stay in the source."""
+        with self._errors(source, target):
+            if self._split(source)[1] == "/":
+                raise FsError("a volume cannot be moved: move its entries", errno.EPERM)
+        if self.isdir(source) and self.isdir(target) and self.ls(target):
+            with self._errors(source, target):
+                raise fs_error(errno.ENOTEMPTY)
+        for copied in list(self._copy_tree(self.info(source), target)):
+            if copied["type"] == "file" and not copied["islink"]:
+                self._require_unchanged(copied)
+            self.rm_file(copied["name"])
+
+    def _require_unchanged(self, before: Info) -> None:
+        now = self.info(before["name"])
+        if any(now[key] != before[key] for key in ("ino", "version", "size")):
+            with self._errors(before["name"]):
+                raise source_changed()
+
+    def _copy_tree(self, source: Info, target: str) -> Iterator[Info]:
+        """Copy to another volume with modes and symbolic links. Yields children before parents."""
 
         async def link(volume: Volume, inside: str) -> None:
             await _make_parents(volume, inside)
@@ -320,11 +365,59 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
         if source["islink"]:
             self._call(link, target, write=True)
-            return
-        self.cp_file(source["name"], target)
-        if source["type"] == "directory":
-            for entry in self.ls(source["name"]):
-                self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
+        else:
+            self.cp_file(source["name"], target)
+            self.chmod(target, source["mode"] & 0o1777)  # no set-ID bits for the new owner
+            for entry in self.ls(source["name"]) if source["type"] == "directory" else ():
+                yield from self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
+        yield source
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        """Copy files, trees or the matches of a pattern."""
+        targets = path2 if isinstance(path2, list) else [path2]
+        for volume in {self._split(target)[0] for target in targets}:
+            self.info(volume)  # a recursive copy would ignore this error as a vanished source
+        if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
+            path1, path2 = self._pair_up(path1, str(path2), self.isdir, recursive, maxdepth)
+        super().copy(path1, path2, recursive, maxdepth, on_error, **options)
+
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Download files, trees or the matches of a pattern."""
+        if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
+            local = make_path_posix(lpath)
+            rpath, lpath = self._pair_up(rpath, local, os.path.isdir, recursive, maxdepth)
+        super().get(rpath, lpath, recursive, callback, maxdepth, **options)
+
+    def _pair_up(
+        self,
+        source: str,
+        target: str,
+        isdir: Callable[[str], bool],
+        recursive: bool,
+        maxdepth: int | None,
+    ) -> tuple[list[str], list[str]]:
+        """List the sources and targets of a copy, which fsspec would place as for a pattern."""
+        if not recursive and self.isdir(source):
+            return [], []
+        sources = self.expand_path(source, recursive, maxdepth)
+        into = (target.endswith("/") or isdir(target)) and not source.endswith("/")
+        return sources, other_paths(sources, target, exists=into)
 
     def cp_file(self, path1: str, path2: str, **_: Any) -> None:
         """Copy a file: by reference within a volume, and by its bytes to another volume."""
@@ -333,15 +426,19 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             await _make_parents(volume, target)
             await volume.copy(source, target, replace=True)
 
-        if self.info(path1)["type"] == "directory":
+        if (original := self.info(path1))["type"] == "directory":
             self.makedirs(path2, exist_ok=True)
         elif self._split(path1)[0] == self._split(path2)[0]:
             self._call(copy, path1, path2, write=True)
+        elif original["type"] == "other":
+            with self._errors(path1):
+                raise FsError("it is a device, pipe or socket: use `dfs cp`", errno.EINVAL)
         else:
             with self._open(path1) as source:
                 target = self._open(path2, "wb", autocommit=False)
                 try:
                     shutil.copyfileobj(source, target, BLOCK)
+                    self._require_unchanged(original)
                     target.commit()
                 finally:
                     target.discard()

@@ -6,6 +6,7 @@ import itertools
 import pickle
 import random
 import re
+import shutil
 import subprocess
 import sys
 import time
@@ -180,6 +181,44 @@ def test_moves_and_removals_lose_nothing_else(cluster, fs):
         fs.rm("other", recursive=True)
     assert fs.cat(fs.find("other")) == {"other/u/d/e/f": b"3"}
     assert fs.cat("data/keep/f") == b"kept"
+
+
+def test_an_existing_path_is_not_a_pattern(fs, top, tmp_path):
+    fs.pipe({f"{top}/a/f": b"other", f"{top}/[a]/f": b"meant"})
+    assert fs.cat(f"{top}/[a]/f") == b"meant"
+    for copy, to in (fs.copy, top), (fs.get, tmp_path):
+        copy(f"{top}/[a]/f", f"{to}/file")
+        for _ in range(2):
+            copy(f"{top}/[a]", f"{to}/tree", recursive=True)
+    for name in "file", "tree/f", "tree/[a]/f":
+        assert fs.cat_file(f"{top}/{name}") == (tmp_path / name).read_bytes() == b"meant"
+    fs.mv([f"{top}/[a]"], f"{top}/moved")
+    assert fs.cat(f"{top}/[a]/f") == {f"{top}/a/f": b"other"}
+
+
+@pytest.mark.full
+def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, monkeypatch):
+    cluster.dfs("volume", "create", "far")
+    fs.pipe({f"{top}/a": b"1", f"{top}/b": b"1"})
+    fs.chmod(f"{top}/a", 0o600)
+    with pytest.raises(FileNotFoundError, match="no volume"):
+        fs.copy(top, "misspelled/d", recursive=True)
+    copy = shutil.copyfileobj
+    for name, code in ("a", errno.EBUSY), ("b", errno.EBUSY), ("new", errno.ENOTEMPTY):
+
+        def copy_and_write(source, *args, name=name):
+            copy(source, *args)
+            if source.path.endswith("/b"):
+                fs.pipe(f"{top}/{name}", b"2")
+
+        monkeypatch.setattr(shutil, "copyfileobj", copy_and_write)
+        with pytest.raises(OSError, match=top) as raised:
+            fs.mv(top, f"far/{name}")
+        assert (raised.value.errno, fs.cat(f"{top}/{name}")) == (code, b"2")
+    assert fs.find("far/b") == ["far/b/a"]
+    assert fs.info("far/new/a")["mode"] & 0o777 == 0o600
+    with pytest.raises(OSError, match="not empty"):
+        fs.mv([top], ["far/new"])
 
 
 def test_a_transaction_publishes_or_discards(fs, top):
