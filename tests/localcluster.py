@@ -87,7 +87,8 @@ def end_in_order():
 class LocalCluster:
     """Some nodes (a process for each of `roles`) in one directory, and the mounts made from it."""
 
-    def __init__(self, base, nodes=3, roles=ROLES):
+    def __init__(self, base, nodes=3, roles=ROLES, disks=0):
+        self.disks = disks  # per node; each is a member NODE-diskN, and NODE has no chunkserver
         self.dir = Path(base) / "cluster"
         self.nodes = [f"node{i + 1}" for i in range(nodes)]
         self.roles = roles
@@ -117,16 +118,15 @@ class LocalCluster:
         return done
 
     def init(self):
-        base = free_ports(2 * len(self.nodes))
+        base = free_ports((1 + max(self.disks, 1)) * len(self.nodes))
         if self.roles != ROLES:
             spec = self.spec(
                 [f"tcp://127.0.0.1:{base + i}" for i in range(len(self.nodes) + COPIES)]
             )
             self.dfs("cluster", "init", "--dir", self.dir, "--spec", spec)
             return self
-        self.dfs(
-            "cluster", "init", "--dir", self.dir, "--nodes", len(self.nodes), "--base-port", base
-        )
+        layout = ["--nodes", len(self.nodes), *(["--disks", self.disks] if self.disks else [])]
+        self.dfs("cluster", "init", "--dir", self.dir, *layout, "--base-port", base)
         return self
 
     def spec(self, addresses):
@@ -170,17 +170,25 @@ class LocalCluster:
         return int((self.dir / "run" / f"{node}-{role}.pid").read_text())
 
     def kill(self, node, roles=None, sig=signal.SIGKILL):
-        roles = self.roles if roles is None else roles
-        for role in roles:
+        pids = self.pids(node, roles)
+        for pid in pids:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid(node, role), sig)
+                os.kill(pid, sig)
         if sig == signal.SIGKILL:
-            for role in roles:
-                wait_gone(self.pid(node, role))
+            for pid in pids:
+                wait_gone(pid)
+
+    def pids(self, node, roles=None):
+        """The daemons of a node with all its disks, or of one disk."""
+        roles = self.roles if roles is None else roles
+        if not self.disks:
+            return [self.pid(node, role) for role in roles]
+        files = [file for role in roles for file in self.dir.glob(f"run/{node}-*{role}.pid")]
+        return [int(file.read_text()) for file in files]
 
     def kill_all(self):
         """kill -9 of every process of the cluster, mounts included, as close together as possible."""
-        pids = [self.pid(n, r) for n in self.nodes for r in self.roles]
+        pids = [pid for node in self.nodes for pid in self.pids(node)]
         pids += [int(p.read_text()) for p in (self.dir / "run").glob("mount*.pid")]
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):

@@ -19,15 +19,18 @@ Values are read as text: `zone: no` and `rack: 010` mean "no" and "010".
 """
 
 import dataclasses
+import itertools
 import math
 import secrets
 import unicodedata
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
 from dfs.cluster.address import is_address
+from dfs.cluster.disks import disk_name
 from dfs.cluster.domains import inherit_domains
 from dfs.cluster.map import ClusterNode, ReplicationParams
 from dfs.cluster.mapformat import validate_members
@@ -38,21 +41,22 @@ SHOWN = 60  # characters of a value in a message
 
 
 def local_nodes(
-    count: int, zones: int, base_port: int, address: str | None = None
+    count: int, zones: int, base_port: int, address: str | None = None, disks: int = 0
 ) -> list[ClusterNode]:
     """Describe `count` nodes in `zones` zones, each with two ports from `base_port` upwards.
 
     They listen on `address`, or on loopback. Each gets its own host name, so that the cluster
-    behaves like one with many machines.
+    behaves like one with many machines. With `disks`, a node has a chunkserver and a port per disk.
     """
-    if not (base_port >= 1 and base_port + 2 * count <= 65536):
+    ports = 1 + max(disks, 1)
+    if not (base_port >= 1 and base_port + ports * count <= 65536):
         raise ConfigError(
-            f"{2 * count} ports starting at {base_port} are outside the valid port range"
+            f"{ports * count} ports starting at {base_port} are outside the valid port range"
         )
     at = f"tcp://{address or '127.0.0.1'}"
     if address and ":" in address:
         at = f"tcp://[{address.strip('[]')}]"
-    return [
+    nodes = [
         ClusterNode(
             number=i + 1,
             node_id=secrets.token_bytes(16),
@@ -60,11 +64,50 @@ def local_nodes(
             zone=f"zone{i % zones + 1}",
             rack="",
             host=f"host{i + 1}",
-            metadata_addr=f"{at}:{base_port + 2 * i}",
-            chunk_addr=f"{at}:{base_port + 2 * i + 1}",
+            metadata_addr=f"{at}:{base_port + ports * i}",
+            chunk_addr=f"{at}:{base_port + ports * i + 1}",
         )
         for i in range(count)
     ]
+    return with_disks(nodes, {node.name: [1.0] * disks for node in nodes})
+
+
+def with_disks(
+    nodes: Sequence[ClusterNode], weights: Mapping[str, Sequence[float]]
+) -> list[ClusterNode]:
+    """Replace the chunkserver of each node by one member per disk. Raises `ConfigError`.
+
+    `weights` has the weight of each disk, by node name. The disks listen on consecutive ports, from
+    that of the node's chunkserver upwards.
+    """
+    members = []
+    numbers = itertools.count(max(node.number for node in nodes) + 1)
+    for node in nodes:
+        disks = weights.get(node.name)
+        if not disks:
+            members.append(node)
+            continue
+        at, _, port = node.chunk_addr.rpartition(":")
+        if not at.startswith("tcp://") or int(port) + len(disks) > 65536:
+            raise ConfigError(
+                f"node {node.name} has disks, so its chunk_addr must be tcp://HOST:PORT with the "
+                f"first of {len(disks)} consecutive ports"
+            )
+        if node.metadata_addr:
+            members.append(dataclasses.replace(node, chunk_addr=""))
+        members += [
+            dataclasses.replace(
+                node,
+                number=next(numbers),
+                node_id=secrets.token_bytes(16),
+                name=disk_name(node.name, i + 1),
+                metadata_addr="",
+                chunk_addr=f"{at}:{int(port) + i}",
+                chunk_weight=weight,
+            )
+            for i, weight in enumerate(disks)
+        ]
+    return members
 
 
 def read_spec(path: Path) -> tuple[list[ClusterNode], ReplicationParams | None]:

@@ -82,6 +82,13 @@ _ZONES = click.option(
 )
 @_NODES
 @click.option(
+    "--disks",
+    default=0,
+    type=click.IntRange(0, 100),
+    help="Give each node this number of disks, to try out machines with several disks. Each disk "
+    "is a directory with a chunkserver and a port of its own.",
+)
+@click.option(
     "--base-port",
     default=7400,
     show_default=True,
@@ -115,6 +122,7 @@ _ZONES = click.option(
 def init(
     directory: Path,
     nodes: int,
+    disks: int,
     base_port: int,
     zones: int | None,
     host: str | None,
@@ -139,6 +147,7 @@ def init(
     Examples:
       dfs cluster init
       dfs cluster init --dir /srv/dfs --nodes 5 --zones 3 --base-port 7500
+      dfs cluster init --nodes 3 --disks 4
       dfs cluster init --dir /srv/dfs --nodes 1 --host 10.0.0.1
       dfs cluster init --dir /srv/dfs --nodes 1 --grow
       dfs cluster init --dir /etc/dfs --spec nodes.yaml
@@ -154,8 +163,10 @@ def init(
     if machines is not None:
         return _found_on_machines(machines, grow)
     if spec is None:
-        members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host), None
+        members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks), None
     else:
+        if disks:
+            raise click.UsageError("--disks cannot be used with --spec: list `disks` in the file")
         if host:
             raise click.UsageError(
                 "--host cannot be used with --spec, because the spec file gives the addresses"
