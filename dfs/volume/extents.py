@@ -5,7 +5,8 @@ zeros. A planner takes the extents that overlap a range, and returns effects or 
 or upload. `bounds` gives the key range that contains all overlapping extents.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -28,6 +29,8 @@ HOLE, INLINE, CHUNK = range(3)
 BLOCK = 64 << 10  # bytes of a chunk that are verified and compressed together
 MANY = 256  # extents that are removed one by one rather than as a range
 FRAGMENTED = 16  # extents in one window that are still fine
+MAX_PATCHED = 384  # the same for a window that consists mostly of old data around overwrites
+OLD_SHARE = 2 / 3  # "mostly"; a rewrite then costs at most three bytes for each new one
 SMALL_GAP = 4 << 10  # bytes of hole that compaction fills with zeros
 
 
@@ -314,3 +317,39 @@ def plan_compact(
         if count > 1:
             runs.append((start, end - start))
     return runs
+
+
+def is_lightly_patched(extents: Sequence[Extent]) -> bool:
+    """Whether it is too early to rewrite the extents of a window, because most data is old.
+
+    An overwrite splits an extent, and the remnants lie as far apart in their chunk as in the file.
+    Appends leave no remnants.
+    """
+    if len(extents) > MAX_PATCHED:
+        return False
+    origins = [((e.chunk_id, e.offset - e.chunk_offset), e.length) for e in extents if e.chunk_id]
+    parts = Counter(origin for origin, _ in origins)
+    old = sum(length for origin, length in origins if parts[origin] > 1)
+    return old > OLD_SHARE * sum(e.length for e in extents)
+
+
+def still_valid(
+    copies: Sequence[Extent], seen: Sequence[Extent], current: Sequence[Extent]
+) -> list[Extent]:
+    """Return the parts of `copies` whose range of the file has not changed since it was `seen`.
+
+    All three lists are sorted, and each extent of `seen` lies within one of `copies`.
+    """
+    valid: list[Extent] = []
+    for extent in current:
+        original, copy = _around(seen, extent), _around(copies, extent)
+        if original and copy and original.part(extent.offset, extent.end) == extent:
+            continues = valid and copy.offset < valid[-1].end == extent.offset
+            valid.append(copy.part(valid.pop().offset if continues else extent.offset, extent.end))
+    return valid
+
+
+def _around(extents: Sequence[Extent], inner: Extent) -> Extent | None:
+    """Return the one of the sorted extents whose range contains that of `inner`."""
+    after = bisect_right(extents, inner.offset, key=lambda e: e.offset)
+    return extents[after - 1] if after and inner.end <= extents[after - 1].end else None

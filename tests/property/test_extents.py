@@ -238,3 +238,36 @@ def test_packing_covers_every_range_once(gaps):
             assert offset // chunk_size == (offset + length - 1) // chunk_size
             if length < ex.BLOCK:
                 assert where // ex.BLOCK == (end - 1) // ex.BLOCK
+
+
+CHANGES = st.lists(
+    st.tuples(st.sampled_from(["inline", "chunk", "hole"]), st.integers(0, 60), st.integers(1, 20)),
+    max_size=8,
+)
+
+
+@given(before=CHANGES, meanwhile=CHANGES)
+def test_a_late_copy_replaces_exactly_the_bytes_that_have_not_changed(before, meanwhile):
+    file, values = File(), iter(range(1, 256))
+    file.size = size = 80
+
+    def change(kind, at, length):
+        data = bytes([next(values)]) * length
+        if kind == "hole":
+            return ex.plan_punch(INO, file.extents(), at, at + length)
+        stored = ex.in_chunk(at, length, file.chunk(data), 0, length)
+        return ex.plan_write(INO, file.extents(), [stored if kind == "chunk" else ex.inline(at, data)])
+
+    for step in before:
+        file.apply(change(*step))
+    seen, old = file.extents(), file.read(0, size)
+    copy = ex.in_chunk(0, size, file.chunk(old), 0, size)
+    for step in meanwhile:
+        file.apply(change(*step))
+    new = file.read(0, size)
+    valid = ex.still_valid([copy], seen, file.extents())
+    covered = [at for e in valid for at in range(e.offset, e.end)]
+    assert covered == [at for at in range(size) if old[at] == new[at] != 0]
+    assert all(a.end < b.offset for a, b in pairwise(valid))
+    file.apply(ex.plan_write(INO, file.extents(), valid))
+    assert file.read(0, size) == new

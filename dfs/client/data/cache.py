@@ -1,9 +1,9 @@
 """A bounded cache of verified parts of chunks.
 
 Chunks are immutable, so the cache needs no invalidation. A part is 1 MiB for sequential readers, or
-one 64 KiB block for small random reads. Concurrent readers of a part share one fetch, which runs in
-a background task so that it survives the reader that started it. Read-ahead fetches several
-adjacent parts at once, because the overhead of a fetch exceeds the cost of one part's bytes.
+one 64 KiB block for small random reads and short extents. Concurrent readers of a part share one
+fetch, which runs in a background task so that it survives the reader that started it. Read-ahead
+fetches adjacent parts at once, because the overhead of a fetch exceeds the cost of a part's bytes.
 """
 
 from collections.abc import Iterable
@@ -57,6 +57,7 @@ class ChunkCache:
         self.allowance = MemoryAllowance()
         self._parts: dict[Key, memoryview] = {}
         self._fetches: dict[Key, _Fetch] = {}
+        self._fetching = 0  # bytes
         self.used = 0
         self._hits = 0
         self._misses = 0
@@ -111,14 +112,19 @@ class ChunkCache:
             return window
         return max(SMALL, self.allowance.limit // 3)
 
-    def prefetch(self, chunk_id: bytes, offset: int, length: int, chunk_length: int) -> None:
+    def prefetch(
+        self, chunk_id: bytes, offset: int, length: int, chunk_length: int, *, small: bool = False
+    ) -> None:
         """Start fetching the parts of a range that are neither cached nor being fetched."""
-        if not self.allowance.allows(len(self._fetches) * LARGE):
+        if not self.allowance.allows(self._fetching):
             return
         run: list[Key] = []
-        for number in range(offset // LARGE, -(-(offset + length) // LARGE)):
-            key = (chunk_id, LARGE, number)
-            absent = key not in self._parts and key not in self._fetches
+        size = SMALL if small else LARGE
+        for number in range(offset // size, -(-(offset + length) // size)):
+            key = (chunk_id, size, number)
+            absent = not self._has(key) and not (
+                small and self._has((chunk_id, LARGE, number * SMALL // LARGE))
+            )
             if absent:
                 run.append(key)
             if run and (not absent or len(run) == TOGETHER):
@@ -127,13 +133,17 @@ class ChunkCache:
         if run:
             self._start_adjacent(run, chunk_length)
 
+    def _has(self, key: Key) -> bool:
+        return key in self._parts or key in self._fetches
+
     def _find(self, chunk_id: bytes, offset: int, small: bool) -> tuple[Key, memoryview | None]:
         parts = self._parts
         key = (chunk_id, LARGE, offset // LARGE)
         data = parts.pop(key, None)
-        if data is None and small and key not in self._fetches:
-            key = (chunk_id, SMALL, offset // SMALL)
-            data = parts.pop(key, None)
+        if data is None and key not in self._fetches:
+            block = (chunk_id, SMALL, offset // SMALL)
+            if small or self._has(block):
+                key, data = block, parts.pop(block, None)
         if data is not None:
             parts[key] = data  # most recently used is last
         return key, data
@@ -149,8 +159,17 @@ class ChunkCache:
         self._add(key, view)
         return view
 
-    def _start(self, key: Key, chunk_length: int) -> _Fetch:
+    def _begin(self, key: Key) -> _Fetch:
         fetch = self._fetches[key] = _Fetch()
+        self._fetching += key[1]
+        return fetch
+
+    def _end(self, key: Key) -> _Fetch:
+        self._fetching -= key[1]
+        return self._fetches.pop(key)
+
+    def _start(self, key: Key, chunk_length: int) -> _Fetch:
+        fetch = self._begin(key)
         self._tasks.start_soon(self._fetch_one, key, chunk_length, fetch)
         return fetch
 
@@ -159,7 +178,7 @@ class ChunkCache:
             self._start(run[0], chunk_length)
             return
         for key in run:
-            self._fetches[key] = _Fetch()
+            self._begin(key)
         self._tasks.start_soon(self._fetch_adjacent, run, chunk_length)
 
     async def _fetch_adjacent(self, run: list[Key], chunk_length: int) -> None:
@@ -174,12 +193,12 @@ class ChunkCache:
             return
         except BaseException:  # shutdown: waiting readers must fail, not continue without data
             for key in run:
-                fetch = self._fetches.pop(key)
+                fetch = self._end(key)
                 fetch.error = _shutdown_error()
                 fetch.done.set()
             raise
         for at, key in enumerate(run):
-            fetch = self._fetches.pop(key)
+            fetch = self._end(key)
             fetch.data = data[at * size : (at + 1) * size]
             self._add(key, fetch.data)
             fetch.done.set()
@@ -197,7 +216,7 @@ class ChunkCache:
             fetch.error = _shutdown_error()
             raise
         finally:
-            del self._fetches[key]
+            self._end(key)
             fetch.done.set()
 
     def _add(self, key: Key, data: memoryview) -> None:

@@ -368,7 +368,7 @@ class FileCommitter:
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:
             bulk = isinstance(done[0].source, ChunkUpload)
-            self._compactor.schedule(file, done[0].start, done[-1].end, bulk=bulk)
+            self._compactor.schedule(file, [(s.start, s.end) for s in done], bulk=bulk)
         self._table.remove_if_unused(file)
 
 

@@ -1,14 +1,18 @@
 """Compaction: rewriting the parts of a file that many small writes have fragmented.
 
-Only the extents change, not the contents or the times. The new extents are committed only if the
-old ones are still in place.
+Only the extents change, not the contents or the times. Ranges that were written during a rewrite
+keep their newer extents.
 
-Compacting a window reads 4 MiB and writes it to every replica, however little of it is fragmented.
-A file that gets bulk writes is therefore left alone until they pause, or for a bounded time. A
-session compacts one window at a time, because files that are written together become due together.
+Compacting a window reads 4 MiB and writes it to every replica, however little of it is new. A
+window with scattered overwrites therefore waits until they add up (`extents.is_lightly_patched`).
+A file that gets bulk writes is also left alone until they pause, or for a bounded time. A session
+compacts one window at a time, because files that are written together become due together.
 """
 
 import logging
+from collections.abc import Iterable
+from functools import partial
+from itertools import accumulate
 from operator import methodcaller
 
 import trio
@@ -33,11 +37,15 @@ SESSION_IDLE = 0.1  # seconds without a sync or commit before a window is compac
 SESSION_IDLE_TIMEOUT = 3.0  # seconds after which it is compacted anyway
 FILE_IDLE = 2.0  # seconds without a new write before a bulk-written file is compacted
 FILE_IDLE_TIMEOUT = 10.0  # seconds after which it is compacted anyway
-ATTEMPTS = 6
+MAX_INLINE = 256 << 10  # bytes of a waiting window that may stay in the metadata
+RECHECK = 32  # further extents after which a waiting window is examined again
+MAX_WAITING = 16384  # waiting windows that are remembered; the others are examined more often
 STRIDE = 128 << 10  # bytes of a file whose extents are fetched at a time
 # Extents of this size are not merged. A window of such extents and the gaps between them still
 # stays below `contents.FRAGMENTED`.
 LARGE = 512 << 10
+
+_Run = list[extents.Extent]  # neighbours that become one extent
 
 
 class Compactor:
@@ -61,31 +69,29 @@ class Compactor:
         self._running: set[int] = set()  # inodes; a file may be closed and opened meanwhile
         self._one_window = trio.Lock()
         self._clock = session.cluster.clock
-        self._scheduled: dict[int, tuple[int, int]] = {}  # inode -> fragmented range
+        self._scheduled: dict[int, set[int]] = {}  # inode -> numbers of windows
+        self._recheck_at: dict[tuple[int, int], int] = {}  # (inode, window) -> number of extents
         self.extents_saved = 0
 
-    def schedule(self, file: OpenFile, start: int, end: int, *, bulk: bool) -> None:
-        """Schedule the compaction of the windows that a range touches.
+    def schedule(self, file: OpenFile, written: Iterable[tuple[int, int]], *, bulk: bool) -> None:
+        """Schedule the compaction of the windows that some (start, end) ranges touch.
 
         `bulk`: the fragments come from writes that were not synced one by one, and more may follow.
         """
-        low, high = self._scheduled.get(file.ino, (start, end))
-        self._scheduled[file.ino] = min(low, start), max(high, end)
+        windows = self._scheduled.setdefault(file.ino, set())
+        for start, end in written:
+            windows.update(range(start // MAX_EXTENT, -(-end // MAX_EXTENT)))
         if file.ino not in self._running:
             self._running.add(file.ino)
             self._tasks.start_soon(self._run, file.ino, bulk)
 
     async def _run(self, ino: int, bulk: bool) -> None:
-        """Compact a file, with backoff while its extents are being overwritten."""
         try:
             while ino in self._scheduled:
                 if bulk:
                     await self._wait_file_idle(ino)
-                start, end = self._scheduled.pop(ino)
-                for attempt in range(ATTEMPTS):
-                    if await self._compact(ino, start // MAX_EXTENT * MAX_EXTENT, end):
-                        break
-                    await trio.sleep(0.1 * 2**attempt)
+                for window in sorted(self._scheduled.pop(ino)):
+                    await self._compact(ino, window)
         except DfsError as e:
             log.info("inode %x is not compacted now: %s", ino, e)
         finally:
@@ -103,42 +109,39 @@ class Compactor:
                 return
             await trio.sleep(FILE_IDLE / 4)
 
-    async def _compact(self, ino: int, start: int, end: int) -> bool:
-        async def small_extents(start: int, end: int) -> list[extents.Extent]:
-            await self._fetch_tree(ino, start, end)
+    async def _compact(self, ino: int, window: int) -> None:
+        if not await self._plan(ino, window):
+            await trio.lowlevel.checkpoint()
+            return
+        await self._wait_session_idle()
+        async with self._one_window:
+            began = trio.current_time()
+            for runs in await self._plan(ino, window):
+                await self._rewrite(ino, runs)
+            # Leave resources to foreground work: pause in proportion to the time used.
+            waiting = self._one_window.statistics().tasks_waiting
+            took = trio.current_time() - began
+            await trio.sleep(took * REST_FACTOR / (1 + waiting))
 
-            def op(txn: Txn) -> list[extents.Extent]:
-                get_inode(txn, ino)
-                found = overlapping(find_extents(txn, ino, start, end), start, end)
-                # Skipping large extents rewrites each byte of a growing file only once.
-                return [e for e in found if e.length < LARGE]
-
-            return await self._session.read(op)
-
-        end = -(-end // MAX_EXTENT) * MAX_EXTENT
-        # Count keys only: decoding all extents of a large file would block the event loop.
-        windows = await self._session.read(
-            lambda txn: crowded_windows(txn, ino, start, end, extents.FRAGMENTED)
-        )
-        done = True
-        for window in windows:
-            low, high = window * MAX_EXTENT, (window + 1) * MAX_EXTENT
-            found = await small_extents(low, high)
-            if not extents.plan_compact(found):
-                await trio.lowlevel.checkpoint()
-                continue
-            await self._wait_session_idle()
-            async with self._one_window:
-                began = trio.current_time()
-                found = await small_extents(low, high)
-                for offset, length in extents.plan_compact(found):
-                    seen = overlapping(found, offset, offset + length)
-                    done = await self._rewrite(ino, seen, offset, length) and done
-                # Leave resources to foreground work: pause in proportion to the time used.
-                waiting = self._one_window.statistics().tasks_waiting
-                took = trio.current_time() - began
-                await trio.sleep(took * REST_FACTOR / (1 + waiting))
-        return done
+    async def _plan(self, ino: int, window: int) -> list[list[_Run]]:
+        """Return the runs of each chunk that should be written for a window now."""
+        start, end = window * MAX_EXTENT, (window + 1) * MAX_EXTENT
+        many = self._recheck_at.get((ino, window), extents.FRAGMENTED)
+        # Counting keys is much cheaper than decoding extents.
+        if not await self._session.read(lambda txn: crowded_windows(txn, ino, start, end, many)):
+            return []
+        self._recheck_at.pop((ino, window), None)
+        await self._fetch_tree(ino, start, end)
+        found = await self._session.read(partial(_small_extents, ino, start, end))
+        if not extents.is_lightly_patched(found):
+            return [[overlapping(found, at, at + n)] for at, n in extents.plan_compact(found)]
+        inline = [e for e in found if e.data is not None]
+        if sum(e.length for e in inline) > MAX_INLINE:
+            return [[[e] for e in inline]]
+        if len(self._recheck_at) >= MAX_WAITING:
+            self._recheck_at.clear()
+        self._recheck_at[ino, window] = len(found) + RECHECK
+        return []
 
     async def _fetch_tree(self, ino: int, start: int, end: int) -> None:
         """Fetch the tree nodes with the extents of a range, a few at a time.
@@ -166,23 +169,37 @@ class Compactor:
             if trio.current_time() >= deadline:
                 return
 
-    async def _rewrite(
-        self, ino: int, seen: list[extents.Extent], offset: int, length: int
-    ) -> bool:
-        """Replace the extents `seen` by one. Returns False if they have changed in the meantime."""
-        pieces = await self._reader.fetch(extents.plan_read(seen, offset, length))
+    async def _rewrite(self, ino: int, runs: list[_Run]) -> None:
+        """Copy the runs into one chunk, and replace each by a single extent."""
+        ranges = [(run[0].offset, run[-1].end - run[0].offset) for run in runs]
+        seen = [extent for run in runs for extent in run]
+        plan = [piece for at, n in ranges for piece in extents.plan_read(seen, at, n)]
+        pieces = await self._reader.fetch(plan)
         began, least = self._clock.elapsed_ns(), self._session.min_gc_epoch
-        prepared = await self._chunks.prepare(pieces)
-        gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
-        new = [extents.in_chunk(offset, length, prepared.chunk_id, 0, length)]
+        chunk = await self._chunks.prepare(pieces)
+        gc_epoch = await self._chunks.put_prepared(chunk, durable=True, least=least)
+        *places, size = accumulate((n for _, n in ranges), initial=0)
+        new = [
+            extents.in_chunk(at, n, chunk.chunk_id, place, size)
+            for (at, n), place in zip(ranges, places, strict=True)
+        ]
         if self._session.is_leased_elsewhere(ino):  # Its new writer compacts it.
-            return True
-        if not await self._session.transact(
-            lambda txn: self._contents.replace(txn, ino, seen, new), oldest=gc_epoch or began
-        ):
-            return False
-        file = self._table.files.get(ino)
-        if file is not None:
+            return
+
+        def op(txn: Txn) -> int:
+            if self._contents.replace(txn, ino, seen, new):
+                return len(seen) - len(new)
+            return self._contents.replace_unchanged(txn, ino, seen, new)
+
+        saved = await self._session.transact(op, oldest=gc_epoch or began)
+        self.extents_saved += saved
+        if (file := self._table.files.get(ino)) is not None:
             file.cached_extents = None
-        self.extents_saved += len(seen) - 1
-        return True
+
+
+def _small_extents(ino: int, start: int, end: int, txn: Txn) -> list[extents.Extent]:
+    """Return the extents that lie within a window and are worth merging."""
+    get_inode(txn, ino)
+    # Skipping large extents rewrites each byte of a growing file only once.
+    found = find_extents(txn, ino, start, end)
+    return [e for e in found if e.length < LARGE and start <= e.offset and e.end <= end]

@@ -97,6 +97,18 @@ class FileContents:
                 patch_inode(txn, ino, (items.F_FLAGS, fx.SET, flags))
         return True
 
+    def replace_unchanged(
+        self, txn: Txn, ino: int, seen: Sequence[extents.Extent], new: Sequence[extents.Extent]
+    ) -> int:
+        """Like `replace`, but skip the ranges that have changed, and fill no holes.
+
+        Returns the number of extents that this saves.
+        """
+        current = scan_extents(txn, ino, seen[0].offset, seen[-1].end)
+        effects = extents.plan_write(ino, current, extents.still_valid(new, seen, current))
+        txn.extend(effects)
+        return len(current) - len(scan_extents(txn, ino, seen[0].offset, seen[-1].end))
+
     def clear(
         self, txn: Txn, ino: int, start: int, end: int, now: int, *, min_size: int = 0
     ) -> tuple[int, int]:

@@ -1,7 +1,8 @@
 """Reading files: committed extents, overlaid with uncommitted writes, and read-ahead."""
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Collection, Sequence
 from operator import attrgetter
 
 from dfs.base.codec import Buffer
@@ -63,7 +64,8 @@ class FileReader:
         dirty = file.buffer.overlapping(offset, offset + length)
         if ahead is not None and ahead[0] < size:
             start, end = ahead[0], min(ahead[1], size)
-            self._prefetch(extents.plan_read(committed, start, end - start))
+            coming = extents.plan_read(committed, start, end - start)
+            self._prefetch(coming, barely_used(coming))
         found = await self.fetch(extents.plan_read(committed, offset, length), small=small)
         if not dirty:
             return join(found, length)
@@ -158,8 +160,10 @@ class FileReader:
         self, plan: Sequence[extents.Piece], *, small: bool = False
     ) -> list[memoryview]:
         """Return the bytes of a read plan as views, in order."""
+        by_block: Collection[bytes] = ()
         if len(plan) > 1:  # start all fetches before waiting for the first
-            self._prefetch(plan)
+            by_block = barely_used(plan)
+            self._prefetch(plan, by_block)
         found: list[memoryview] = []
         for piece in plan:
             if piece.kind == extents.CHUNK:
@@ -169,7 +173,7 @@ class FileReader:
                         piece.chunk_offset,
                         piece.length,
                         piece.chunk_length,
-                        small=small,
+                        small=small or piece.chunk_id in by_block,
                     )
                 except DfsError as e:
                     what = f"chunk {piece.chunk_id.hex()}"
@@ -180,12 +184,23 @@ class FileReader:
                 found.append(memoryview(bytes(piece.length)))
         return found
 
-    def _prefetch(self, plan: Sequence[extents.Piece]) -> None:
+    def _prefetch(self, plan: Sequence[extents.Piece], by_block: Collection[bytes]) -> None:
         for piece in plan:
             if piece.kind == extents.CHUNK:
                 self._cache.prefetch(
-                    piece.chunk_id, piece.chunk_offset, piece.length, piece.chunk_length
+                    piece.chunk_id, piece.chunk_offset, piece.length, piece.chunk_length, small=piece.chunk_id in by_block
                 )
+
+
+def barely_used(plan: Sequence[extents.Piece]) -> set[bytes]:
+    """Return the chunks of which a plan needs so little that it should fetch only blocks.
+
+    The rest of a chunk of scattered overwrites belongs to distant ranges, or has been replaced.
+    """
+    used = Counter[bytes]()
+    for piece in plan:
+        used[piece.chunk_id] += piece.length
+    return {chunk_id for chunk_id, length in used.items() if length <= SMALL_READ}
 
 
 def truncate_extents(found: Sequence[extents.Extent], size: int) -> list[extents.Extent]:

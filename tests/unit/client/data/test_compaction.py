@@ -235,6 +235,7 @@ async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too
 @pytest.mark.full
 async def test_who_changes_something_is_not_disturbed_for_long(monkeypatch):
     """Files are made all the while, without a sync: a window is compacted every few seconds."""
+    monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     async with filesystem(new_home()) as fs:
         size = 8 * items.MAX_EXTENT
         attr, fh, content, _ = await write_here_and_there(fs, 3, 0, size)

@@ -372,7 +372,7 @@ async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
         ino = await write_file(fs, 1, b"a", bytes(whole))
         mtime = 0
         fh = await fs.open(ino, writable=True)
-        for n in range(300):
+        for n in range(500):
             at, data = rng.randrange(6 * MIB - 9000), rng.randbytes(8192)
             whole[at : at + len(data)] = data
             await fs.write(fh, at, data)
@@ -389,6 +389,7 @@ async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
 
 async def test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch):
     monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it waits for nobody
+    monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         ino = await write_file(a, 1, b"a", bytes(MIB))
@@ -402,7 +403,8 @@ async def test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch):
             await fs.write(fh, at, data)
             await fs.fsync(fh)
         await trio.sleep(2)
-        assert await read_file(b, ino) == bytes(whole)
+        intact = await read_file(b, ino) == whole
+        assert intact
         await a.release(one)
         await b.release(two)
 
@@ -415,7 +417,7 @@ async def test_that_test_sees_a_compaction_that_does_not_look_again(monkeypatch)
         return True
 
     monkeypatch.setattr(contents.FileContents, "replace", replace)
-    with violates("assert await read_file(b, ino) == bytes(whole)"):
+    with violates("assert intact"):
         await test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch)
 
 
@@ -846,6 +848,7 @@ async def test_an_open_that_cannot_truncate_leaves_nothing_open():
 
 
 async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(monkeypatch):
+    monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     monkeypatch.setattr(contents, "FRAGMENTED", 2)
     home = new_home()
     async with filesystem(home) as fs:
