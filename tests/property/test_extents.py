@@ -256,7 +256,9 @@ def test_a_late_copy_replaces_exactly_the_bytes_that_have_not_changed(before, me
         if kind == "hole":
             return ex.plan_punch(INO, file.extents(), at, at + length)
         stored = ex.in_chunk(at, length, file.chunk(data), 0, length)
-        return ex.plan_write(INO, file.extents(), [stored if kind == "chunk" else ex.inline(at, data)])
+        return ex.plan_write(
+            INO, file.extents(), [stored if kind == "chunk" else ex.inline(at, data)]
+        )
 
     for step in before:
         file.apply(change(*step))

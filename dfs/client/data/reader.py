@@ -188,7 +188,11 @@ class FileReader:
         for piece in plan:
             if piece.kind == extents.CHUNK:
                 self._cache.prefetch(
-                    piece.chunk_id, piece.chunk_offset, piece.length, piece.chunk_length, small=piece.chunk_id in by_block
+                    piece.chunk_id,
+                    piece.chunk_offset,
+                    piece.length,
+                    piece.chunk_length,
+                    small=piece.chunk_id in by_block,
                 )
 
 
