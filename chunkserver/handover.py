@@ -3,8 +3,8 @@
 Such *foreign* chunks exist when this server stood in for a replica that was down, when partitions
 have moved away, or when it is draining. The worker drops a chunk only if *every* replica in the
 newest map holds it durably, the replicas have not changed since, and the local copy was not put or
-touched meanwhile (that writer counts it towards a quorum). An unresponsive or full replica is tried
-once per pass, so that it does not delay the other chunks.
+touched meanwhile (that writer counts it towards a quorum). An unresponsive or full replica is
+skipped for the rest of the pass, so that it does not delay the other chunks.
 
 During a transition the new replicas pull (`catchup.py`), and the old ones wait for it to end. One
 request per thousand chunks then usually shows that nothing is left to push.
@@ -14,13 +14,11 @@ from collections.abc import Awaitable, Callable
 from itertools import product
 
 from dfs.base.hashing import PARTITIONS
-from dfs.base.throttle import BandwidthLimit
-from dfs.chunkserver.catchup import MOVE_RATE
 from dfs.chunkserver.index import ChunkEntry
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.transfers import RepairRate, TransferWorker, for_each
 from dfs.cluster.map import CHUNK
-from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
 
@@ -32,7 +30,7 @@ REPLICA_UNAVAILABLE = (
 )  # skip it for the rest of the pass
 
 
-class HandOver(Worker):
+class HandOver(TransferWorker):
     """The worker that pushes foreign chunks away. One pass covers all of them."""
 
     name = "hand-over"
@@ -43,20 +41,19 @@ class HandOver(Worker):
         store: SegmentStore,
         peers: ChunkPeers,
         verify: Callable[[bytes], Awaitable[object]],
+        rate: RepairRate,
         *,
         interval: float = 180.0,
         first: float = 3.0,
-        rate: float = MOVE_RATE,
     ) -> None:
-        """Move chunks from `store` to `peers`, at `rate` bytes per second.
+        """Move chunks from `store` to `peers`.
 
         `verify(chunk_id)` checks the local copy, and queues a corrupt one for repair.
         """
-        super().__init__(env, interval, first=first)
+        super().__init__(env, rate, interval, first=first)
         self._store = store
         self._peers = peers
         self._verify = verify
-        self.bandwidth = BandwidthLimit(rate)
         self.pushed = self.handed_over = 0
         self._unavailable: set[int] = set()  # replicas that are skipped in this pass
 
@@ -96,15 +93,13 @@ class HandOver(Worker):
         left = self.foreign()
         index = self._store.index
         self._unavailable.clear()
-        for partition, copies in product(range(PARTITIONS), index.replication_factors()):
-            if not left:
-                break
+
+        async def hand_over_group(group: tuple[int, int]) -> None:
+            nonlocal left
+            partition, copies = group
             replicas = self._peers.replicas(partition, copies)
-            if self._peers.number in replicas or not self._unavailable.isdisjoint(replicas):
-                continue
-            old_replicas = self._peers.map().old_replicas(CHUNK, partition)
-            if not index.count(partition, copies) or self._leave_to_others(old_replicas):
-                continue
+            if not self._is_due(partition, copies) or not self._unavailable.isdisjoint(replicas):
+                return
             entries = index.partition(partition, copies)
             for start in range(0, len(entries), BATCH):
                 part = entries[start : start + BATCH]
@@ -115,12 +110,25 @@ class HandOver(Worker):
                     problems.append(f"partition {partition}: {e}")
                     break
                 left -= len(part)
+
+        if left:
+            groups = product(range(PARTITIONS), index.replication_factors())
+            await for_each([group for group in groups if self._is_due(*group)], hand_over_group)
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
         left = self.foreign()
         self.progress = f"{self.handed_over} chunks handed over in total, {left} remaining"
         self._interval = 30.0 if left and not problems else 180.0
         return self.handed_over - before
+
+    def _is_due(self, partition: int, copies: int) -> bool:
+        """Whether there are such chunks here, and this server should give them away now."""
+        peers = self._peers
+        return (
+            self._store.index.count(partition, copies) > 0
+            and peers.number not in peers.replicas(partition, copies)
+            and not self._leave_to_others(peers.map().old_replicas(CHUNK, partition))
+        )
 
     def _leave_to_others(self, old_replicas: tuple[int, ...]) -> bool:
         """Whether the new replicas are still pulling the partition from this server."""
@@ -159,26 +167,35 @@ class HandOver(Worker):
     ) -> list[bytes]:
         """Make the chunks durable on one replica.
 
-        Return the chunks that were skipped because the local copy is corrupt or missing.
+        Return the chunks that were skipped, because the local copy is corrupt or missing, or
+        because the replica has become unavailable.
         """
         left: list[bytes] = []
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
         (held,), _ = await self._peers.call(replica, "chunk.touch", (ids, 0, stamps))
-        for (chunk_id, entry), there in zip(entries, held, strict=True):
-            if there:
-                continue
-            try:
-                _, buffers = await self._store.read(chunk_id)
-                args = (chunk_id, True, entry.stamp, True)
-                await self._peers.call(replica, "chunk.put", args, buffers)
-            except (Corrupt, NotFound) as e:
-                self.last_error = str(e)
-                left.append(chunk_id)
-                await self._verify(chunk_id)  # it may have been damaged only in transit
-                continue
-            self.pushed += 1
-            self.did(0, entry.stored)
-            await self.rest(size=entry.stored, queue=queue, backlog=queue * entry.stored)
+
+        async def push(chunk: tuple[bytes, ChunkEntry]) -> None:
+            chunk_id, entry = chunk
+            async with self.transfer(entry.stored, queue * entry.stored):
+                if replica in self._unavailable:
+                    left.append(chunk_id)
+                    return
+                try:
+                    _, buffers = await self._store.read(chunk_id)
+                    args = (chunk_id, True, entry.stamp, True)
+                    await self._peers.call(replica, "chunk.put", args, buffers)
+                except REPLICA_UNAVAILABLE:
+                    self._unavailable.add(replica)
+                    raise
+                except (Corrupt, NotFound) as e:
+                    self.last_error = str(e)
+                    left.append(chunk_id)
+                    await self._verify(chunk_id)  # it may have been damaged only in transit
+                else:
+                    self.pushed += 1
+                    self.did(0, entry.stored)
+
+        await for_each([e for e, there in zip(entries, held, strict=True) if not there], push)
         return left

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from dfs.base.hashing import PARTITIONS
+from dfs.base.hashing import PARTITIONS, partition_of
 from dfs.chunks import format as chunks
 from dfs.cluster import chunk_replicas
 from dfs.cluster.address import is_nowhere
@@ -12,6 +12,7 @@ from dfs.env import Buffer, Buffers, Env, Priority
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound
 
 TIMEOUT = 10.0
+PAGE = 1000  # chunks per `chunk.list` request
 BACKOFF = 60.0  # seconds for which a server that timed out is not asked for chunks
 
 
@@ -20,6 +21,15 @@ class FetchedChunk(NamedTuple):
 
     data: Buffer
     plain: int  # uncompressed length
+    stamp: int
+
+
+class ListedChunk(NamedTuple):
+    """An entry of another server's listing."""
+
+    chunk_id: bytes
+    plain: int  # uncompressed length
+    stored: int  # encoded length
     stamp: int
 
 
@@ -78,6 +88,21 @@ class ChunkPeers:
             timeout=TIMEOUT,
             priority=Priority.BACKGROUND,
         )
+
+    async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:
+        """Return the chunks that a peer stores in a partition."""
+        at = (partition << 4).to_bytes(2, "big") + bytes(30)
+        after = b"" if partition == 0 else (int.from_bytes(at, "big") - 1).to_bytes(32, "big")
+        found: list[ListedChunk] = []
+        while True:
+            (page,), _ = await self.call(number, "chunk.list", (after, PAGE, partition))
+            for chunk in map(ListedChunk._make, page):
+                if partition_of(chunk.chunk_id) != partition:
+                    return found
+                found.append(chunk)
+            if len(page) < PAGE:
+                return found
+            after = page[-1][0]
 
     async def fetch(self, chunk_id: bytes, sources: Iterable[int] | None = None) -> FetchedChunk:
         """Return a verified copy from the first of `sources` (default: all) that has one.

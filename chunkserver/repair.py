@@ -15,9 +15,9 @@ from collections import Counter
 
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.transfers import RepairRate, TransferWorker, for_each
 from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK
-from dfs.daemon.workers import Worker
 from dfs.env import Env
 from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, NotFound, StoreFailed
 
@@ -27,13 +27,13 @@ MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
 
 
-class Repair(Worker):
+class Repair(TransferWorker):
     """The repair worker. `queue` maps a chunk ID to (reason, attempts, time of the next one)."""
 
     name = "repair"
 
-    def __init__(self, env: Env, store: SegmentStore, peers: ChunkPeers) -> None:
-        super().__init__(env, 30.0, first=0.5)
+    def __init__(self, env: Env, store: SegmentStore, peers: ChunkPeers, rate: RepairRate) -> None:
+        super().__init__(env, rate, 30.0, first=0.5)
         self._store = store
         self._peers = peers
         self.queue: dict[bytes, tuple[str, int, float]] = {}
@@ -104,50 +104,54 @@ class Repair(Worker):
 
     async def run_once(self) -> int:
         """Try each chunk that is due, and return how many left the queue."""
-        done = 0
-        for chunk_id, (reason, tries, not_before) in list(self.queue.items()):
-            if not_before > self._env.clock.monotonic():
-                continue
-            self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
-            try:
-                finished = await self._repair(chunk_id)
-            except (NotFound, DiskFull) as e:
-                # A torn chunk that no other server has was never acknowledged by a quorum.
-                finished = isinstance(e, NotFound) and chunk_id in self._doubtful
-                if not finished:
-                    self.last_error = str(e)
-                    if isinstance(e, NotFound):
-                        self._note_failure(chunk_id, ())
-                        self.lost.add(chunk_id)
-            except DfsError as e:
-                self.last_error = str(e)
-                finished = False
-                if isinstance(e, NoQuorum):
-                    self._note_failure(chunk_id, e.details)
-            if finished:
-                self.queue.pop(chunk_id, None)
-                self.lost.discard(chunk_id)
-                self._doubtful.discard(chunk_id)
-                self._failed.pop(chunk_id, None)
-                self._may_have.pop(chunk_id, None)
-                done += 1
-            else:
-                pause = min(MAX_BACKOFF, MIN_BACKOFF * 2.0**tries)
-                due = self._env.clock.monotonic() + pause
-                self.queue[chunk_id] = (reason, tries + 1, due)
+        now = self._env.clock.monotonic()
+        tried = [chunk_id for chunk_id, (_, _, due) in self.queue.items() if due <= now]
+        await for_each(tried, self._attempt)
         self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
         if self.queue:
             soonest = min(due for _, _, due in self.queue.values())
             self._interval = max(0.1, min(30.0, soonest - self._env.clock.monotonic()))
         else:
             self._interval = 30.0
-        return done
+        return sum(chunk_id not in self.queue for chunk_id in tried)
+
+    async def _attempt(self, chunk_id: bytes) -> None:
+        """Try one repair. Remove the chunk from the queue, or schedule the next attempt."""
+        self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
+        try:
+            async with self.transfer(0):
+                finished = await self._repair(chunk_id)
+        except (NotFound, DiskFull) as e:
+            # A torn chunk that no other server has was never acknowledged by a quorum.
+            finished = isinstance(e, NotFound) and chunk_id in self._doubtful
+            if not finished:
+                self.last_error = str(e)
+                if isinstance(e, NotFound):
+                    self._note_failure(chunk_id, ())
+                    self.lost.add(chunk_id)
+        except DfsError as e:
+            self.last_error = str(e)
+            finished = False
+            if isinstance(e, NoQuorum):
+                self._note_failure(chunk_id, e.details)
+        if finished:
+            self.queue.pop(chunk_id, None)
+            self.lost.discard(chunk_id)
+            self._doubtful.discard(chunk_id)
+            self._failed.pop(chunk_id, None)
+            self._may_have.pop(chunk_id, None)
+        elif chunk_id in self.queue:
+            reason, tries, _ = self.queue[chunk_id]
+            pause = min(MAX_BACKOFF, MIN_BACKOFF * 2.0 ** min(tries, 32))
+            due = self._env.clock.monotonic() + pause
+            self.queue[chunk_id] = (reason, tries + 1, due)
 
     async def _repair(self, chunk_id: bytes) -> bool:
         store = self._store
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
             copy = await self._peers.fetch(chunk_id)
             size = len(copy.data)
+            self._rate.charge(size)
             self.repaired += await store.put(
                 chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
             )

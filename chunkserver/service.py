@@ -22,8 +22,10 @@ from dfs.chunkserver.presence import ChunkPresence
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
+from dfs.chunkserver.settings import SettingsPoller
 from dfs.chunkserver.short_circuit import ShortCircuitServer
 from dfs.chunkserver.status import ROLE, ChunkserverStatus
+from dfs.chunkserver.transfers import RepairRate
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.daemon import credential_rollout
 from dfs.daemon.arrivals import ArrivalLog
@@ -57,7 +59,10 @@ class ChunkNode:
         options: ChunkStoreOptions | None = None,
         gossip: bool = True,
     ) -> None:
-        """`number` is the node's in the map. Simulations turn off `gossip` and boot numbers."""
+        """`number` is the node's in the map.
+
+        Simulations turn off `gossip`, and with it boot numbers and the polling of settings.
+        """
         self._env = env
         self._number = number
         self._keeper = keeper
@@ -66,6 +71,7 @@ class ChunkNode:
         self.health = Health(env.clock)
         self.run_id = env.random.getrandbits(62)
         self.peers = ChunkPeers(env, number, keeper)
+        self.settings = SettingsPoller(env.rpc, number, keeper)
         self.cycles = GcCycleKeeper(env.disk, lambda: self.store.disk_watch.level())
         self.short_circuit = ShortCircuitServer(env, self.run_id)
         self.metrics_address = ""
@@ -83,10 +89,11 @@ class ChunkNode:
         self.accounts = UserAccounts(
             env.clock.monotonic, store.disk_watch.room, store.has, self._request_gc
         )
-        self.repair = Repair(env, store, peers)
+        rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
+        self.repair = Repair(env, store, peers, rate)
         self.scrub = Scrub(env, store, self.repair.handle_corrupt)
-        self.catch_up = CatchUp(env, store, peers, self._peer_status)
-        self.hand_over = HandOver(env, store, peers, self.repair.verify)
+        self.catch_up = CatchUp(env, store, peers, self._peer_status, rate)
+        self.hand_over = HandOver(env, store, peers, self.repair.verify, rate)
         self.compaction = Compaction(env, store, self.repair.handle_corrupt)
         self.workers = (self.repair, self.catch_up, self.hand_over, self.scrub, self.compaction)
         self.chunk_handlers = self.handlers_class(
@@ -119,6 +126,7 @@ class ChunkNode:
                     nursery.start_soon(self._gossip_while_writable, self.presence)
                 if boot is not None:
                     nursery.start_soon(boot.run)
+                    nursery.start_soon(self.settings.run)
                 nursery.start_soon(self.short_circuit.run)
                 nursery.start_soon(self._exit_when_disk_recovers)
                 nursery.start_soon(self.cycles.ask, env.rpc, self._metadata_nodes)
@@ -153,6 +161,7 @@ class ChunkNode:
         return self._status.fields(self.metrics_address) | {
             "unreachable": unreachable,
             "run": self.run_id,
+            "repair_rate": self.settings.current.repair_rate,
         }
 
     def backlogs(self) -> dict[str, int]:

@@ -9,7 +9,8 @@ import click
 from click.core import ParameterSource
 
 from dfs.base.durations import format_duration
-from dfs.base.formatting import count
+from dfs.base.formatting import count, human_size
+from dfs.base.sizes import parse_bytes
 from dfs.cli.completion import node_names
 from dfs.cli.context import (
     JsonObject,
@@ -26,7 +27,7 @@ from dfs.cli.member_cmd import copies, node
 from dfs.cli.progress_line import ProgressLine
 from dfs.cli.recover_cmd import recover
 from dfs.cli.units import duration
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, InvalidArgument
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -603,6 +604,20 @@ def map_(
     )
 
 
+def _repair_rate(text: str) -> int:
+    """Parse bytes per second; `auto` is 0. A tiny rate is most likely a forgotten unit."""
+    if text == "auto":
+        return 0
+    advice = f"{text!r} is not a repair rate: write a size of at least 64K, such as 200M, or auto"
+    try:
+        rate = parse_bytes(text.removesuffix("/s"))
+    except InvalidArgument as e:
+        raise click.BadParameter(advice) from e
+    if rate < 64 << 10:
+        raise click.BadParameter(advice)
+    return rate
+
+
 @cluster.command("set")
 @cluster_option
 @json_option
@@ -614,7 +629,17 @@ def map_(
     "on other nodes, such as 90s, 15m or 2h. With `never`, data moves only when you "
     "change the members.",
 )
-def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> None:
+@click.option(
+    "--repair-rate",
+    type=_repair_rate,
+    metavar="RATE",
+    help="How much file data each chunkserver may transfer per second to repair and move chunks, "
+    "such as 20M or 1G. With `auto`, the rate is 128 MiB/s and grows with the backlog. Running "
+    "chunkservers apply a change within about 10 seconds.",
+)
+def set_(
+    cluster_path: str | None, as_json: bool, out_after: float | None, repair_rate: int | None
+) -> None:
     """Change cluster-wide settings, or show them.
 
     Without an option, the command prints the current settings.
@@ -625,13 +650,16 @@ def set_(cluster_path: str | None, as_json: bool, out_after: float | None) -> No
     """
     from dfs.admin.members import settings
 
-    changes = {} if out_after is None else {"out_after": out_after}
+    given = {"out_after": out_after, "repair_rate": repair_rate}
+    changes = {name: value for name, value in given.items() if value is not None}
     found = run_async(partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes))
     if as_json:
-        echo_json({"out_after": found.out_after})
+        echo_json({"out_after": found.out_after, "repair_rate": int(found.repair_rate) or None})
     else:
         when = f"after {format_duration(found.out_after)}" if found.out_after else "never"
         click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")
+        rate = f"{human_size(found.repair_rate)}/s" if found.repair_rate else "auto"
+        click.echo(f"repair rate of each chunkserver: {rate}")
 
 
 cluster.add_command(copies)

@@ -16,6 +16,7 @@ from dfs.errors import Corrupt, RemoteProtocolError, WrongVersion
 KEY = b"map/settings"
 FORMAT = 1
 _OUT_AFTER, _GC_RATE = "out_after", "gc_rate"
+_REPAIR_RATE = "repair_rate"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,12 +26,15 @@ class ClusterSettings:
     out_after: float = OUT_AFTER  # seconds of downtime before a node is marked out; 0: never
     others: dict[str, Any] = field(default_factory=dict)  # of newer versions
     gc_rate: float = 0.0  # the most objects that GC deletes per second; 0: no limit
+    repair_rate: float = 0.0  # bytes per second that each chunkserver may move; 0: automatic
 
     def encode(self) -> bytes:
         """Encode the value of the KV entry."""
         values = {**self.others, _OUT_AFTER: self.out_after}
         if self.gc_rate:
             values[_GC_RATE] = self.gc_rate
+        if self.repair_rate:
+            values[_REPAIR_RATE] = self.repair_rate
         return codec.pack((FORMAT, values))
 
 
@@ -45,6 +49,7 @@ def decode(values: Sequence[bytes]) -> ClusterSettings:
         others = dict(found)
         seconds = float(others.pop(_OUT_AFTER, OUT_AFTER))
         rate = float(others.pop(_GC_RATE, 0.0))
+        repair_rate = float(others.pop(_REPAIR_RATE, 0.0))
     except (RemoteProtocolError, TypeError, ValueError) as e:
         raise Corrupt(
             f"the settings of the cluster cannot be read ({e}): set them again with `dfs cluster"
@@ -60,4 +65,9 @@ def decode(values: Sequence[bytes]) -> ClusterSettings:
             f"the settings of the cluster have an invalid deletion rate of {rate} per second: set"
             " it again with `dfs gc rate`"
         )
-    return ClusterSettings(seconds, others, rate)
+    if not 0 <= repair_rate < float("inf"):
+        raise Corrupt(
+            f"the settings of the cluster have an invalid repair rate of {repair_rate} bytes per"
+            " second: set it again with `dfs cluster set --repair-rate`"
+        )
+    return ClusterSettings(seconds, others, rate, repair_rate)

@@ -212,6 +212,14 @@ class Semaphore:
         self.release()
 
 
+class CapacityLimiter(Semaphore):
+    """See `trio.CapacityLimiter`. A change of `total_tokens` has no effect."""
+
+    def __init__(self, total_tokens: int) -> None:
+        super().__init__(total_tokens)
+        self.total_tokens = total_tokens
+
+
 class Lock(Semaphore):
     """See `trio.Lock`."""
 

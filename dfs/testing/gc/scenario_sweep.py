@@ -22,7 +22,7 @@ from typing import Any
 
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.chunkserver import ledger, segmentfiles, segments, writes
+from dfs.chunkserver import ledger, segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
 from dfs.client import registry, rollback, snapshots, states
@@ -72,7 +72,7 @@ MUTANTS = {
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
-    *(gc_cycle, segmentfiles, segments, selector, touch, workers),
+    *(gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out

@@ -145,7 +145,7 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=leaving), {})
         for node in cluster.nodes.values():
-            node.catch_up.peer_status = lambda number: (
+            node.catch_up.completeness.peer_status = lambda number: (
                 "alive" if number in cluster.nodes else "dead"
             )
         moved = [i for i in only if set(cluster.map.replicas(CHUNK, partition_of(i))) >= {3}]
@@ -171,7 +171,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
         only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         seen = {}
         for node in cluster.nodes.values():
-            node.catch_up.peer_status = lambda number: seen.get(number, "alive")
+            node.catch_up.completeness.peer_status = lambda number: seen.get(number, "alive")
             node.catch_up._pull_from = late(node.catch_up._pull_from, 1)
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
         cluster.publish(cluster.map.begin(nodes, leaving=[1]))
@@ -196,7 +196,7 @@ async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, mo
     monkeypatch.setattr(lost_nodes, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():
-            node.catch_up.peer_status = lambda number: (
+            node.catch_up.completeness.peer_status = lambda number: (
                 "alive" if number in cluster.nodes else "dead"
             )
             node.catch_up._pull_from = late(node.catch_up._pull_from, 1)

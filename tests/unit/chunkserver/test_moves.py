@@ -8,12 +8,14 @@ import pytest
 import trio
 
 from dfs.base.hashing import partition_of
-from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.completeness import ReplicaCompleteness
 from dfs.chunkserver.handover import HandOver
+from dfs.chunkserver.transfers import IN_FLIGHT
 from dfs.client.chunks.client import ChunkClient
 from dfs.cluster import lost_nodes, mark_out
 from dfs.cluster.joint_quorum import ChunkProgress, blockers_of, has
 from dfs.cluster.map import CHUNK, ClusterMap
+from dfs.cluster.settings import ClusterSettings
 from dfs.errors import Corrupt
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock, inline
@@ -233,7 +235,7 @@ async def test_moves_keep_to_their_bandwidth():
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 100)
         node = cluster.nodes[5]
-        node.catch_up.bandwidth.rate = 4000.0  # two chunks a second
+        node.settings.current = ClusterSettings(repair_rate=4000.0)  # two chunks a second
         cluster.publish(cluster.weights(n5=1.0))
         await trio.sleep(10)
         got = node.catch_up.meter.bytes
@@ -313,7 +315,7 @@ async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
         left = set(cluster.nodes[1].store.index)
         assert left
         assert left <= theirs
-        assert refused.refused < 10
+        assert refused.refused <= 4 * IN_FLIGHT  # one window for each server that tried
         assert cluster.nodes[1].hand_over.last_error
 
 
@@ -352,7 +354,9 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
 async def test_what_has_the_fewest_live_copies_is_pulled_first():
     async with kept_cluster(9) as (cluster, _client):
         node = cluster.nodes[4]
-        node.catch_up.peer_status = lambda number: "dead" if number in {1, 2} else "alive"
+        node.catch_up.completeness.peer_status = lambda number: (
+            "dead" if number in {1, 2} else "alive"
+        )
         assert node.catch_up.stages() == [None]
         cluster.publish(with_out(cluster, 1, 2))
         first, last = node.catch_up.stages()
@@ -385,21 +389,21 @@ async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again
 # Each threshold broken on purpose, with the test that finds it and the assertion that fails.
 MUTANTS = [
     (
-        CatchUp,
+        ReplicaCompleteness,
         "fence_counts",
         lambda *_: True,
         test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
         "assert not any(has(complete, p)",
     ),
     (
-        CatchUp,
+        ReplicaCompleteness,
         "sources_needed",
         lambda _, m: m.params.n,
         test_one_dead_old_home_blocks_nothing,
         "assert not cluster.lacking()",
     ),
     (
-        CatchUp,
+        ReplicaCompleteness,
         "sources_needed",
         lambda _, m: m.params.n - m.params.w,
         test_it_is_not_complete_before_the_old_homes_refuse_old_writes,

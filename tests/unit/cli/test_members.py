@@ -674,20 +674,32 @@ def test_status_shows_the_cluster_of_today(cluster, installed, monkeypatch):
 def test_settings_are_shown_set_and_kept_for_other_versions(cluster):
     register = (CLUSTER_SPACE, settings.KEY)
     assert (
-        run("cluster", "set")
-        == "a node that is down is marked out and its data is re-replicated: after 15m\n"
+        run("cluster", "set").splitlines()[0]
+        == "a node that is down is marked out and its data is re-replicated: after 15m"
     )
     assert register not in cluster.registers
-    assert run("cluster", "set", "--out-after", "90") == (
+    assert run("cluster", "set", "--out-after", "90").startswith(
         "a node that is down is marked out and its data is re-replicated: after 90s\n"
     )
     newer = codec.pack((settings.FORMAT, {"colour": "blue", "out_after": 7200.0}))
     cluster.registers[register] = (newer,)
-    assert json.loads(run("cluster", "set", "--json")) == {"out_after": 7200.0}
-    assert run("cluster", "set", "--out-after", "never").endswith("is re-replicated: never\n")
+    assert json.loads(run("cluster", "set", "--json"))["out_after"] == 7200.0
+    assert "is re-replicated: never\n" in run("cluster", "set", "--out-after", "never")
     (value,) = cluster.registers[register]
     assert codec.unpack(value) == (settings.FORMAT, {"colour": "blue", "out_after": 0.0})
     assert CliRunner().invoke(cli, ["cluster", "set", "--out-after", "soon"]).exit_code == 2
+
+
+def test_settings_include_the_repair_rate(cluster):
+    assert "each chunkserver: 20.0 MiB/s" in run("cluster", "set", "--repair-rate", "20M")
+    run("cluster", "set", "--out-after", "2h")
+    assert json.loads(run("cluster", "set", "--json"))["repair_rate"] == 20 << 20
+    assert "each chunkserver: auto" in run("cluster", "set", "--repair-rate", "auto")
+    assert json.loads(run("cluster", "set", "--json"))["repair_rate"] is None
+    for bad in ("0", "200", "none", "-1M", "fast"):
+        refused = CliRunner().invoke(cli, ["cluster", "set", "--repair-rate", bad])
+        assert refused.exit_code == 2
+        assert "is not a repair rate" in refused.output
 
 
 def test_settings_that_cannot_be_read_are_set_again(cluster):
