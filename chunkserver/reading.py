@@ -18,7 +18,7 @@ def read_chunk(file: DiskFile, entry: ChunkEntry, first: int, count: int) -> lis
         if len(whole) != entry.stored:
             raise Corrupt(f"segment {entry.segment} ends in the middle of a chunk")
         return [whole]
-    head = file.pread(chunks.header_size(entry.plain), entry.offset)
+    head = chunks.read_header(file.pread, entry.offset, entry.plain)
     header = chunks.ChunkHeader.parse(head)
     if header.length != entry.plain:
         raise Corrupt(

@@ -8,9 +8,16 @@
 - A chunk ID is the digest of the data (`dfs.chunks.format`), and alone determines the placement. A
   volume's own replication factor is therefore part of the ID:
   `24 bytes of BLAKE3(digest | factor) | "\\0copies" | factor`.
+- An erasure-coded chunk is a *stripe* of k+m *fragments* (`dfs.chunks.fragments`). Their IDs are
+  `23 bytes of digest | "\\0code" | rows | k | m | index`. Extents name the stripe, with the index
+  255, and chunkservers store the fragments. `rows` tells a reader which fragment has a block.
+
+The *redundancy class* of an ID says how the chunk is stored. It is an integer, also in messages:
+0 for the cluster's default, 1 to 15 for that many copies, or the three bytes `k | m | index`.
 """
 
-from typing import NewType
+import re
+from typing import NamedTuple, NewType
 
 from blake3 import blake3
 
@@ -20,6 +27,7 @@ VolumeId = NewType("VolumeId", bytes)  # 16 bytes
 Digest = NewType("Digest", bytes)  # 32 bytes, BLAKE3
 SessionId = int
 Ino = int
+Redundancy = int  # a redundancy class
 
 NODE_BITS, SESSION_BITS, COUNTER_BITS = 13, 26, 24
 SYSTEM_VOLUME = VolumeId(bytes(16))  # volume 0: registry of volumes, policies, snapshots
@@ -30,6 +38,12 @@ HISTORY_INO: Ino = 1 << 63
 MAX_COPIES = 15  # of a chunk
 _COPIES = b"\0copies"
 _HASHED = 24  # bytes of the ID before `_COPIES`
+MAX_DATA, MAX_PARITY = 16, 4  # fragments of a stripe
+WHOLE = 255  # in place of a fragment index: the whole chunk
+MIN_STRIPE = 1 << 20  # plain bytes; shorter chunks have too few blocks to fill the fragments evenly
+_CODED = b"\0code"
+_CODED_HASHED = 23  # bytes of the ID before `_CODED`
+_MAX_BLOCKS = 64  # of a chunk
 USER_SPACE, CLUSTER_SPACE = 0, 1  # KV namespaces: for programs, and for the cluster itself
 
 
@@ -58,3 +72,110 @@ def with_copies(digest: bytes, copies: int) -> bytes:
         return digest
     number = bytes((copies,))
     return blake3(digest + number).digest()[:_HASHED] + _COPIES + number
+
+
+class Scheme(NamedTuple):
+    """An erasure code with `k` data and `m` parity fragments, of which any `k` give the data."""
+
+    k: int
+    m: int
+
+    @classmethod
+    def parse(cls, text: str) -> "Scheme":
+        """Parse a scheme such as "4+2". Raises `ValueError`."""
+        match = re.fullmatch(r"([0-9]{1,3})\+([0-9]{1,3})", text.strip())
+        if match is None or not (scheme := cls(int(match[1]), int(match[2]))).valid:
+            raise ValueError(
+                f"{text!r} is not an erasure coding scheme; write K+M, such as 4+2, "
+                f"with 2 to {MAX_DATA} data fragments and 1 to {MAX_PARITY} parity fragments"
+            )
+        return scheme
+
+    def __str__(self) -> str:
+        return f"{self.k}+{self.m}"
+
+    @property
+    def valid(self) -> bool:
+        """Whether `k` and `m` are within the limits."""
+        return 2 <= self.k <= MAX_DATA and 1 <= self.m <= MAX_PARITY
+
+    @property
+    def width(self) -> int:
+        """The number of fragments in a stripe."""
+        return self.k + self.m
+
+    @property
+    def copies(self) -> int:
+        """The replication factor of the chunks that a volume with this scheme does not encode.
+
+        It is at least 3, so that a write quorum need not wait for every replica.
+        """
+        return max(3, self.m + 1)
+
+    def redundancy(self, index: int = WHOLE) -> Redundancy:
+        """The redundancy class of whole stripes, or of their fragments with this index."""
+        return self.k << 16 | self.m << 8 | index
+
+
+def redundancy_of(chunk_id: bytes) -> Redundancy:
+    """The redundancy class in a chunk ID."""
+    if chunk_id[_CODED_HASHED:-4] != _CODED:
+        return copies_of(chunk_id)
+    redundancy = int.from_bytes(chunk_id[-3:])
+    scheme = scheme_in(redundancy)
+    return redundancy if scheme and 0 <= (rows_of(chunk_id) - 1) * scheme.k < _MAX_BLOCKS else 0
+
+
+def scheme_in(redundancy: Redundancy) -> Scheme | None:
+    """The scheme of a redundancy class, or None if it is no class of stripes or fragments."""
+    if redundancy <= MAX_COPIES:
+        return None
+    scheme, index = Scheme(redundancy >> 16, redundancy >> 8 & 0xFF), index_in(redundancy)
+    return scheme if scheme.valid and (index < scheme.width or index == WHOLE) else None
+
+
+def index_in(redundancy: Redundancy) -> int:
+    """The fragment index of a redundancy class; `WHOLE` for stripes and replicated chunks."""
+    return redundancy & 0xFF if redundancy > MAX_COPIES else WHOLE
+
+
+def redundancy_for(setting: Redundancy, length: int) -> Redundancy:
+    """The class of a chunk of `length` plain bytes in a volume that is set to `setting`."""
+    scheme = scheme_in(setting)
+    return scheme.copies if scheme and length < MIN_STRIPE else setting
+
+
+def scheme_of(chunk_id: bytes) -> Scheme | None:
+    """The scheme of a stripe or a fragment, or None for a replicated chunk."""
+    return scheme_in(redundancy_of(chunk_id))
+
+
+def index_of(chunk_id: bytes) -> int:
+    """The index of a fragment; `WHOLE` for a stripe or a replicated chunk."""
+    return index_in(redundancy_of(chunk_id))
+
+
+def rows_of(chunk_id: bytes) -> int:
+    """The number of blocks in each full fragment, given the ID of a stripe or a fragment."""
+    return chunk_id[-4]
+
+
+def with_scheme(digest: bytes, scheme: Scheme, rows: int) -> bytes:
+    """The ID of the stripe whose header has this digest."""
+    return digest[:_CODED_HASHED] + _CODED + bytes((rows, *scheme, WHOLE))
+
+
+def fragment_id(chunk_id: bytes, index: int) -> bytes:
+    """The ID of fragment `index`, given the ID of its stripe or of a sibling."""
+    return chunk_id[:-1] + bytes((index,))
+
+
+def whole_id(chunk_id: bytes) -> bytes:
+    """The ID that extents use: that of the stripe for a fragment, otherwise `chunk_id`."""
+    return fragment_id(chunk_id, WHOLE) if scheme_of(chunk_id) else chunk_id
+
+
+def stored_ids(chunk_id: bytes) -> list[bytes]:
+    """The IDs that chunkservers use: all fragments of its stripe, or else only `chunk_id`."""
+    scheme = scheme_of(chunk_id)
+    return [fragment_id(chunk_id, i) for i in range(scheme.width)] if scheme else [chunk_id]

@@ -17,6 +17,7 @@ and they were probably written past the page cache too.
 import os
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from time import perf_counter  # used on threads, which have no trio clock
 from typing import TYPE_CHECKING, Any
 
@@ -347,7 +348,8 @@ class ShortCircuitReader:
 def _verify_header(location: _Location, chunk_id: bytes) -> None:
     """Read the header at a location and verify it against the chunk's ID. Blocks."""
     _, _, offset, _, plain = location.position
-    header = chunks.ChunkHeader.parse(os.pread(location.file.fd, chunks.header_size(plain), offset))
+    head = chunks.read_header(partial(os.pread, location.file.fd), offset, plain)
+    header = chunks.ChunkHeader.parse(head)
     header.verify_id(chunk_id)
     header.sealer = location.sealer
     if header.length != plain:

@@ -1,0 +1,355 @@
+"""The headers of chunks and fragments, which locate and verify their blocks.
+
+`dfs.chunks.format` and `dfs.chunks.fragments` describe the two layouts.
+"""
+
+import struct
+from collections.abc import Callable, Iterable
+from itertools import accumulate
+from typing import TYPE_CHECKING
+
+from blake3 import blake3
+from zstandard import ZstdDecompressor, ZstdError, frame_content_size
+
+from dfs.base.ids import WHOLE, Scheme, copies_of, fragment_id, with_copies, with_scheme
+from dfs.errors import Corrupt, Forbidden, InvalidArgument
+
+if TYPE_CHECKING:
+    from dfs.chunks.sealing import Sealer
+
+Buffer = bytes | bytearray | memoryview
+
+BLOCK = 64 << 10
+MAX_CHUNK = 4 << 20
+SALT_SIZE = 16
+DIGEST = 32
+MAGIC = b"DFSC"
+VERSION, SEALED = 1, 2
+FRAGMENT, SEALED_FRAGMENT = 3, 4  # the versions of fragments
+COMPRESSED = 1 << 31
+
+FIXED = struct.Struct(">4sBBHI16s")
+FIXED_SIZE = FIXED.size
+_INDEX_AT = 5  # the offset of a fragment's index
+LENGTH = struct.Struct(">I")
+PER_BLOCK = 4 + DIGEST
+OVERHEAD = 32  # bytes by which a block grows when it is sealed
+
+
+def block_count(length: int) -> int:
+    """Number of blocks of a chunk of `length` plain bytes."""
+    return -(-length // BLOCK)
+
+
+def header_size(length: int) -> int:
+    """Size of the header of a chunk of `length` plain bytes."""
+    return FIXED_SIZE + block_count(length) * PER_BLOCK
+
+
+def make_id(salt: bytes | memoryview, length: int, digests: bytes | memoryview) -> bytes:
+    """Chunk id from the salt, the plain length and the concatenated digests of the blocks."""
+    hasher = blake3(salt)
+    hasher.update(LENGTH.pack(length))
+    hasher.update(digests)
+    return hasher.digest()
+
+
+class ChunkHeader:
+    """A parsed chunk header, which locates and verifies the blocks.
+
+    Parsing checks only the structure, so call `verify_id` before trusting the content. `block` and
+    `plain` then verify data against the digests.
+    """
+
+    __slots__ = (
+        "digests",
+        "held",
+        "length",
+        "offsets",
+        "salt",
+        "sealed",
+        "sealer",
+        "size",
+        "stored",
+    )
+
+    def __init__(
+        self,
+        length: int,
+        salt: bytes,
+        stored: tuple[int, ...],
+        digests: memoryview,
+        *,
+        sealed: bool = False,
+    ) -> None:
+        self.sealed = sealed
+        self.sealer: Sealer | None = None  # without it, sealed blocks are only verified
+        self.length = length
+        self.salt = salt
+        self.stored = stored  # per block: stored length, with the COMPRESSED bit
+        self.digests = digests
+        self.held = range(len(stored))  # the blocks that follow the header
+        self.size = FIXED_SIZE + len(stored) * PER_BLOCK
+        offsets = [0]  # of the blocks, counted from the end of the header
+        at = 0
+        for value in stored:
+            at += value & ~COMPRESSED
+            offsets.append(at)
+        self.offsets = offsets
+
+    @classmethod
+    def parse(cls, buf: Buffer) -> "ChunkHeader":
+        """Parse the header at the start of `buf`; raises `Corrupt` when its form is wrong."""
+        view = memoryview(buf)
+        if len(view) < FIXED_SIZE:
+            raise Corrupt(f"chunk header is truncated after {len(view)} bytes")
+        magic, version, flags, reserved, length, salt = FIXED.unpack_from(view)
+        whole = version in (VERSION, SEALED) and not flags and not reserved
+        if magic != MAGIC or not (whole or version in (FRAGMENT, SEALED_FRAGMENT)):
+            raise Corrupt(
+                f"not a chunk header of a version up to {SEALED_FRAGMENT}: {bytes(view[:8])!r}"
+            )
+        more = OVERHEAD if version in (SEALED, SEALED_FRAGMENT) else 0
+        if not 0 < length <= MAX_CHUNK:
+            raise Corrupt(f"chunk header with the impossible length {length}")
+        count = block_count(length)
+        if len(view) < FIXED_SIZE + count * PER_BLOCK:
+            raise Corrupt(f"chunk header is truncated after {len(view)} bytes")
+        stored = struct.unpack_from(f">{count}I", view, FIXED_SIZE)
+        last = length - (count - 1) * BLOCK
+        for i, value in enumerate(stored):
+            plain = BLOCK if i < count - 1 else last
+            size = (value & ~COMPRESSED) - more
+            if not 0 < size < plain if value & COMPRESSED else size != plain:
+                raise Corrupt(f"block {i} of a chunk has the impossible stored length {size}")
+        if not whole:
+            return FragmentHeader(view, stored)
+        start = FIXED_SIZE + 4 * count
+        digests = view[start : start + DIGEST * count]
+        return cls(length, salt, stored, digests, sealed=version == SEALED)
+
+    def pack(self, digests: Iterable[Buffer], scheme: Scheme | None = None) -> bytes:
+        """Encode a header for the same data with these digests: of a chunk, or of a stripe."""
+        if scheme is None:
+            kind = SEALED if self.sealed else VERSION, 0, 0
+        else:
+            kind = SEALED_FRAGMENT if self.sealed else FRAGMENT, WHOLE, scheme.k << 8 | scheme.m
+        fixed = FIXED.pack(MAGIC, *kind, self.length, self.salt)
+        return b"".join((fixed, *map(LENGTH.pack, self.stored), *digests))
+
+    @property
+    def stored_size(self) -> int:
+        """Bytes of all the stored blocks."""
+        return self.offsets[-1]
+
+    @property
+    def chunk_id(self) -> bytes:
+        """The ID that the digests yield, for the default replication factor."""
+        return make_id(self.salt, self.length, self.digests)
+
+    def verify_id(self, chunk_id: bytes) -> None:
+        """Raise `Corrupt` unless this is the header of that chunk."""
+        if with_copies(self.chunk_id, copies_of(chunk_id)) != chunk_id:
+            raise Corrupt(f"the header of chunk {chunk_id.hex()[:16]} does not match its id")
+
+    def block_length(self, i: int) -> int:
+        """Plain length of block `i`."""
+        return min(BLOCK, self.length - i * BLOCK)
+
+    def stored_length(self, i: int) -> int:
+        """Stored length of block `i`."""
+        return self.offsets[i + 1] - self.offsets[i]
+
+    def digest(self, i: int) -> memoryview:
+        """The digest of block `i`."""
+        return self.digests[i * DIGEST : (i + 1) * DIGEST]
+
+    def hashed_before_compression(self, i: int) -> bool:
+        """Whether a whole chunk's digest of block `i` differs from that of the stored bytes."""
+        return not self.sealed and bool(self.stored[i] & COMPRESSED)
+
+    def verify_block(
+        self, i: int, stored: Buffer, decompressor: ZstdDecompressor | None = None
+    ) -> None:
+        """Raise `Corrupt` unless these are the stored bytes of block `i`."""
+        self.block(i, stored, decompressor)
+
+    def block(self, i: int, stored: Buffer, decompressor: ZstdDecompressor | None = None) -> Buffer:
+        """Verify block `i` and return its plain bytes; without a `sealer`, it stays encrypted."""
+        if self.sealed:
+            self._check_digest(i, stored)
+            return self._decode(i, stored, decompressor)
+        plain = self._decode(i, stored, decompressor)
+        self._check_digest(i, plain)
+        return plain
+
+    def _check_digest(self, i: int, data: Buffer) -> None:
+        if blake3(data).digest() != self.digest(i):
+            raise Corrupt(f"block {i} of a chunk does not match its digest")
+
+    def _decode(self, i: int, stored: Buffer, decompressor: ZstdDecompressor | None) -> Buffer:
+        """Decrypt and decompress a block."""
+        if self.sealed:
+            if self.sealer is None:
+                return stored
+            stored = self.sealer.open(i, stored, compressed=bool(self.stored[i] & COMPRESSED))
+        plain: Buffer = stored
+        size = self.block_length(i)
+        if self.stored[i] & COMPRESSED:
+            try:
+                # the declared size is checked first: a frame of 100 bytes may claim gigabytes
+                if frame_content_size(stored) != size:
+                    raise Corrupt(f"block {i} of a chunk declares a wrong size")
+                plain = (decompressor or ZstdDecompressor()).decompress(
+                    stored, max_output_size=size, allow_extra_data=False
+                )
+            except ZstdError as e:
+                raise Corrupt(f"block {i} of a chunk does not decompress: {e}") from e
+        if len(plain) != size:
+            raise Corrupt(f"block {i} of a chunk does not match its digest")
+        return plain
+
+    def plain(self, first: int, count: int, stored: Buffer) -> list[Buffer]:
+        """Verified plain bytes of `count` blocks from `first` on, given their stored bytes.
+
+        Blocks that are stored raw come back as views of `stored`, neighbours as one view.  Raises
+        `Corrupt` if `stored` is not exactly those blocks.
+        """
+        offsets = self.offsets
+        if not 0 <= first < first + count <= len(self.stored):
+            raise InvalidArgument(f"blocks {first}+{count} of {len(self.stored)}")
+        view = memoryview(stored)
+        base = offsets[first]
+        if len(view) != offsets[first + count] - base:
+            raise Corrupt(f"{len(view)} bytes for blocks {first}+{count} of a chunk")
+        decompressor: ZstdDecompressor | None = None
+        out: list[Buffer] = []
+        raw_from = -1  # start in `view` of the run of raw blocks before this one
+        for i in range(first, first + count):
+            at = offsets[i] - base
+            end = offsets[i + 1] - base
+            if self.stored[i] & COMPRESSED or self.sealed:
+                if decompressor is None:
+                    decompressor = ZstdDecompressor()
+                if raw_from >= 0:
+                    out.append(view[raw_from:at])
+                    raw_from = -1
+                out.append(self.block(i, view[at:end], decompressor))
+            else:
+                self.block(i, view[at:end])
+                if raw_from < 0:
+                    raw_from = at
+        if raw_from >= 0:
+            out.append(view[raw_from:])
+        return out
+
+    def check_range(self, offset: int, length: int) -> None:
+        """Raise `InvalidArgument` when a range leaves the chunk."""
+        if not 0 <= offset <= offset + length <= self.length:
+            raise InvalidArgument(f"bytes {offset}+{length} of a chunk of {self.length} bytes")
+
+    def range(self, offset: int, length: int, stored: Buffer) -> Buffer:
+        """Verified plain bytes of a range inside the chunk, given the stored blocks covering it.
+
+        A range in raw blocks is a view of `stored`.  Raises `Corrupt`, and `Forbidden` for what is
+        sealed if there is no key.
+        """
+        if self.sealed and self.sealer is None:
+            raise Forbidden("this data is encrypted, and no key was provided")
+        first = offset // BLOCK
+        count = block_count(offset + length) - first
+        if not count:
+            return b""
+        if count == 1:
+            plain = self.block(first, stored)
+        else:
+            parts = self.plain(first, count, stored)
+            plain = parts[0] if len(parts) == 1 else b"".join(parts)
+        skip = offset - first * BLOCK
+        if skip == 0 and len(plain) == length:
+            return plain
+        return memoryview(plain)[skip : skip + length]
+
+
+class FragmentHeader(ChunkHeader):
+    """The header of one fragment of a stripe.
+
+    Lengths, ranges and block numbers are those of the whole chunk, and the blocks of the other
+    fragments take no space. A data fragment is thus read like a chunk. The blocks of a parity
+    fragment are numbered by row.
+    """
+
+    __slots__ = ("encoded", "index", "rows", "scheme")
+
+    def __init__(self, view: memoryview, stored: tuple[int, ...]) -> None:
+        _, version, index, code, length, salt = FIXED.unpack_from(view)
+        self.index: int = index
+        self.scheme = scheme = Scheme(*divmod(code, 256))
+        if not scheme.valid or index >= scheme.width:
+            raise Corrupt(f"header of the impossible fragment {index} of {scheme}")
+        count = len(stored)
+        self.rows = rows = -(-count // scheme.k)
+        size = header_size(length) + scheme.m * rows * DIGEST
+        if len(view) < size:
+            raise Corrupt(f"fragment header is truncated after {len(view)} bytes")
+        self.encoded = view[:size]
+        sizes = [value & ~COMPRESSED for value in stored]
+        start = FIXED_SIZE + 4 * count
+        if index >= scheme.k:
+            sizes = [max(sizes[row::rows]) for row in range(rows)]
+            start += (count + (index - scheme.k) * rows) * DIGEST
+        super().__init__(length, salt, stored, view[start:size], sealed=version == SEALED_FRAGMENT)
+        self.size = size
+        first = first_block(scheme, rows, index)
+        self.held = held = range(first, min(first + rows, count))
+        self.offsets = [0, *accumulate([sizes[i] if i in held else 0 for i in range(count)])]
+
+    def sibling(self, index: int) -> "FragmentHeader":
+        """The header of another fragment of the stripe."""
+        return FragmentHeader(memoryview(with_index(self.encoded, index)), self.stored)
+
+    @property
+    def chunk_id(self) -> bytes:
+        """The ID of the fragment."""
+        digest = blake3(with_index(self.encoded, WHOLE)).digest()
+        return fragment_id(with_scheme(digest, self.scheme, self.rows), self.index)
+
+    def verify_id(self, chunk_id: bytes) -> None:
+        """Raise `Corrupt` unless this is the header of that fragment."""
+        if self.chunk_id != chunk_id:
+            raise Corrupt(f"the header of fragment {chunk_id.hex()[:16]} does not match its id")
+
+    def verify_block(
+        self,
+        i: int,
+        stored: Buffer,
+        decompressor: ZstdDecompressor | None = None,
+    ) -> None:
+        """Raise `Corrupt` unless these are the stored bytes of block `i`."""
+        self._check_digest(i, stored)
+
+    def block(self, i: int, stored: Buffer, decompressor: ZstdDecompressor | None = None) -> Buffer:
+        """Verify block `i` of a data fragment; see `ChunkHeader.block`."""
+        self._check_digest(i, stored)
+        return self._decode(i, stored, decompressor)
+
+
+def first_block(scheme: Scheme, rows: int, index: int) -> int:
+    """The number of the block that fragment `index` has in row 0."""
+    return index * rows if index < scheme.k else 0
+
+
+def with_index(header: Buffer, index: int) -> bytes:
+    """An encoded fragment header with another index."""
+    return b"".join((header[:_INDEX_AT], bytes((index,)), header[_INDEX_AT + 1 :]))
+
+
+def read_header(pread: Callable[[int, int], bytes], offset: int, length: int) -> bytes:
+    """Read the header of a chunk or fragment of `length` plain bytes with `pread(size, offset)`."""
+    head = pread(header_size(length), offset)
+    if len(head) >= FIXED_SIZE:
+        _, version, _, code, _, _ = FIXED.unpack_from(head)
+        if version in (FRAGMENT, SEALED_FRAGMENT) and (scheme := Scheme(*divmod(code, 256))).valid:
+            rows = -(-block_count(length) // scheme.k)
+            head += pread(scheme.m * rows * DIGEST, offset + len(head))
+    return head
