@@ -177,7 +177,7 @@ def describe_transition(cluster: ClusterMap) -> str:
             f"{count(len(cluster.changed(METADATA)), 'partition')}"
         )
     if cluster.phase(CHUNK):
-        parts.append(f"moving chunks, {count(len(cluster.changed(CHUNK)), 'partition')}")
+        parts.append(f"moving chunks, {count(len(cluster.moving(CHUNK)), 'partition')}")
     leaving = [cluster.node(number).name for number in cluster.transition.leaving]
     if leaving:
         parts.append(f"removing {', '.join(leaving)}")
@@ -212,6 +212,7 @@ def map_as_json(found: ClusterMap) -> dict[str, Any]:
         "voters": [found.node(n).name for n in found.voters],
         "transition": describe_transition(found),
         "nodes": [_node_as_json(found, node) for node in found.nodes],
+        "erasure": [str(scheme) for scheme in found.schemes],
         "banned": [number for number, _ in found.removed],
     }
 

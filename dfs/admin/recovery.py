@@ -18,8 +18,9 @@ from dfs.admin.sharedfile import replace_file
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.eras import era_of
-from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.recovery import has_quorum, holders, recovered
+from dfs.cluster.stripe_safety import unreadable
 from dfs.daemon.datadir import PROGRAMS, RECOVERED_MAP, read_map, read_marker
 from dfs.daemon.lifecycle import check_not_removed
 from dfs.env import Rpc
@@ -52,6 +53,11 @@ class RecoveryPlan:
         """How many partitions of a role no survivor holds."""
         kept = {number for number, its_role in _daemons(self.after) if its_role == role}
         return sum(not holders(self.before, role, p, kept) for p in range(PARTITIONS))
+
+    def stripes_lost(self) -> dict[str, int]:
+        """Per erasure coding scheme, the partitions of which too few fragments surely survive."""
+        kept = {number for number, role in _daemons(self.after) if role == CHUNK}
+        return {str(x.scheme): unreadable(x, kept, filling=kept) for x in self.before.stripes}
 
 
 async def plan(data: Path, names: Sequence[str], chunks_of: Sequence[str] = ()) -> RecoveryPlan:

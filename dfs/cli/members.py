@@ -75,6 +75,11 @@ async def show_change(file: Path, *, as_json: bool) -> None:
     click.echo(f"epoch {newest.epoch} -> {epoch}: {'; '.join(map(describe, staged.edits))}")
     for role in ROLES:
         _print_role(found, role)
+    for move in found.stripes:
+        click.echo(
+            f"  erasure coding {move.scheme}: moves {move.moved:.1%} of the fragments; a chunk has"
+            f" at most {move.spread.zone} in one zone and {move.spread.host} on one host"
+        )
     for warning in found.warnings:
         click.echo(f"WARNING: {warning}")
     click.echo(f"\napply: dfs cluster apply --epoch {epoch}")
@@ -145,6 +150,10 @@ def _as_json(found: ChangePlan, edits: Sequence[Edit]) -> dict[str, Any]:
                 "least": round(spread.ideal, 4),
             }
             for spread in found.spreads
+        },
+        "erasure": {
+            str(move.scheme): {"moved": round(move.moved, 4), "most_in_one": move.spread._asdict()}
+            for move in found.stripes
         },
         "warnings": list(found.warnings),
     }

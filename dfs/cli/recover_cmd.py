@@ -112,6 +112,7 @@ def _as_json(plan: "RecoveryPlan") -> JsonObject:
         "survivors": [node.name for node in plan.after.nodes],
         "excluded": plan.excluded(),
         "partitions_lost": {role: plan.partitions_lost(role) for role in ROLES},
+        "erasure_partitions_lost": plan.stripes_lost(),
         "volumes": [
             {"id": volume, "name": end.name, "seq": end.seq, "time_ns": end.time_ns}
             for volume, end in plan.journals.items()
@@ -152,4 +153,11 @@ def _report(plan: "RecoveryPlan") -> None:
             click.echo(
                 f"WARNING: no survivor holds {lost} of {PARTITIONS} {role} partitions"
                 f" ({lost / PARTITIONS:.0%}): {consequence}"
+            )
+    for scheme, lost in plan.stripes_lost().items():
+        if lost:
+            click.echo(
+                f"WARNING: the survivors hold too few {scheme} fragments of {lost} of {PARTITIONS}"
+                f" partitions ({lost / PARTITIONS:.0%}): that share of the erasure-coded data is"
+                " gone, unless you name more chunkservers with --chunks-of"
             )

@@ -6,7 +6,7 @@ names the epoch that it creates, and does nothing if the map has changed meanwhi
 completes the change by itself.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -43,6 +43,7 @@ from dfs.errors import (
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc.hedging import all_answers
 
 STAGED = b"map/staged"  # key of the KV entry
 FORMAT = 1
@@ -152,33 +153,42 @@ class Membership:
 
     async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
         """COMPAT(0.2): refuse to raise N while a program may be unable to read map format 3."""
-        if new.n == present.n:
-            return
-        refusal = "the replication factor cannot be raised"
-        for node in present.nodes:
-            for role in filter(node.address, ROLES):
-                daemon = f"the {role} daemon of {node.name}"
-                try:
-                    (status,), _ = await self._cluster.rpc.call(
-                        node.address(role), "node.status", timeout=self._timeout
-                    )
-                except DfsError as e:
-                    raise ConfigError(
-                        f"{refusal} while {daemon} does not answer ({e}): start it, or remove the"
-                        " node in an earlier change"
-                    ) from e
-                if "commit" not in status:
-                    raise ConfigError(
-                        f"{refusal} while {daemon} runs a release before 0.3: upgrade it first"
-                    )
-                if old := [
-                    f"{name} on {host or node.host}"
-                    for name, host, _ in status.get("old_clients", ())
-                ]:
-                    raise ConfigError(
-                        f"{refusal} while programs of a release before 0.3 are connected"
-                        f" ({', '.join(old)}): upgrade or stop them first"
-                    )
+        if new.n != present.n:
+            await self.require_upgraded(present, "the replication factor cannot be raised")
+
+    async def require_upgraded(
+        self, present: ClusterMap, refusal: str, gone: Container[int] = ()
+    ) -> None:
+        """COMPAT(0.2): raise `ConfigError` if a program may be unable to read map formats 3 and 4.
+
+        The message begins with `refusal`. The nodes in `gone` need not answer.
+        """
+        daemons = {x.address(r): (x, r) for x in present.nodes for r in filter(x.address, ROLES)}
+        answers = await all_answers(daemons, self._status)
+        for address, (node, role) in daemons.items():
+            daemon, status = f"the {role} daemon of {node.name}", answers[address]
+            if isinstance(status, DfsError):
+                if node.number in gone:
+                    continue
+                raise ConfigError(
+                    f"{refusal} while {daemon} does not answer ({status}): start it, or remove the"
+                    " node in an earlier change"
+                ) from status
+            if "commit" not in status:
+                raise ConfigError(
+                    f"{refusal} while {daemon} runs a release before 0.3: upgrade it first"
+                )
+            if old := [
+                f"{name} on {host or node.host}" for name, host, _ in status.get("old_clients", ())
+            ]:
+                raise ConfigError(
+                    f"{refusal} while programs of a release before 0.3 are connected"
+                    f" ({', '.join(old)}): upgrade or stop them first"
+                )
+
+    async def _status(self, address: str) -> dict[str, Any]:
+        (status,), _ = await self._cluster.rpc.call(address, "node.status", timeout=self._timeout)
+        return dict(status)
 
     async def _check_single(self, present: ClusterMap, new: ClusterMap) -> None:
         """Raise `ConfigError` if a leaving node has the only replica of a chunk that will not move.
@@ -192,9 +202,7 @@ class Membership:
             if node.number in staying or not node.chunk_addr:
                 continue
             try:
-                (status,), _ = await self._cluster.rpc.call(
-                    node.chunk_addr, "node.status", timeout=self._timeout
-                )
+                status = await self._status(node.chunk_addr)
             except DfsError:
                 continue
             if status.get("number") == node.number and (single := status.get("single", 0)):
@@ -248,6 +256,9 @@ class Membership:
                 )
             except _ELSEWHERE as e:
                 error = e
+            except StaleEpoch:
+                await self._cluster.refresh_map(node.address(METADATA))
+                raise
             else:
                 await self._cluster.refresh_map(node.address(METADATA))
                 return

@@ -7,8 +7,12 @@ from dataclasses import dataclass
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.edits import Edit, apply_edits
-from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.placement import TOLERANCE, achievable, balance
+from dfs.base.ids import Scheme
+from dfs.cluster.node import StripeTable
+from dfs.cluster.stripe_domains import StripeSpread, spread_of
+from dfs.cluster.stripe_safety import incoming_shares, unreadable
 from dfs.cluster.tables import candidates
 
 
@@ -23,7 +27,7 @@ class NodeShare:
     before: int  # partitions
     after: int
     receive: int  # replicas that it gets and had not
-    move_bytes: int  # estimated size of those
+    move_bytes: int  # estimated size of those; with erasure coding, the most for any mix of data
     deviation: float  # of `after` from the share by weight: 0.1 = 10 % too much; 0.0 if weight 0
 
 
@@ -40,6 +44,15 @@ class ReplicaSpread:
 
 
 @dataclass(frozen=True, slots=True)
+class StripeMove:
+    """What a change does to the fragments of one erasure coding scheme."""
+
+    scheme: Scheme
+    moved: float  # fragments that move, as a share of all
+    spread: StripeSpread  # after the change
+
+
+@dataclass(frozen=True, slots=True)
 class ChangePlan:
     """The predicted outcome of a change that has not begun."""
 
@@ -47,6 +60,7 @@ class ChangePlan:
     shares: tuple[NodeShare, ...]
     spreads: tuple[ReplicaSpread, ...]  # one per role
     warnings: tuple[str, ...]  # in words
+    stripes: tuple[StripeMove, ...] = ()
 
 
 def plan(
@@ -81,6 +95,8 @@ def plan(
                 if x not in before:
                     receive[x] += 1
                     incoming[x] += round(size)
+        if role == CHUNK:
+            incoming |= fragment_bytes(m, after, sum(sizes.values()) / max(1, len(sizes)))
         seen = candidates(members, role)
         found = balance(seen, [[index[x] for x in row] for row in new])
         all_nodes = {node.number: node for node in (*m.nodes, *after.nodes)}
@@ -121,7 +137,58 @@ def plan(
     warnings += _widening(m, after)
     warnings += _without_room(shares, disks or {})
     warnings += _conflicting_labels(after.nodes)
-    return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings))
+    moves = []
+    for former, table in zip(m.stripes, after.stripes, strict=True):
+        spread = spread_of(table.rows, after.nodes)
+        moves.append(StripeMove(table.scheme, sum(incoming_shares(table).values()), spread))
+        warnings += _weaker_stripes(m, after, former, spread)
+        warnings += _uneven_stripes(after, table)
+    return ChangePlan(after, tuple(shares), tuple(spreads), tuple(warnings), tuple(moves))
+
+
+def fragment_bytes(before: ClusterMap, after: ClusterMap, replica_size: float) -> Counter[int]:
+    """The bytes that each server receives if all data uses the scheme that is worst for it.
+
+    `replica_size` is the mean of the servers' stored bytes per partition of the chunk table.
+    """
+    stored = replica_size * PARTITIONS * before.copies(CHUNK)
+    found: Counter[int] = Counter()
+    for table in after.stripes:
+        found |= Counter({x: round(share * stored) for x, share in incoming_shares(table).items()})
+    return found
+
+
+def _weaker_stripes(
+    m: ClusterMap, after: ClusterMap, table: StripeTable, new: StripeSpread
+) -> Iterable[str]:
+    """Warn about failures that the scheme of `table`, which is from `m`, would not survive."""
+    scheme, old = table.scheme, spread_of(table.rows, m.nodes)
+    for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
+        if now <= scheme.m < then:
+            yield (
+                f"erasure coding {scheme} would have {then} fragments of a chunk in one {what}, and"
+                f" would no longer survive the loss of a {what}"
+            )
+            break
+    leaving = after.transition.leaving if after.transition else ()
+    if weak := unreadable(table, {node.number for node in m.nodes}.difference(leaving)):
+        yield (
+            f"the {scheme} fragments of {weak} partitions cannot be rebuilt without"
+            f" {', '.join(map(m.name_of, leaving))}: keep these nodes running until the change is"
+            " complete, or remove fewer at a time"
+        )
+
+
+def _uneven_stripes(m: ClusterMap, table: StripeTable) -> Iterable[str]:
+    """Warn about the server that fills first, if failure domains give it more than its weight."""
+    held, servers = Counter(x for row in table.rows for x in row), m.chunkservers()
+    per_weight = held.total() / sum(node.chunk_weight for node in servers)
+    excess, name = max((held[x.number] / x.chunk_weight / per_weight - 1, x.name) for x in servers)
+    if excess > 2 * TOLERANCE:
+        yield (
+            f"{name} gets {excess:.0%} more {table.scheme} fragments than its weight, because they"
+            " must be spread over failure domains: give the zones and hosts equal total weights"
+        )
 
 
 def _uneven(

@@ -25,17 +25,21 @@ replicas have it. A node that is being emptied (weight 0) must still hand everyt
 remaining replica if the new one is down. If A has fewer than W members, the wait is skipped only
 once W nodes have the partition, because later transitions rely on that many copies.
 
+A fragment has one home, and readers know its old home only during the transition. The chunk side
+therefore always waits for new homes that are up. It does not wait for one that is down, unless the
+old home is being emptied and the stripe cannot spare that fragment.
+
 Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
 one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
 that counted hints (PW < W) has no stronger guarantee than usual until its hints are delivered.
 """
 
-from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
+from dfs.base.ids import Scheme
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import Row
 from dfs.errors import ConfigError, RemoteProtocolError
@@ -116,19 +120,21 @@ class ChunkProgress:
 
     epoch: int  # of the map under which `complete` was found out
     complete: bytes  # bitmap
+    # bitmap of the partitions whose incoming fragments, of all schemes, are here; b"" for none
+    fragments: bytes = b""
 
     def fields(self) -> tuple[Any, ...]:
         """As a `dfs.base.codec` value."""
-        return (self.epoch, self.complete)
+        return (self.epoch, self.complete, *filter(None, [self.fragments]))
 
     @classmethod
     def from_fields(cls, value: Any) -> "ChunkProgress":
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         if not (
             type(value) is tuple
-            and len(value) == 2
+            and len(value) in (2, 3)
             and type(value[0]) is int
-            and _is_bitmap(value[1])
+            and all(map(_is_bitmap, value[1:]))
         ):
             raise RemoteProtocolError("malformed chunk progress report")
         return cls(*value)
@@ -176,6 +182,17 @@ class TransitionRules:
     def saved(self, complete: bytes, partition: int) -> bool:
         """Whether a remaining replica has taken the chunks of a node that is being emptied."""
         return has(complete, partition)
+
+    def rebuilt(self, report: ChunkProgress, partition: int) -> bool:
+        """Whether a new home has copied or rebuilt its fragments of the partition."""
+        return bool(report.fragments) and has(report.fragments, partition)
+
+    def spared(self, m: ClusterMap, parity: int, down: int, emptied: Collection[int]) -> bool:
+        """Whether a stripe with `down` dead homes can do without the fragments on `emptied`.
+
+        A write is acknowledged once it survives the loss of one host, so no more may be given up.
+        """
+        return down <= parity and len({m.node(x).host for x in emptied}) <= 1
 
     def since(self, m: ClusterMap, role: str, partition: int) -> int:
         """The first epoch whose reports count for the partition."""
@@ -307,7 +324,25 @@ def _chunks(
                 waits.fence(p, [b], reports)
             elif not has(report.complete, p):
                 waits.fill(p, b)
+    for scheme in m.schemes:
+        for p in m.changed_stripes(scheme):
+            for b in _awaited_homes(m, scheme, p, rules, away):
+                if not _fenced(m, CHUNK, p, (b,), reports, rules):
+                    waits.fence(p, [b], reports)
+                elif not rules.rebuilt(reports[b], p):
+                    waits.fill(p, b)
     return waits.result([], [])
+
+
+def _awaited_homes(
+    m: ClusterMap, scheme: Scheme, p: int, rules: TransitionRules, away: Collection[int]
+) -> list[int]:
+    """The new homes of a partition's fragments that must be complete."""
+    old, new = m.old_fragment_homes(scheme, p), m.fragment_homes(scheme, p)
+    moves = [(a, b) for a, b in zip(old, new, strict=True) if a != b]
+    emptied = [a for a, b in moves if b in away and not rules.kept(m, [a])]
+    spared = rules.spared(m, scheme.m, sum(b in away for b in new), emptied)
+    return [b for a, b in moves if b not in away or (a in emptied and not spared)]
 
 
 def _fenced(
@@ -363,7 +398,7 @@ class _Waits:
     def __init__(self, m: ClusterMap) -> None:
         self._map = m
         self._partitions: dict[int, None] = {}
-        self._counts: Counter[str] = Counter()
+        self._waiting: dict[str, set[int]] = {}  # reason -> partitions
 
     def fence(self, p: int, nodes: Iterable[int], reports: Mapping[int, Any]) -> None:
         for a in nodes:
@@ -385,15 +420,16 @@ class _Waits:
 
     def _add(self, p: int, what: str) -> None:
         self._partitions[p] = None
-        self._counts[what] += 1
+        self._waiting.setdefault(what, set()).add(p)
 
     def _name(self, number: int) -> str:
         return self._map.node(number).name
 
     def result(self, journals: list[bytes], words: list[str]) -> Blockers:
+        counts = {what: len(partitions) for what, partitions in self._waiting.items()}
         reasons = [
             f"{what}: {count} partition{'s' * (count != 1)} waiting"
-            for what, count in sorted(self._counts.items(), key=lambda x: (-x[1], x[0]))
+            for what, count in sorted(counts.items(), key=lambda x: (-x[1], x[0]))
         ]
         return Blockers(tuple(self._partitions), tuple(journals), (*reasons, *words))
 

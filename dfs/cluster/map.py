@@ -2,7 +2,8 @@
 
 A map is an immutable value with an epoch and the digest of its predecessor, so maps form a chain.
 It *contains* one placement table per role, with `PARTITIONS` rows of N node numbers. A lookup is an
-index operation, and floating-point differences cannot make two machines disagree.
+index operation, and floating-point differences cannot make two machines disagree. Each enabled
+erasure coding scheme adds a stripe table (`stripes.py`), which moves together with the chunks.
 
 Replicas move from the old table A to the new table B in a `Transition` of a few epochs: `begin`,
 then `advance` twice for metadata and `finish_chunks` for chunks. `joint_quorum.py` decides when
@@ -14,9 +15,9 @@ from dataclasses import dataclass, field, replace
 from itertools import chain
 
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
-from dfs.base.ids import NODE_BITS
+from dfs.base.ids import NODE_BITS, Scheme
 from dfs.cluster.address import nowhere
-from dfs.cluster.mapformat import MapContent, decode, encode, validate
+from dfs.cluster.mapformat import MAX_SCHEMES, MapContent, decode, encode, validate
 from dfs.cluster.node import (
     CHUNK,
     METADATA,
@@ -24,12 +25,13 @@ from dfs.cluster.node import (
     ClusterNode,
     ReplicationParams,
     Row,
+    StripeTable,
     Table,
     Transition,
-    same_replicas,
 )
 from dfs.cluster.placement import Calibrated, Placer
-from dfs.cluster.tables import candidates, differing, in_order, kept_weights, place, touch
+from dfs.cluster.stripes import first_table, next_table, refusal, refusal_of_change
+from dfs.cluster.tables import named_in, candidates, differing, in_order, kept_weights, place, touch
 from dfs.cluster.voting import first_voters, next_voters
 from dfs.errors import ConfigError, Corrupt
 
@@ -58,6 +60,8 @@ class ClusterMap(MapContent):
     digest: bytes = field(init=False, repr=False)
     _encoded: bytes = field(init=False, repr=False)
     _by_number: dict[int, ClusterNode] = field(init=False, repr=False)
+    _by_scheme: dict[Scheme, StripeTable] = field(init=False, repr=False)
+    _changed_stripes: dict[Scheme, Row] = field(init=False, repr=False)
     _changed: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
     _left: dict[str, dict[int, Row]] = field(init=False, repr=False, default_factory=dict)
     _out: dict[str, Row] = field(init=False, repr=False, default_factory=dict)
@@ -74,6 +78,8 @@ class ClusterMap(MapContent):
         set_(self, "w", self.params.w)
         set_(self, "_by_number", {node.number: node for node in self.nodes})
         validate(self)
+        set_(self, "_by_scheme", {table.scheme: table for table in self.stripes})
+        set_(self, "_changed_stripes", {table.scheme: table.changed() for table in self.stripes})
         set_(self, "_encoded", encode(self))
         set_(self, "digest", self._encoded[-DIGEST_SIZE:])
 
@@ -136,6 +142,8 @@ class ClusterMap(MapContent):
             {p for p, (a, b) in enumerate(zip(old, new, strict=True)) if a != b}
             for old, new in zip(self.tables, tables, strict=True)
         ]
+        stripes = self._next_stripes(members, tables[1])
+        moved[1].update(*(table.changed() for table in stripes))
         return replace(
             self,
             epoch=self.epoch + 1,
@@ -150,7 +158,37 @@ class ClusterMap(MapContent):
             ),
             transition=None,
             calibrated=calibrated,
+            stripes=_settled(stripes),
         )
+
+    def with_scheme(self, scheme: Scheme) -> "ClusterMap":
+        """The next map, with a stripe table for a new scheme; raises `ConfigError` with the reason.
+
+        The scheme has no data yet, so this needs no transition, and may happen during one.
+        """
+        if scheme in self.schemes:
+            raise ConfigError(f"erasure coding {scheme} is enabled already")
+        if len(self.stripes) >= MAX_SCHEMES:
+            raise ConfigError(
+                f"a cluster can have {MAX_SCHEMES} erasure coding schemes: use one of"
+                f" {', '.join(map(str, self.schemes))}"
+            )
+        self.check_scheme(scheme)
+        return self.with_stripes((*self.stripes, first_table(self.chunkservers(), scheme)))
+
+    def check_scheme(self, scheme: Scheme) -> None:
+        """Raise `ConfigError` if the failure domains cannot carry the scheme."""
+        if reason := refusal(self.chunkservers(), scheme):
+            out = ", ".join(map(self.name_of, self.out(CHUNK)))
+            raise ConfigError(
+                f"{reason}: {out and f'bring {out} back in, '}add hosts or disks, or choose a"
+                " scheme with fewer data fragments"
+            )
+
+    def with_stripes(self, stripes: Iterable[StripeTable]) -> "ClusterMap":
+        """The next map, with these stripe tables and no other change."""
+        ordered = tuple(sorted(stripes, key=lambda table: table.scheme))
+        return replace(self, epoch=self.epoch + 1, prev_hash=self.digest, stripes=ordered)
 
     def with_operators(self, ids: Iterable[bytes]) -> "ClusterMap":
         """The next map, in which only the operator credentials with these 16-byte IDs are valid.
@@ -199,10 +237,10 @@ class ClusterMap(MapContent):
         widths = self.copies(METADATA), self.copies(CHUNK)
         params = params or self.params
         tables, calibrated = place(members, params, kept, out, bend=bend, narrowest=widths)
-        old = [
-            None if all(map(same_replicas, before, after)) else before
-            for before, after in zip(self.tables, tables, strict=True)
-        ]
+        stripes = self._next_stripes(members, tables[1])
+        moved = [set(differing(a, b)) for a, b in zip(self.tables, tables, strict=True)]
+        moved[1].update(*(table.changed() for table in stripes))
+        old = [rows if some else None for rows, some in zip(self.tables, moved, strict=True)]
         at_once = old[0] is None and old[1] is None
         if voters is None:
             voters = next_voters(members, self.voters, going, out[0])
@@ -224,11 +262,21 @@ class ClusterMap(MapContent):
             tables=tables,
             calibrated=calibrated,
             transition=Transition(1 if old[0] is not None else 2, old[0], old[1], going),
-            moved=[
-                () if rows is None else differing(rows, new)
-                for rows, new in zip(old, tables, strict=True)
-            ],
+            moved=moved,
+            stripes=stripes,
         )
+
+    def _next_stripes(self, members: Sequence[ClusterNode], rows: Table) -> tuple[StripeTable, ...]:
+        """The stripe tables for the servers of the next chunk table, `rows`."""
+        before, after = self.chunkservers(), named_in(rows, members)
+        for scheme in self.schemes:
+            if reason := refusal_of_change(before, after, scheme):
+                raise ConfigError(
+                    f"this change would leave too few chunkservers: {reason}. Add a replacement in"
+                    " the same change"
+                )
+        out = {x.number for x in members if x.weight(CHUNK) > 0} - {x.number for x in after}
+        return tuple(next_table(table, before, after, out) for table in self.stripes)
 
     def advance(self) -> "ClusterMap":
         """The next map, with the metadata side one phase on: 1 -> 2 -> done.
@@ -308,7 +356,7 @@ class ClusterMap(MapContent):
             tables=self.tables,
             calibrated=self.calibrated,
             transition=after,
-            moved=[self.changed(r) if r == role else () for r in ROLES],
+            moved=[self.moving(r) if r == role else () for r in ROLES],
         )
 
     def _step(
@@ -321,10 +369,12 @@ class ClusterMap(MapContent):
         transition: Transition,
         moved: Sequence[Iterable[int]],
         params: ReplicationParams | None = None,
+        stripes: tuple[StripeTable, ...] = (),
     ) -> "ClusterMap":
         """The map of the next epoch; it removes and bans departing nodes if both roles are done."""
         epoch = self.epoch + 1
         banned = self.banned
+        stripes = stripes or self.stripes
         later: Transition | None = transition
         if transition.metadata is None and transition.chunk is None:
             gone = tuple((x.number, x.node_id) for x in nodes if x.number in transition.leaving)
@@ -346,6 +396,7 @@ class ClusterMap(MapContent):
             ),
             transition=later,
             calibrated=calibrated,
+            stripes=_settled(stripes) if transition.chunk is None else stripes,
         )
 
     def _members(self, nodes: Iterable[ClusterNode], leaving: Row) -> tuple[ClusterNode, ...]:
@@ -509,6 +560,39 @@ class ClusterMap(MapContent):
             self._changed[role] = found
         return found
 
+    def moving(self, role: str) -> Row:
+        """The partitions in which replicas or fragments are moving."""
+        stripes = self._changed_stripes.values() if role == CHUNK else ()
+        return tuple(sorted(set(self.changed(role)).union(*stripes)))
+
+    def chunkservers(self) -> tuple[ClusterNode, ...]:
+        """The members that accept chunks: those that are neither drained nor out."""
+        return named_in(self.tables[1], self.nodes)
+
+    @property
+    def schemes(self) -> tuple[Scheme, ...]:
+        """The enabled erasure coding schemes."""
+        return tuple(self._by_scheme)
+
+    def fragment_homes(self, scheme: Scheme, partition: int) -> Row:
+        """The server of each fragment (in B during a transition); () if the scheme is not enabled.
+
+        The servers are distinct, unless a forced recovery has left too few.
+        """
+        table = self._by_scheme.get(scheme)
+        return () if table is None else table.rows[partition]
+
+    def old_fragment_homes(self, scheme: Scheme, partition: int) -> Row:
+        """The server of each fragment in A, if any of them differs from B; otherwise ()."""
+        table = self._by_scheme.get(scheme)
+        if table is None or table.old is None or table.old[partition] == table.rows[partition]:
+            return ()
+        return table.old[partition]
+
+    def changed_stripes(self, scheme: Scheme) -> Row:
+        """The partitions that have `old_fragment_homes`."""
+        return self._changed_stripes.get(scheme, ())
+
     def preference(self, role: str, partition: int) -> Row:
         """The preference list: the replicas in B, then those in A, then the role's other nodes."""
         key = (role, partition)
@@ -552,3 +636,7 @@ class ClusterMap(MapContent):
         numbers = dict.fromkeys(members[i].number for i in placer.order(partition, first))
         # nodes that are being emptied may still hold something: they come last
         return (*numbers, *(node.number for node in members if node.number not in numbers))
+
+
+def _settled(stripes: Iterable[StripeTable]) -> tuple[StripeTable, ...]:
+    return tuple(replace(table, old=None) for table in stripes)

@@ -15,6 +15,10 @@ map has either, so that a map without them keeps its format 1 digest.
 
 Format 3 is format 2 with rows of fewer than N nodes, padded with 0xFFFF. It is used only until the
 cluster has N replicas: after a forced recovery, after N was raised, or if it began with few nodes.
+
+Format 4 appends the stripe tables to format 3, each as (k, m, rows, old rows or None, claims), in
+the order of (k, m). `claims` holds u16 triples of partition, position and node number. It is used
+only while an erasure coding scheme is enabled.
 """
 
 from collections.abc import Sequence
@@ -24,13 +28,15 @@ from typing import Any
 
 from dfs.base import codec
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest
-from dfs.base.ids import NODE_BITS
+from dfs.base.ids import NODE_BITS, Scheme
 from dfs.cluster.address import is_address
 from dfs.cluster.node import (
+    CHUNK,
     ROLES,
     ClusterNode,
     ReplicationParams,
     Row,
+    StripeTable,
     Table,
     Transition,
     same_replicas,
@@ -38,7 +44,9 @@ from dfs.cluster.node import (
 from dfs.cluster.placement import Calibrated
 from dfs.errors import ConfigError, Corrupt, RemoteProtocolError, WrongVersion
 
-FORMATS = (1, 2, 3)
+FORMATS = (1, 2, 3, 4)
+STRIPE_FORMAT = 4
+MAX_SCHEMES = 8  # each adds 8 KiB per fragment to the map, and twice that during a transition
 MAX_VOTERS = 7
 _MAGIC = b"dfsmap"
 _PADDING = 0xFFFF
@@ -62,6 +70,7 @@ class MapContent:
     transition: Transition | None = field(default=None, repr=False)
     # per role, (number, weight) as placement uses them; () if it uses the weights of the nodes
     calibrated: tuple[Calibrated, Calibrated] = field(default=((), ()), repr=False)
+    stripes: tuple[StripeTable, ...] = field(default=(), repr=False)  # one per enabled scheme
 
 
 def encode(m: MapContent) -> bytes:
@@ -82,9 +91,12 @@ def encode(m: MapContent) -> bytes:
     )
     version = 1
     narrow = _has_narrow_rows(m)
-    if narrow or m.transition is not None or any(m.calibrated):
+    if narrow or m.stripes or m.transition is not None or any(m.calibrated):
         version = 3 if narrow else 2
         body = (*body, _pack_transition(m.transition, m.params.n), m.calibrated)
+    if m.stripes:
+        version = STRIPE_FORMAT
+        body = (*body, tuple(map(_pack_stripes, m.stripes)))
     head = _MAGIC + pack(">H", version) + codec.pack(body)
     return head + digest(head)
 
@@ -110,6 +122,9 @@ def decode(data: bytes) -> dict[str, Any]:
         raise Corrupt(f"malformed cluster map: {e}") from e
     if version == 1:
         body = (*body, None, ((), ()))
+    stripes = ()
+    if version >= STRIPE_FORMAT:
+        *body, stripes = body
     epoch, prev_hash, cluster_id, params, nodes, voters, banned, tables, transition, weights = body
     metadata, chunk = tables
     replication = ReplicationParams(*params)
@@ -128,6 +143,7 @@ def decode(data: bytes) -> dict[str, Any]:
         "changes": (_unpack_changes(metadata[1]), _unpack_changes(chunk[1])),
         "transition": _unpack_transition(transition, replication.n),
         "calibrated": weights,
+        "stripes": tuple(_unpack_stripes(*fields) for fields in stripes),
     }
 
 
@@ -152,6 +168,23 @@ def _unpack_transition(fields: tuple[Any, ...] | None, width: int) -> Transition
         None if metadata is None else _unpack_rows(metadata, width),
         None if chunk is None else _unpack_rows(chunk, width),
         leaving,
+    )
+
+
+def _pack_stripes(table: StripeTable) -> tuple[Any, ...]:
+    k, m = table.scheme
+    old = None if table.old is None else _pack_rows(table.old, k + m)
+    return k, m, _pack_rows(table.rows, k + m), old, _pack_rows(table.claims, 3)
+
+
+def _unpack_stripes(k: int, m: int, rows: bytes, old: bytes | None, claims: bytes) -> StripeTable:
+    if len(claims) % 6:
+        raise ValueError(f"{len(claims)} bytes of claims")
+    return StripeTable(
+        Scheme(k, m),
+        _unpack_rows(rows, k + m),
+        None if old is None else _unpack_rows(old, k + m),
+        tuple(iter_unpack(">3H", claims)),
     )
 
 
@@ -207,6 +240,10 @@ def validate(m: MapContent) -> None:
         )
     _validate_transition(m)
     _validate_calibrated(m)
+    schemes = [table.scheme for table in m.stripes]
+    _require(schemes == sorted(set(schemes)), "the stripe tables are not in order")
+    for table in m.stripes:
+        _validate_stripes(m, table)
 
 
 def validate_members(nodes: Sequence[ClusterNode], params: ReplicationParams) -> None:
@@ -262,7 +299,8 @@ def _validate_transition(m: MapContent) -> None:
         if old is not None:
             _validate_table(m, f"old {role} table", role, old)
             _require(
-                not all(map(same_replicas, old, new)),
+                not all(map(same_replicas, old, new))
+                or (role == CHUNK and any(table.old for table in m.stripes)),
                 f"the old {role} table is the same as the new",
             )
     leaving = transition.leaving
@@ -279,6 +317,26 @@ def _validate_transition(m: MapContent) -> None:
             node.metadata_weight == 0 == node.chunk_weight,
             f"node {node.name} is leaving but has a weight",
         )
+
+
+def _validate_stripes(m: MapContent, table: StripeTable) -> None:
+    what, width = f"the {table.scheme} stripe table", sum(table.scheme)
+    _require(all(type(x) is int and x > 0 for x in table.scheme), f"{what} has an invalid scheme")
+    usable = {node.number for node in m.nodes if node.chunk_addr}
+    for rows in (table.rows,) if table.old is None else (table.rows, table.old):
+        _require(
+            len(rows) == PARTITIONS and set(map(len, rows)) == {width}, f"{what} has the wrong size"
+        )
+        _require(all(map(usable.issuperset, rows)), f"{what} names nodes it must not")
+    if table.old is not None:
+        _require(
+            table.old != table.rows and m.transition is not None and m.transition.chunk is not None,
+            f"{what} has old rows, but no fragments are moving",
+        )
+    _require(
+        all(p < PARTITIONS and i < width and x in usable for p, i, x in table.claims),
+        f"{what} has malformed claims",
+    )
 
 
 def _validate_calibrated(m: MapContent) -> None:

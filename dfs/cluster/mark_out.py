@@ -7,7 +7,7 @@ full redundancy cannot be restored.
 Moving data is useless after a switch failure, a power cut or a network partition. No node is
 therefore marked out when more than a quarter of the nodes and of the hosts are down, when a whole
 zone or rack of several hosts is down (Ceph's `mon_osd_down_out_subtree_limit`), or when replicas
-would end up in fewer failure domains.
+would end up in fewer failure domains. The same holds for the fragments of erasure-coded chunks.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -16,7 +16,9 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dfs.base.formatting import count
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
+from dfs.cluster.stripe_domains import DomainTree
+from dfs.cluster.stripes import refusal_of_change
 
 Member = tuple[int, str]  # number, role
 GONE, HERE = frozenset({"dead", "left"}), frozenset({"alive"})
@@ -253,6 +255,29 @@ def _problem(
             return (
                 f"{count(lost, 'metadata partition')} have no quorum without {names}, and cannot "
                 "move: bring one of them back"
+            )
+    return _stripe_problem(m, stay, away, names) if role == CHUNK else ""
+
+
+def _stripe_problem(m: ClusterMap, stay: Sequence[ClusterNode], away: Collection[int], names: str) -> str:
+    """Return why the fragments of the chunkservers that are down cannot be rebuilt, or ""."""
+    before = m.chunkservers()
+    for table in m.stripes:
+        scheme = table.scheme
+        if reason := refusal_of_change(before, stay, scheme):
+            return f"without {names}, {reason}: bring it back or replace it"
+        old, new = DomainTree(before, scheme).spread, DomainTree(stay, scheme).spread
+        for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
+            if now <= scheme.m < then:
+                return (
+                    f"without {names}, erasure coding {scheme} would not survive the loss of a"
+                    f" {what}: bring it back, replace it, or accept that and take the node out"
+                    " permanently with `dfs cluster node drain`"
+                )
+        if lost := sum(sum(x in away for x in row) > scheme.m for row in table.rows):
+            return (
+                f"without {names}, the {scheme} fragments of {count(lost, 'partition')} cannot be"
+                " rebuilt: bring one of them back"
             )
     return ""
 

@@ -3,6 +3,8 @@
 from dataclasses import dataclass
 from typing import Final
 
+from dfs.base.ids import Scheme
+
 METADATA: Final = "metadata"
 CHUNK: Final = "chunk"
 ROLES: Final = (METADATA, CHUNK)
@@ -72,12 +74,27 @@ class Transition:
 
     phase: int  # of the metadata side, 1 or 2; 2 once that side is done
     metadata: Table | None  # A; None when the metadata side is done
-    chunk: Table | None  # A; None when the chunk side is done
+    chunk: Table | None  # A; None when the chunk side is done; B if only fragments move
     leaving: tuple[int, ...]  # nodes that are dropped and banned when both sides are done
 
     def old(self, role: str) -> Table | None:
         """Table A of the role; None when its side is done."""
         return self.metadata if role == METADATA else self.chunk
+
+
+@dataclass(frozen=True, slots=True)
+class StripeTable:
+    """The servers of one erasure coding scheme: position i of a row is the home of fragment i."""
+
+    scheme: Scheme
+    rows: Table  # B during a transition
+    old: Table | None = None  # A; None unless fragments are moving
+    # (partition, position, number): the positions that return to a server which is now out
+    claims: tuple[tuple[int, int, int], ...] = ()
+
+    def changed(self) -> Row:
+        """The partitions in which a fragment is moving."""
+        return tuple(p for p, row in enumerate(self.old or ()) if row != self.rows[p])
 
 
 def same_replicas(a: Row, b: Row) -> bool:

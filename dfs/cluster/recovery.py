@@ -13,7 +13,8 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, Row, Transition
 from dfs.cluster.node import same_replicas
-from dfs.cluster.tables import place
+from dfs.cluster.stripes import recovered_table
+from dfs.cluster.tables import named_in, place
 from dfs.errors import ConfigError
 
 
@@ -34,6 +35,10 @@ def recovered(
     for role, new in zip(ROLES, tables, strict=True):
         rows = tuple(holders(m, role, p, serving[role]) or new[p] for p in range(PARTITIONS))
         old.append(None if all(map(same_replicas, rows, new)) else rows)
+    servers = named_in(tables[1], nodes)
+    stripes = tuple(recovered_table(table, servers, serving[CHUNK]) for table in m.stripes)
+    if any(table.old for table in stripes):
+        old[1] = old[1] or tables[1]
     epoch = (era_of(m.epoch) + 1) * ERA
     kept = {x.number for x in nodes}
     gone = tuple((x.number, x.node_id) for x in m.nodes if x.number not in kept)
@@ -48,6 +53,7 @@ def recovered(
         changes=((epoch,) * PARTITIONS, (epoch,) * PARTITIONS),
         transition=Transition(1 if old[0] else 2, old[0], old[1], ()) if any(old) else None,
         calibrated=calibrated,
+        stripes=stripes,
     )
 
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Container, Iterable, Sequence
 from functools import lru_cache
+from itertools import chain
 
 from dfs.cluster.node import ROLES, ClusterNode, ReplicationParams, Row, Table, same_replicas
 from dfs.cluster.placement import Calibrated, Candidate, Placer, calibrate
@@ -22,6 +23,12 @@ def candidates(
 def in_order(nodes: Iterable[ClusterNode]) -> tuple[ClusterNode, ...]:
     """Nodes by number, as a map lists them."""
     return tuple(sorted(nodes, key=lambda node: node.number))
+
+
+def named_in(rows: Table, nodes: Iterable[ClusterNode]) -> tuple[ClusterNode, ...]:
+    """The nodes that have a partition in the table."""
+    used = set(chain.from_iterable(rows))
+    return tuple(node for node in nodes if node.number in used)
 
 
 def place(

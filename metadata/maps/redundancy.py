@@ -18,7 +18,8 @@ import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.ids import CLUSTER_SPACE
-from dfs.cluster.map import METADATA, ROLES, ClusterMap
+from dfs.cluster.change_plan import fragment_bytes
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import (
     GONE,
     RULES,
@@ -215,12 +216,16 @@ class Redundancy(Worker):
             answers = await self._statuses(current, role, held | gains)
             sizes = [int(a["used"]) / held[x] for x, a in answers.items() if held[x]]
             size = sum(sizes) / len(sizes) if sizes else 0.0
-            for number, partitions in sorted(gains.items()):
+            incoming = {number: round(partitions * size) for number, partitions in gains.items()}
+            if role == CHUNK:
+                for number, needed in fragment_bytes(current, new, size).items():
+                    incoming[number] = max(needed, incoming.get(number, 0))
+            for number, needed in sorted(incoming.items()):
                 answer = answers.get(number)
                 if answer is None:
                     continue
                 total, free = int(answer["disk_total"]), int(answer["disk_free"])
-                left = max(0, free - round(partitions * size))
+                left = max(0, free - needed)
                 if DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
                     full.append(f"{current.node(number).name} ({role})")
         if not full:

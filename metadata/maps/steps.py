@@ -8,7 +8,7 @@ at a time, and a permanent ban of removed IDs.
 
 from dfs.cluster.growth import raised
 from dfs.cluster.map import ClusterMap
-from dfs.cluster.node import ROLES, same_replicas
+from dfs.cluster.node import CHUNK, ROLES, same_replicas
 from dfs.errors import ConfigError, InvalidArgument, WrongCluster
 
 
@@ -23,6 +23,9 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
     )
     if new == old.with_operators(new.operators):
         return  # at any time, since it may be urgent
+    if new.schemes != old.schemes:
+        _check_schemes(old, new)
+        return
     if old.transition is not None:
         _require(_onward(old, new), "a transition is in progress and the map is not its next step")
         return
@@ -34,6 +37,20 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
     _require(len(differ) <= 1, f"voters change one per epoch, not {sorted(differ)} at once")
     _check_members(old, new)
     _check_rows(old, new)
+
+
+def _check_schemes(old: ClusterMap, new: ClusterMap) -> None:
+    """A new scheme has no data to move, so it may be enabled during a transition."""
+    added = [table for table in new.stripes if table.scheme not in old.schemes]
+    servers = {node.number for node in old.chunkservers()}
+    _require(
+        all(table.old is None and all(map(servers.issuperset, table.rows)) for table in added),
+        "a new stripe table names nodes that accept no chunks",
+    )
+    _require(
+        new == old.with_stripes((*old.stripes, *added)),
+        "a map that enables an erasure coding scheme changes nothing else",
+    )
 
 
 def _is_raised(old: ClusterMap, new: ClusterMap) -> bool:
@@ -83,6 +100,9 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
         before, after = old.tables[at], new.tables[at]
         _require(len(after[0]) >= len(before[0]), f"the number of {role} replicas cannot shrink")
         differ = [not same_replicas(a, b) for a, b in zip(before, after, strict=True)]
+        if role == CHUNK:
+            for p in _moving_stripes(old, new):
+                differ[p] = True
         moves = any(differ)
         moving.append(moves)
         kept = None if transition is None else transition.old(role)
@@ -100,6 +120,15 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     if transition is not None:
         _require(any(moving), "a transition in which nothing moves")
         _require(transition.phase == (1 if moving[0] else 2), "a transition begins with phase 1")
+
+
+def _moving_stripes(old: ClusterMap, new: ClusterMap) -> set[int]:
+    for before, after in zip(old.stripes, new.stripes, strict=True):
+        _require(
+            (after.old or after.rows) == before.rows,
+            f"the {after.scheme} fragments move without a transition from their current nodes",
+        )
+    return {p for scheme in new.schemes for p in new.changed_stripes(scheme)}
 
 
 def _require(condition: bool, message: str) -> None:
