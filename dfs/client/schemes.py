@@ -9,8 +9,12 @@ from dfs.errors import Busy, Forbidden, StaleEpoch
 ATTEMPTS = 10
 
 
-async def enable_scheme(cluster: Cluster, scheme: Scheme, *, timeout: float = 10.0) -> None:
+async def enable_scheme(
+    cluster: Cluster, scheme: Scheme, *, force: bool = False, timeout: float = 10.0
+) -> None:
     """Return once the cluster's map has a table for the scheme that survives the loss of a host.
+
+    With `force`, any table will do. That is for received data, whose chunk IDs cannot change.
 
     This is idempotent, works during a transition, and leaves staged changes staged. The voters
     accept a map only as the successor of the one that was checked, so a race repeats the checks.
@@ -22,7 +26,8 @@ async def enable_scheme(cluster: Cluster, scheme: Scheme, *, timeout: float = 10
     await cluster.refresh_map()
     for _ in range(ATTEMPTS):
         present = cluster.get_map()
-        present.check_scheme(scheme)
+        if not force:
+            present.check_scheme(scheme)
         if scheme in present.schemes:
             return
         if not present.schemes:
@@ -30,7 +35,9 @@ async def enable_scheme(cluster: Cluster, scheme: Scheme, *, timeout: float = 10
             gone.update(present.transition.leaving if present.transition else ())
             await members.require_upgraded(present, "erasure coding cannot be enabled", gone)
         try:
-            await members.propose(present.with_scheme(scheme), f"enable erasure coding {scheme}")
+            await members.propose(
+                present.with_scheme(scheme, force=force), f"enable erasure coding {scheme}"
+            )
         except StaleEpoch:
             continue  # `propose` has fetched the map that came first
         except Forbidden as e:

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import Scheme
 from dfs.cluster.edits import Edit, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
-from dfs.cluster.placement import TOLERANCE, achievable, balance
-from dfs.base.ids import Scheme
 from dfs.cluster.node import StripeTable
+from dfs.cluster.placement import TOLERANCE, achievable, balance
 from dfs.cluster.stripe_domains import StripeSpread, spread_of
 from dfs.cluster.stripe_safety import incoming_shares, unreadable
 from dfs.cluster.tables import candidates

@@ -1,35 +1,53 @@
-"""The replicas and the write quorum of a chunk, for the replication factor in its ID.
+"""The replicas and the write quorum of a chunk, for the redundancy class in its ID.
 
 A factor below the cluster's uses the first replicas of the partition. A larger factor adds replicas
 of the following partitions, so that those also follow the weights and rarely move. A host gets a
 second replica only when every other host has one.
+
+The only replica of a fragment is its home, and the replicas of a stripe are those of its fragments.
 """
 
 from collections import Counter
 from itertools import chain
 
 from dfs.base.hashing import PARTITIONS, partition_of
-from dfs.base.ids import copies_of
+from dfs.base.ids import WHOLE, Redundancy, index_in, redundancy_of, scheme_in
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.cluster.node import Row
 
 
 def replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
     """The numbers of the chunkservers that should store a chunk."""
-    return partition_replicas(m, partition_of(chunk_id), copies_of(chunk_id))
+    return partition_replicas(m, partition_of(chunk_id), redundancy_of(chunk_id))
 
 
-def partition_replicas(m: ClusterMap, partition: int, copies: int = 0) -> Row:
-    """The replicas of a partition for a replication factor; 0 means the cluster's default.
+def old_replicas_of(m: ClusterMap, chunk_id: bytes) -> Row:
+    """The chunkservers that a chunk is moving from in the current transition; otherwise ()."""
+    partition, redundancy = partition_of(chunk_id), redundancy_of(chunk_id)
+    if scheme := scheme_in(redundancy):
+        old = _homes(m.old_fragment_homes(scheme, partition), redundancy)
+        return () if old == replicas_of(m, chunk_id) else old
+    return m.old_replicas(CHUNK, partition)
 
-    The result is shorter if the cluster has too few chunkservers.
+
+def partition_replicas(m: ClusterMap, partition: int, copies: Redundancy = 0) -> Row:
+    """The replicas of a partition for a redundancy class; 0 means the cluster's default.
+
+    The result is shorter if the cluster has too few chunkservers, and empty if it lacks the scheme.
     """
     row = m.replicas(CHUNK, partition)
     if not copies:
         return row
+    if scheme := scheme_in(copies):
+        return _homes(m.fragment_homes(scheme, partition), copies)
     if copies > len(row):
         return _extended(m, partition, min(copies, usable_servers(m)))
     return row[:copies]
+
+
+def _homes(row: Row, redundancy: Redundancy) -> Row:
+    index = index_in(redundancy)
+    return row if index == WHOLE else row[index : index + 1]
 
 
 def _extended(m: ClusterMap, partition: int, copies: int) -> Row:
@@ -56,8 +74,11 @@ def usable_servers(m: ClusterMap) -> int:
 
 
 def quorum(m: ClusterMap, chunk_id: bytes) -> int:
-    """The write quorum of a chunk: W, or a majority if the chunk has its own factor."""
-    if copies_of(chunk_id):
+    """The write quorum of a chunk: W, or a majority if the chunk has its own factor.
+
+    It is 1 for a fragment. The quorum of a stripe is not a number of servers.
+    """
+    if redundancy_of(chunk_id):
         return len(replicas_of(m, chunk_id)) // 2 + 1
     return min(m.w, m.copies(CHUNK))
 
@@ -74,4 +95,6 @@ def preference(m: ClusterMap, chunk_id: bytes) -> tuple[Row, Row]:
     """The replicas of a chunk, and its fallback servers in order of preference."""
     first = replicas_of(m, chunk_id)
     others = m.preference(CHUNK, partition_of(chunk_id))
+    if scheme_in(redundancy_of(chunk_id)):
+        others = tuple(dict.fromkeys((*old_replicas_of(m, chunk_id), *others)))
     return first, tuple(number for number in others if number not in first)

@@ -31,7 +31,7 @@ from dfs.cluster.node import (
 )
 from dfs.cluster.placement import Calibrated, Placer
 from dfs.cluster.stripes import first_table, next_table, refusal, refusal_of_change
-from dfs.cluster.tables import named_in, candidates, differing, in_order, kept_weights, place, touch
+from dfs.cluster.tables import candidates, differing, in_order, kept_weights, named_in, place, touch
 from dfs.cluster.voting import first_voters, next_voters
 from dfs.errors import ConfigError, Corrupt
 
@@ -161,10 +161,11 @@ class ClusterMap(MapContent):
             stripes=_settled(stripes),
         )
 
-    def with_scheme(self, scheme: Scheme) -> "ClusterMap":
+    def with_scheme(self, scheme: Scheme, *, force: bool = False) -> "ClusterMap":
         """The next map, with a stripe table for a new scheme; raises `ConfigError` with the reason.
 
-        The scheme has no data yet, so this needs no transition, and may happen during one.
+        The scheme has no data yet, so this needs no transition, and may happen during one. With
+        `force`, a cluster that cannot carry the scheme spreads its fragments as far as it can.
         """
         if scheme in self.schemes:
             raise ConfigError(f"erasure coding {scheme} is enabled already")
@@ -173,7 +174,8 @@ class ClusterMap(MapContent):
                 f"a cluster can have {MAX_SCHEMES} erasure coding schemes: use one of"
                 f" {', '.join(map(str, self.schemes))}"
             )
-        self.check_scheme(scheme)
+        if not force:
+            self.check_scheme(scheme)
         return self.with_stripes((*self.stripes, first_table(self.chunkservers(), scheme)))
 
     def check_scheme(self, scheme: Scheme) -> None:
@@ -577,7 +579,7 @@ class ClusterMap(MapContent):
     def fragment_homes(self, scheme: Scheme, partition: int) -> Row:
         """The server of each fragment (in B during a transition); () if the scheme is not enabled.
 
-        The servers are distinct, unless a forced recovery has left too few.
+        The servers are distinct, unless there are too few after a forced recovery or a restore.
         """
         table = self._by_scheme.get(scheme)
         return () if table is None else table.rows[partition]

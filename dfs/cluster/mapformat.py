@@ -122,7 +122,7 @@ def decode(data: bytes) -> dict[str, Any]:
         raise Corrupt(f"malformed cluster map: {e}") from e
     if version == 1:
         body = (*body, None, ((), ()))
-    stripes = ()
+    stripes: Any = ()
     if version >= STRIPE_FORMAT:
         *body, stripes = body
     epoch, prev_hash, cluster_id, params, nodes, voters, banned, tables, transition, weights = body
@@ -320,8 +320,8 @@ def _validate_transition(m: MapContent) -> None:
 
 
 def _validate_stripes(m: MapContent, table: StripeTable) -> None:
-    what, width = f"the {table.scheme} stripe table", sum(table.scheme)
-    _require(all(type(x) is int and x > 0 for x in table.scheme), f"{what} has an invalid scheme")
+    what, width = f"the {table.scheme} stripe table", table.scheme.width
+    _require(table.scheme.valid, f"{what} has an invalid scheme")
     usable = {node.number for node in m.nodes if node.chunk_addr}
     for rows in (table.rows,) if table.old is None else (table.rows, table.old):
         _require(

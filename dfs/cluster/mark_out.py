@@ -259,7 +259,9 @@ def _problem(
     return _stripe_problem(m, stay, away, names) if role == CHUNK else ""
 
 
-def _stripe_problem(m: ClusterMap, stay: Sequence[ClusterNode], away: Collection[int], names: str) -> str:
+def _stripe_problem(
+    m: ClusterMap, stay: Sequence[ClusterNode], away: Collection[int], names: str
+) -> str:
     """Return why the fragments of the chunkservers that are down cannot be rebuilt, or ""."""
     before = m.chunkservers()
     for table in m.stripes:

@@ -39,7 +39,7 @@ class DomainTree:
 
     def __init__(self, servers: Sequence[ClusterNode], scheme: Scheme) -> None:
         """There must be a server, and all must have a chunk weight above 0."""
-        self._width = scheme.k + scheme.m
+        self._width = scheme.width
         self._parts: dict[int, list[int]] = {}
         self._levels: list[int] = []
         self.paths: dict[int, tuple[int, ...]] = {}  # server -> its zone, rack, host and itself

@@ -10,10 +10,12 @@ whenever a node joins. Here, the previous table is edited in four steps instead:
 4. Give each server that was in the row before its previous position.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import islice
-from random import Random
+from itertools import count, islice
+from struct import unpack
+
+from blake3 import blake3
 
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.node import Row, Table
@@ -23,14 +25,20 @@ _CHOICES = 4  # permitted choices that are compared, to use more domains than th
 _WORTH_MOVING = 1.001  # a move between servers whose surpluses differ by 1 would only swap them
 
 
+def _uniform_draws() -> Iterator[float]:
+    """A fixed, endless sequence of pseudo-random numbers in [0, 1)."""
+    for block in count():
+        raw = blake3(b"dfs stripe placement %d" % block).digest(4096)
+        yield from (word / 2**32 for word in unpack(">1024I", raw))
+
+
 class StripePlacer:
     """One computation of a table. The same input gives the same table."""
 
     def __init__(self, tree: DomainTree, width: int) -> None:
         self._paths, self._limits = tree.paths, tree.limits
         self._width = width
-        # `random()` is the only method whose sequence Python keeps the same across versions.
-        self._draw = Random(width).random
+        self._draw = _uniform_draws().__next__
         self._surplus = {x: -share * PARTITIONS for x, share in tree.shares().items()}
         self._rows: list[list[int]] = [[] for _ in range(PARTITIONS)]
         self._used = [bytearray(len(tree.limits)) for _ in range(PARTITIONS)]  # by domain

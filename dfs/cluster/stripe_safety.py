@@ -33,4 +33,4 @@ def incoming_shares(table: StripeTable) -> dict[int, float]:
         for a, b in zip(old, new, strict=True)
         if a != b
     )
-    return {number: n / (len(table.rows) * sum(table.scheme)) for number, n in gains.items()}
+    return {number: n / (len(table.rows) * table.scheme.width) for number, n in gains.items()}

@@ -17,7 +17,7 @@ from dfs.cluster.stripe_placement import StripePlacer
 
 def refusal(servers: Sequence[ClusterNode], scheme: Scheme) -> str:
     """Why these servers cannot store the scheme so that it survives the loss of a host, or ""."""
-    width = scheme.k + scheme.m
+    width = scheme.width
     hosts = Counter(node.host for node in servers)
     room = sum(min(scheme.m, disks) for disks in hosts.values())
     if room >= width:
@@ -34,8 +34,8 @@ def refusal_of_change(
 ) -> str:
     """Why the scheme cannot move from the servers `before` to the servers `after`, or "".
 
-    A forced recovery may leave too few servers. Such a cluster must be able to grow step by step,
-    so it accepts every change that does not concentrate the fragments further.
+    After a forced recovery or a restore, there may be too few servers. Such a cluster must grow
+    step by step, so it accepts every change that does not concentrate the fragments further.
     """
     reason = refusal(after, scheme)
     if reason and after:
@@ -96,7 +96,7 @@ def recovered_table(
 
 
 def _placer(servers: Sequence[ClusterNode], scheme: Scheme) -> StripePlacer:
-    return StripePlacer(DomainTree(servers, scheme), scheme.k + scheme.m)
+    return StripePlacer(DomainTree(servers, scheme), scheme.width)
 
 
 def _layout(servers: Sequence[ClusterNode]) -> list[tuple[object, ...]]:

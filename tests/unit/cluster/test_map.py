@@ -207,7 +207,7 @@ def test_every_flipped_byte_is_noticed():
 
 def test_a_newer_format_is_refused():
     data = bytearray(MAP.encode())
-    data[7] = 4
+    data[7] = 5
     with pytest.raises(WrongVersion, match="upgrade"):
         ClusterMap.decode(data)
 
