@@ -7,17 +7,23 @@ that differ and pulls the missing chunks, starting with those that had the fewes
 deletes nothing, keeps stamps, and skips chunks that were collected after their last touch.
 
 Peers are visited in turn, with several listings and pulls in flight. All pulls from a peer have
-ended and are synced before that peer counts towards a transition (`completeness.py`).
+ended and are synced before that peer counts towards a transition (`completeness.py`). The same
+pass obtains missing fragments meanwhile (`stripe_catchup.py`).
 """
 
 from collections.abc import Callable, Collection, Iterable
+from typing import Any
 
+from dfs.base.ids import scheme_in, scheme_of
 from dfs.chunkserver.completeness import ReplicaCompleteness, is_draining
 from dfs.chunkserver.index import count_of, different_partitions
 from dfs.chunkserver.peers import ChunkPeers, ListedChunk
+from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.segments import SegmentStore
+from dfs.chunkserver.stripe_catchup import StripePass
+from dfs.chunkserver.stripe_completeness import StripeCompleteness
 from dfs.chunkserver.transfers import IN_FLIGHT, RepairRate, TransferWorker, for_each
-from dfs.cluster.joint_quorum import bitmap
+from dfs.cluster.joint_quorum import ChunkProgress, bitmap
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Env
 from dfs.errors import DfsError, DiskFull, NoQuorum, NotFound
@@ -36,6 +42,7 @@ class CatchUp(TransferWorker):
         env: Env,
         store: SegmentStore,
         peers: ChunkPeers,
+        rebuilder: FragmentRebuilder,
         peer_status: Callable[[int], str],
         rate: RepairRate,
         *,
@@ -46,10 +53,24 @@ class CatchUp(TransferWorker):
         super().__init__(env, rate, interval, first=first)
         self._store = store
         self._peers = peers
+        self._rebuilder = rebuilder
         self.pulled = 0
-        self.waiting = 0  # chunks that others have more of, as of their last summaries
+        self._waiting = 0  # chunks that others have more of, as of their last summaries
         self._copies: dict[int, int] = {}  # partition that moved here -> live copies it had then
         self.completeness = ReplicaCompleteness(env.clock, store.index, peers, peer_status)
+        self.stripe_completeness = StripeCompleteness(env.clock, peers.number, peer_status)
+        self._stripe_passes: list[StripePass] = []  # the current or last one of each scheme
+        self.unobtainable = 0  # missing fragments that the last pass could not copy or rebuild
+
+    @property
+    def fragments_waiting(self) -> int:
+        """An estimate of the fragments that are still to be copied or rebuilt."""
+        return sum(one.waiting for one in self._stripe_passes)
+
+    @property
+    def waiting(self) -> int:
+        """An estimate of the chunks and fragments that are still to be pulled."""
+        return self._waiting + self.fragments_waiting
 
     def map_changed(self, new: ClusterMap) -> None:
         """Record the number of live replicas of each incoming partition, and start a pass."""
@@ -67,23 +88,50 @@ class CatchUp(TransferWorker):
             None,
         ]
 
-    def complete(self) -> tuple[int, bytes]:
-        """Return (epoch, bitmap of the incoming partitions that are complete).
-
-        The bitmap also covers partitions that this server pulls in place of a new replica.
-        """
+    def complete(self) -> tuple[Any, ...]:
+        """Return the fields of `ChunkProgress`, which names the complete incoming partitions."""
         m = self._peers.map()
-        return m.epoch, bitmap(self.completeness.complete(m))
+        fragments = bitmap(self.stripe_completeness.complete(m)) if m.schemes else b""
+        return ChunkProgress(m.epoch, bitmap(self.completeness.complete(m)), fragments).fields()
 
     def incomplete(self) -> int:
         """Count the incoming partitions that are not complete yet."""
-        return len(self.completeness.incomplete(self._peers.map()))
+        m = self._peers.map()
+        return len(self.completeness.incomplete(m) | self.stripe_completeness.incomplete(m))
 
     async def run_once(self) -> int:
         """Pull the missing chunks, and return their number."""
         before = self.pulled
-        self.completeness.note_alive(self._peers.map())
         problems: list[str] = []
+        parts = [self._pull_replicas]
+        if self._peers.map().schemes:
+            parts.append(self._pull_fragments)
+        await for_each(parts, lambda part: part(problems))
+        if problems or self.last_error:
+            self.last_error = "; ".join(problems[:3])
+        self.progress = f"{self.pulled} chunks pulled in total"
+        if left := self.incomplete():
+            self.progress += f"; {left} incoming partitions are incomplete"
+        self._interval = 15.0 if left else 180.0
+        return self.pulled - before
+
+    async def _pull_fragments(self, problems: list[str]) -> None:
+        self._stripe_passes = passes = [
+            StripePass(
+                scheme, self, self._store, self._peers, self._rebuilder, self.stripe_completeness
+            )
+            for scheme in self._peers.map().schemes
+        ]
+        try:
+            await for_each(passes, StripePass.run)
+        except DfsError as e:
+            problems.append(str(e))
+        self.stripe_completeness.note_pass({n for one in passes for n in one.unresponsive})
+        self.pulled += sum(one.obtained for one in passes)
+        self.unobtainable = sum(one.unobtainable for one in passes)
+
+    async def _pull_replicas(self, problems: list[str]) -> None:
+        self.completeness.note_alive(self._peers.map())
         numbers = self._peers.numbers()
         # Each server starts with a different peer, which spreads the load.
         start = sum(n < self._peers.number for n in numbers)
@@ -100,16 +148,7 @@ class CatchUp(TransferWorker):
                 problems.append(f"{self._peers.map().name_of(number)}: {e}")
                 unresponsive.add(number)
         self.completeness.note_pass(unresponsive)
-        if problems or self.last_error:
-            self.last_error = "; ".join(problems[:3])
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
-        self.progress = f"{self.pulled} chunks pulled in total"
-        if left := self.incomplete():
-            self.progress += f"; {left} incoming partitions are incomplete"
-            self._interval = 15.0
-        else:
-            self._interval = 180.0
-        return self.pulled - before
 
     async def _pull_from(self, number: int, only: frozenset[int] | None) -> None:
         peers, store = self._peers, self._store
@@ -123,7 +162,7 @@ class CatchUp(TransferWorker):
         differing = await self._differing(number, taken)
         done = set(wanted).difference(differing)
         lacking = {p: n for p, n in differing.items() if only is None or p in only}
-        self.waiting = sum(n for n in lacking.values() if n > 0)
+        self._waiting = sum(n for n in lacking.values() if n > 0)
         started = 0
 
         async def pull_partition(partition: int) -> None:
@@ -132,11 +171,12 @@ class CatchUp(TransferWorker):
             started += 1
             self.progress = f"{m.name_of(number)}: partition {started} of {len(lacking)}"
             listed = await peers.list_partition(number, partition)
+            listed = [chunk for chunk in listed if not scheme_of(chunk.chunk_id)]
             if partition not in taken:
                 listed = [chunk for chunk in listed if peers.is_replica(chunk.chunk_id)]
             if await self._pull_missing(number, listed):
                 done.add(partition)
-            self.waiting -= max(0, lacking[partition])
+            self._waiting -= max(0, lacking[partition])
 
         await for_each(lacking, pull_partition, LISTINGS)
         await store.sync()
@@ -151,6 +191,8 @@ class CatchUp(TransferWorker):
         (_, *more), data = await self._peers.call(number, "chunk.summary")
         self.completeness.factors.update(*more)
         for copies in more[0] if more else (0,):  # older servers report only one factor
+            if scheme_in(copies):
+                continue
             if copies:
                 _, data = await self._peers.call(number, "chunk.summary", (copies,))
             ours, theirs, mine = (
@@ -177,7 +219,7 @@ class CatchUp(TransferWorker):
 
         async def pull(chunk: ListedChunk) -> None:
             nonlocal whole
-            async with self.transfer(chunk.stored, self.waiting * typical):
+            async with self.transfer(chunk.stored, self._waiting * typical):
                 if is_missing(chunk) and not await self._pull(number, chunk.chunk_id):
                     whole = False
 

@@ -19,12 +19,14 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.gc_epochs import CYCLE_BASE, gc_epoch_of
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, partition_of
+from dfs.base.ids import WHOLE, index_of, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.segments import SegmentStore, allocate_record
+from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
@@ -92,6 +94,7 @@ class ChunkHandlers:
         """Store a chunk, or renew its stamp if it exists. Sync it if the caller asks for that."""
         chunk_id, durable, stamp, *more = args
         self._check_write(ctx, chunk_id)
+        self._check_storable(chunk_id)
         store = self.store
         copy, cycle = bool(more and more[0]), self.cycles.now
         # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
@@ -185,6 +188,7 @@ class ChunkHandlers:
     ) -> Reply:
         """Verify a chunk that a reader has reported. Concurrent reports share one verification."""
         (chunk_id,) = args
+        self._check_storable(chunk_id)
         while (check := self._checks.get(chunk_id)) is not None:
             await check.done.wait()
             if check.found:  # otherwise that request was cancelled
@@ -207,8 +211,8 @@ class ChunkHandlers:
 
     def _summary(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         index = self.store.index
-        copies = args[0] if args else 0
-        return (PARTITIONS, index.replication_factors()), index.summary(copies)
+        redundancy = args[0] if args else 0
+        return (PARTITIONS, index.classes()), index.summary(redundancy)
 
     async def _delete(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, *more = args
@@ -248,6 +252,17 @@ class ChunkHandlers:
 
     def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return self.catch_up.complete(), b""
+
+    def _check_storable(self, chunk_id: bytes) -> None:
+        """Refuse an ID that no worker would repair or move."""
+        if (scheme := scheme_of(chunk_id)) is None:
+            return
+        if index_of(chunk_id) == WHOLE:
+            raise InvalidArgument(
+                f"chunk {chunk_id.hex()[:16]} is erasure-coded: name one of its fragments"
+            )
+        if not replicas_of(self.keeper(), chunk_id):
+            raise InvalidArgument(f"erasure coding {scheme} is not enabled in this cluster")
 
     def _check_write(self, ctx: RequestContext, chunk_id: Any) -> None:
         self._check_epoch(ctx, _partition(chunk_id))

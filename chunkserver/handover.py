@@ -10,11 +10,10 @@ During a transition the new replicas pull (`catchup.py`), and the old ones wait 
 request per thousand chunks then usually shows that nothing is left to push.
 """
 
-from collections.abc import Awaitable, Callable
-from itertools import product
+from collections.abc import Awaitable, Callable, Iterator
 
-from dfs.base.hashing import PARTITIONS
-from dfs.chunkserver.index import ChunkEntry
+from dfs.base.ids import Redundancy, scheme_in
+from dfs.chunkserver.index import ChunkEntry, counts_in
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.transfers import RepairRate, TransferWorker, for_each
@@ -65,13 +64,16 @@ class HandOver(TransferWorker):
         """
         if self._peers.number in self._peers.map().out(CHUNK):
             return 0
+        return sum(count for _, _, count in self._foreign_groups())
+
+    def _foreign_groups(self) -> Iterator[tuple[int, Redundancy, int]]:
+        """Yield (partition, redundancy class, number of chunks) for all that belongs elsewhere."""
         index = self._store.index
-        return sum(
-            index.count(p, copies)
-            for copies in index.replication_factors()
-            for p, mine in enumerate(self._peers.own_partitions(copies))
-            if not mine
-        )
+        for redundancy in index.classes():
+            mine = self._peers.own_partitions(redundancy)
+            for partition, count in counts_in(index.summary(redundancy)):
+                if not mine[partition]:
+                    yield partition, redundancy, count
 
     def foreign_single_copies(self) -> int:
         """Count the chunks with replication factor 1 that are in partitions of other servers.
@@ -80,8 +82,8 @@ class HandOver(TransferWorker):
         """
         index, numbers = self._store.index, {1} if self._peers.map().copies(CHUNK) > 1 else {0, 1}
         return sum(
-            index.count(p, copies)
-            for copies in numbers.intersection(index.replication_factors())
+            index.count(p, redundancy)
+            for redundancy in numbers.intersection(index.classes())
             for p, mine in enumerate(self._peers.own_partitions())
             if not mine
         )
@@ -96,23 +98,25 @@ class HandOver(TransferWorker):
 
         async def hand_over_group(group: tuple[int, int]) -> None:
             nonlocal left
-            partition, copies = group
-            replicas = self._peers.replicas(partition, copies)
-            if not self._is_due(partition, copies) or not self._unavailable.isdisjoint(replicas):
+            partition, redundancy = group
+            replicas = self._peers.replicas(partition, redundancy)
+            if not self._is_due(partition, redundancy) or not self._unavailable.isdisjoint(
+                replicas
+            ):
                 return
-            entries = index.partition(partition, copies)
+            entries = index.partition(partition, redundancy)
             for start in range(0, len(entries), BATCH):
                 part = entries[start : start + BATCH]
                 self.progress = f"{left} chunks to hand over"
                 try:
-                    await self._hand_over(partition, copies, part, left)
+                    await self._hand_over(partition, redundancy, part, left)
                 except DfsError as e:
                     problems.append(f"partition {partition}: {e}")
                     break
                 left -= len(part)
 
         if left:
-            groups = product(range(PARTITIONS), index.replication_factors())
+            groups = sorted((p, redundancy) for p, redundancy, _ in self._foreign_groups())
             await for_each([group for group in groups if self._is_due(*group)], hand_over_group)
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
@@ -121,13 +125,13 @@ class HandOver(TransferWorker):
         self._interval = 30.0 if left and not problems else 180.0
         return self.handed_over - before
 
-    def _is_due(self, partition: int, copies: int) -> bool:
+    def _is_due(self, partition: int, redundancy: Redundancy) -> bool:
         """Whether there are such chunks here, and this server should give them away now."""
         peers = self._peers
         return (
-            self._store.index.count(partition, copies) > 0
-            and peers.number not in peers.replicas(partition, copies)
-            and not self._leave_to_others(peers.map().old_replicas(CHUNK, partition))
+            self._store.index.count(partition, redundancy) > 0
+            and peers.number not in peers.replicas(partition, redundancy)
+            and not self._leave_to_others(peers.old_replicas(partition, redundancy))
         )
 
     def _leave_to_others(self, old_replicas: tuple[int, ...]) -> bool:
@@ -135,10 +139,16 @@ class HandOver(TransferWorker):
         return self._peers.number in old_replicas
 
     async def _hand_over(
-        self, partition: int, copies: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
+        self,
+        partition: int,
+        redundancy: Redundancy,
+        entries: list[tuple[bytes, ChunkEntry]],
+        queue: int,
     ) -> None:
         """Make the chunks durable on every replica, then drop them here."""
-        replicas = self._peers.replicas(partition, copies)
+        replicas = self._peers.replicas(partition, redundancy)
+        if not replicas:  # nothing would be pushed, and everything dropped
+            raise NotFound(f"the map has no servers for erasure coding {scheme_in(redundancy)}")
         asked = dict(entries)
         for replica in replicas:
             try:
@@ -151,7 +161,7 @@ class HandOver(TransferWorker):
 
         def theirs(chunk_id: bytes, now: ChunkEntry | None) -> bool:
             """If the map has changed meanwhile, the wrong servers were asked."""
-            same = self._peers.replicas(partition, copies) == replicas
+            same = self._peers.replicas(partition, redundancy) == replicas
             return same and self.unchanged(asked[chunk_id], now)
 
         done = await self._store.drop(asked, theirs)

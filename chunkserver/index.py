@@ -2,18 +2,25 @@
 
 Each partition (the top 12 bits of the ID) has its own dict, so listing IDs in order sorts only a
 few hundred at a time. Each also has a running summary, by which two servers find differences
-without a listing. Chunks with their own replication factor have other replicas, and therefore
-separate summaries. A chunk takes about 250 bytes of memory.
+without a listing. Each redundancy class (a replication factor, or one fragment index of a scheme)
+has other servers, and therefore separate summaries. A chunk takes about 250 bytes of memory.
 """
 
 import struct
 from collections.abc import Iterator
+from itertools import compress
 from typing import NamedTuple
 
 from dfs.base.hashing import PARTITIONS, partition_of
-from dfs.base.ids import copies_of
+from dfs.base.ids import (
+    Redundancy,
+    redundancy_of,
+    scheme_in,
+)
 
 SUMMARY = struct.Struct(">I16s")  # count, sum of the first 16 bytes of the ids mod 2**128
+_COUNTS = struct.Struct(">" + "I16x" * PARTITIONS)
+_EMPTY = bytes(SUMMARY.size * PARTITIONS)
 _MASK = (1 << 128) - 1
 
 
@@ -37,7 +44,7 @@ class ChunkIndex:
 
     def __init__(self) -> None:
         self._parts: list[dict[bytes, ChunkEntry]] = [{} for _ in range(PARTITIONS)]
-        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}  # by number of copies
+        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}  # by redundancy class
         self._count = 0
         self._bytes = 0
 
@@ -90,18 +97,23 @@ class ChunkIndex:
                     return out[:limit]
         return out
 
-    def partition(self, p: int, copies: int) -> list[tuple[bytes, ChunkEntry]]:
-        """Return a partition's entries with the replication factor `copies`, in order."""
+    def partition(self, p: int, redundancy: Redundancy) -> list[tuple[bytes, ChunkEntry]]:
+        """Return a partition's entries of one redundancy class, in order."""
         part = self._parts[p]
-        return [(i, part[i]) for i in sorted(part) if copies_of(i) == copies]
+        return [(i, part[i]) for i in sorted(part) if redundancy_of(i) == redundancy]
 
-    def count(self, p: int, copies: int) -> int:
-        """Count a partition's chunks with the replication factor `copies`."""
-        return count_of(self._summaries.get(copies, b""), p)
+    def count(self, p: int, redundancy: Redundancy) -> int:
+        """Count a partition's chunks of one redundancy class."""
+        return count_of(self._summaries.get(redundancy, b""), p)
 
     def replication_factors(self) -> tuple[int, ...]:
         """Return the replication factors seen here. The first is 0, the cluster's default."""
-        return tuple(sorted(self._summaries))
+        return tuple(redundancy for redundancy in self.classes() if not scheme_in(redundancy))
+
+    def classes(self) -> tuple[Redundancy, ...]:
+        """Return the replication factors seen here, and the classes of the stored fragments."""
+        summaries = self._summaries
+        return tuple(r for r in sorted(summaries) if not scheme_in(r) or summaries[r] != _EMPTY)
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield all IDs in order. Concurrent changes are safe, but may be missed."""
@@ -109,18 +121,18 @@ class ChunkIndex:
             yield from sorted(part)
 
     def _add(self, chunk_id: bytes, count: int) -> None:
-        copies = copies_of(chunk_id)
-        summary = self._summaries.get(copies)
+        redundancy = redundancy_of(chunk_id)
+        summary = self._summaries.get(redundancy)
         if summary is None:
-            summary = self._summaries[copies] = bytearray(SUMMARY.size * PARTITIONS)
+            summary = self._summaries[redundancy] = bytearray(SUMMARY.size * PARTITIONS)
         at = partition_of(chunk_id) * SUMMARY.size
         old, total = SUMMARY.unpack_from(summary, at)
         number = int.from_bytes(total, "big") + count * int.from_bytes(chunk_id[:16], "big")
         SUMMARY.pack_into(summary, at, old + count, (number & _MASK).to_bytes(16, "big"))
 
-    def summary(self, copies: int = 0) -> bytes:
-        """Return the count and the sum of IDs of every partition, for one replication factor."""
-        return bytes(self._summaries.get(copies) or SUMMARY.size * PARTITIONS)
+    def summary(self, redundancy: Redundancy = 0) -> bytes:
+        """Return the count and the sum of IDs of every partition, for one redundancy class."""
+        return bytes(self._summaries.get(redundancy) or SUMMARY.size * PARTITIONS)
 
 
 def count_of(summary: bytes | bytearray, p: int) -> int:
@@ -128,6 +140,18 @@ def count_of(summary: bytes | bytearray, p: int) -> int:
     if len(summary) != SUMMARY.size * PARTITIONS:
         return 0
     return int(SUMMARY.unpack_from(summary, p * SUMMARY.size)[0])
+
+
+def counts_in(summary: bytes) -> list[tuple[int, int]]:
+    """Return (partition, number of chunks) for the partitions of a summary that are not empty."""
+    counts = _COUNTS.unpack(summary) if len(summary) == _COUNTS.size else ()
+    return [(p, counts[p]) for p in compress(range(PARTITIONS), counts)]
+
+
+def same_in(ours: bytes, theirs: bytes, p: int) -> bool:
+    """Whether two summaries agree about a partition."""
+    part = slice(p * SUMMARY.size, (p + 1) * SUMMARY.size)
+    return ours[part] == theirs[part]
 
 
 def different_partitions(ours: bytes, theirs: bytes) -> list[int]:

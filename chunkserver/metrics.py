@@ -60,6 +60,17 @@ def measure(
     page.counter(
         "chunks_handed_over", "Chunks removed here after a handover", node.hand_over.handed_over
     )
+    page.counter(
+        "fragments_rebuilt", "Fragments computed from their siblings", node.rebuilder.rebuilt
+    )
+    text = "Bytes of sibling fragments read for rebuilds"
+    page.counter("fragments_rebuild_read_bytes", text, node.rebuilder.read_bytes)
+    text = "Rebuilds that failed because a client wrote wrong parity"
+    page.counter("fragments_wrong_parity", text, node.rebuilder.wrong_parity)
+    text = (
+        "Missing fragments that the last pass could not rebuild, including those of aborted writes"
+    )
+    page.gauge("fragments_unobtainable", text, node.catch_up.unobtainable)
     page.counter("scrub_bytes", "Bytes verified by the scrubber", node.scrub.verified)
     page.counter("scrub_errors", "Corrupt replicas found by the scrubber", node.scrub.found)
     text = "Chunk writes refused because the user has too many unreferenced chunks"
@@ -67,7 +78,7 @@ def measure(
     page.counter(
         "disk_refused_writes", "Writes refused for lack of space", store.disk_watch.refused
     )
-    incomplete = node.catch_up.incomplete()
+    incomplete = len(node.catch_up.completeness.incomplete(m))
     text = "Partitions that this node is a replica of"
     page.gauge("partitions", text, sum(node.peers.own_partitions()) - incomplete, state="complete")
     page.gauge("partitions", text, incomplete, state="incomplete")

@@ -1,15 +1,17 @@
 """The other chunkservers, as the background workers of one server see them."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from dfs.base.hashing import PARTITIONS, partition_of
+from dfs.base.ids import Redundancy, Scheme, index_in, scheme_in, whole_id
 from dfs.chunks import format as chunks
 from dfs.cluster import chunk_replicas
 from dfs.cluster.address import is_nowhere
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Buffers, Env, Priority
-from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound
+from dfs.errors import Corrupt, DeadlineExceeded, DfsError, NoQuorum, NotFound, Unreachable
 
 TIMEOUT = 10.0
 PAGE = 1000  # chunks per `chunk.list` request
@@ -40,28 +42,35 @@ class ChunkPeers:
         self._env = env
         self.number = number
         self._get_map = get_map
-        self._flags: dict[int, tuple[int, bytes]] = {}  # number of copies -> (epoch, flags)
+        self._flags: dict[int, tuple[int, bytes]] = {}  # redundancy class -> (epoch, flags)
         self._backoff_until: dict[int, float] = {}  # server -> end of its backoff
 
     def map(self) -> ClusterMap:
         """The newest map known here."""
         return self._get_map()
 
-    def own_partitions(self, copies: int = 0) -> bytes:
-        """Return a byte per partition: 1 if this server is a replica at this replication factor."""
+    def own_partitions(self, redundancy: Redundancy = 0) -> bytes:
+        """Return a byte per partition: 1 if this server is a replica in this redundancy class."""
         m = self._get_map()
-        epoch, flags = self._flags.get(copies, (0, b""))
+        epoch, flags = self._flags.get(redundancy, (0, b""))
         if epoch != m.epoch:
             flags = bytes(
-                self.number in chunk_replicas.partition_replicas(m, p, copies)
+                self.number in chunk_replicas.partition_replicas(m, p, redundancy)
                 for p in range(PARTITIONS)
             )
-            self._flags[copies] = (m.epoch, flags)
+            self._flags[redundancy] = (m.epoch, flags)
         return flags
 
-    def replicas(self, partition: int, copies: int) -> tuple[int, ...]:
-        """Return the replicas of a partition at a replication factor. This server may be one."""
-        return chunk_replicas.partition_replicas(self._get_map(), partition, copies)
+    def replicas(self, partition: int, redundancy: Redundancy) -> tuple[int, ...]:
+        """Return the replicas of a partition in a redundancy class. This server may be one."""
+        return chunk_replicas.partition_replicas(self._get_map(), partition, redundancy)
+
+    def old_replicas(self, partition: int, redundancy: Redundancy) -> tuple[int, ...]:
+        """Return the servers from which such chunks are pulled in the current transition."""
+        m = self._get_map()
+        if scheme := scheme_in(redundancy):
+            return m.old_fragment_homes(scheme, partition)[index_in(redundancy) :][:1]
+        return m.old_replicas(CHUNK, partition)
 
     def is_replica(self, chunk_id: bytes) -> bool:
         """Whether the map assigns a chunk to this server."""
@@ -75,6 +84,26 @@ class ChunkPeers:
     def numbers(self) -> list[int]:
         """All other chunkservers."""
         return [n.number for n in self._get_map().nodes if n.chunk_addr and n.number != self.number]
+
+    def addressable(self) -> list[int]:
+        """All chunkservers, including this one, except those that were replaced."""
+        nodes = self._get_map().nodes
+        return [n.number for n in nodes if n.chunk_addr and not is_nowhere(n.chunk_addr)]
+
+    @contextmanager
+    def backoff(self, number: int, *, insist: bool = False) -> Iterator[None]:
+        """Note a timeout in the block. Raises `Unreachable` soon after one, unless `insist`."""
+        if not insist and self._backoff_until.get(number, 0.0) > self._env.clock.monotonic():
+            raise Unreachable("did not answer a moment ago")
+        try:
+            yield
+        except DeadlineExceeded:
+            self._backoff_until[number] = self._env.clock.monotonic() + BACKOFF
+            raise
+
+    def end_backoff(self, number: int) -> None:
+        """Note that a server answers again."""
+        self._backoff_until.pop(number, None)
 
     async def call(
         self, number: int, method: str, args: tuple[Any, ...] = (), data: Buffers = b""
@@ -104,6 +133,24 @@ class ChunkPeers:
                 return found
             after = page[-1][0]
 
+    async def list_stripe(self, number: int, stripe_id: bytes, scheme: Scheme) -> list[ListedChunk]:
+        """Return a server's fragments of a stripe. Their IDs differ only in the last byte."""
+        with self.backoff(number):
+            args = (stripe_id[:-1], scheme.width, partition_of(stripe_id))
+            (page,), _ = await self.call(number, "chunk.list", args)
+        return [c for c in map(ListedChunk._make, page) if whole_id(c.chunk_id) == stripe_id]
+
+    async def fetch_from(self, number: int, chunk_id: bytes) -> FetchedChunk:
+        """Return one server's copy, verified. A corrupt copy is reported, and raises `Corrupt`."""
+        try:
+            (_, stamp), data = await self.call(number, "chunk.get", (chunk_id, 0, -1))
+            header = await self._env.disk.run(chunks.verify, data, chunk_id)
+        except Corrupt:
+            address = self._get_map().address(CHUNK, number)
+            self._env.rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
+            raise
+        return FetchedChunk(data, header.length, stamp)
+
     async def fetch(self, chunk_id: bytes, sources: Iterable[int] | None = None) -> FetchedChunk:
         """Return a verified copy from the first of `sources` (default: all) that has one.
 
@@ -119,30 +166,14 @@ class ChunkPeers:
             if is_nowhere(self._get_map().address(CHUNK, number)):
                 replies.append(f"{name(number)}: replaced")
                 continue
-            if (
-                sources is None
-                and self._backoff_until.get(number, 0.0) > self._env.clock.monotonic()
-            ):
-                may_have.append(number)
-                replies.append(f"{name(number)}: did not answer a moment ago")
-                continue
             try:
-                (_, stamp), data = await self.call(number, "chunk.get", (chunk_id, 0, -1))
-                header = await self._env.disk.run(chunks.verify, data, chunk_id)
+                with self.backoff(number, insist=sources is not None):
+                    return await self.fetch_from(number, chunk_id)
             except NotFound:
                 replies.append(f"{name(number)}: absent")
-            except Corrupt as e:
-                may_have.append(number)
-                replies.append(f"{name(number)}: {e}")
-                address = self._get_map().address(CHUNK, number)
-                self._env.rpc.cast(address, "chunk.report", (chunk_id,), priority=Priority.NORMAL)
             except DfsError as e:
-                if isinstance(e, DeadlineExceeded):
-                    self._backoff_until[number] = self._env.clock.monotonic() + BACKOFF
                 may_have.append(number)
                 replies.append(f"{name(number)}: {e}")
-            else:
-                return FetchedChunk(data, header.length, stamp)
         why = "; ".join(replies) or "no other node"
         text = f"no good replica of chunk {chunk_id.hex()[:16]}: {why}"
         raise NoQuorum(text, *may_have) if may_have else NotFound(text)

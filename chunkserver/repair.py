@@ -2,7 +2,7 @@
 
 Recovery, readers' reports, failed reads and the scrubber fill its queue. The worker retries each
 chunk with a growing backoff until it is repaired or collected. A chunk that every other server
-lacks is reported as lost, and is retried rarely.
+lacks is reported as lost, and is retried rarely. A fragment is rebuilt (`rebuild.py`).
 
 A membership change waits for pending repairs (`chunk.fence`), but not for lost chunks. Nor does it
 wait for a server that is down and stays a member, because that server hands its chunks over when it
@@ -13,7 +13,9 @@ hour.
 import logging
 from collections import Counter
 
-from dfs.chunkserver.peers import ChunkPeers
+from dfs.base.ids import index_of, scheme_of
+from dfs.chunkserver.peers import ChunkPeers, FetchedChunk
+from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.transfers import RepairRate, TransferWorker, for_each
 from dfs.cluster.lost_nodes import LostNodes
@@ -32,10 +34,18 @@ class Repair(TransferWorker):
 
     name = "repair"
 
-    def __init__(self, env: Env, store: SegmentStore, peers: ChunkPeers, rate: RepairRate) -> None:
+    def __init__(
+        self,
+        env: Env,
+        store: SegmentStore,
+        peers: ChunkPeers,
+        rebuilder: FragmentRebuilder,
+        rate: RepairRate,
+    ) -> None:
         super().__init__(env, rate, 30.0, first=0.5)
         self._store = store
         self._peers = peers
+        self._rebuilder = rebuilder
         self.queue: dict[bytes, tuple[str, int, float]] = {}
         self.lost: set[bytes] = set()  # chunks that no server has
         self.repaired = 0
@@ -146,12 +156,21 @@ class Repair(TransferWorker):
             due = self._env.clock.monotonic() + pause
             self.queue[chunk_id] = (reason, tries + 1, due)
 
+    async def _fetch(self, chunk_id: bytes) -> FetchedChunk:
+        if scheme := scheme_of(chunk_id):
+            stripe = await self._rebuilder.survey(chunk_id, scheme)
+            copy = await self._rebuilder.obtain(chunk_id, stripe)
+            self._rate.charge(stripe.cost(index_of(chunk_id)))
+        else:
+            copy = await self._peers.fetch(chunk_id)
+            self._rate.charge(len(copy.data))
+        return copy
+
     async def _repair(self, chunk_id: bytes) -> bool:
         store = self._store
         if not store.has(chunk_id) and not store.condemned(chunk_id, 0):
-            copy = await self._peers.fetch(chunk_id)
+            copy = await self._fetch(chunk_id)
             size = len(copy.data)
-            self._rate.charge(size)
             self.repaired += await store.put(
                 chunk_id, [copy.data], size, copy.plain, copy.stamp, copy=True
             )

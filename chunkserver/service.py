@@ -19,6 +19,7 @@ from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.presence import ChunkPresence
+from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
 from dfs.chunkserver.segments import ChunkStoreOptions, SegmentStore
@@ -90,9 +91,10 @@ class ChunkNode:
             env.clock.monotonic, store.disk_watch.room, store.has, self._request_gc
         )
         rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
-        self.repair = Repair(env, store, peers, rate)
+        self.rebuilder = FragmentRebuilder(env, peers)
+        self.repair = Repair(env, store, peers, self.rebuilder, rate)
         self.scrub = Scrub(env, store, self.repair.handle_corrupt)
-        self.catch_up = CatchUp(env, store, peers, self._peer_status, rate)
+        self.catch_up = CatchUp(env, store, peers, self.rebuilder, self._peer_status, rate)
         self.hand_over = HandOver(env, store, peers, self.repair.verify, rate)
         self.compaction = Compaction(env, store, self.repair.handle_corrupt)
         self.workers = (self.repair, self.catch_up, self.hand_over, self.scrub, self.compaction)
@@ -102,7 +104,7 @@ class ChunkNode:
         )  # fmt: skip
         self._status = ChunkserverStatus(
             env, started, self.health, peers, store, self.accounts, self.repair, self.catch_up,
-            self.hand_over, self.scrub, self.workers,
+            self.hand_over, self.scrub, self.rebuilder, self.workers,
         )  # fmt: skip
 
     async def run(

@@ -4,10 +4,12 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+from dfs.base.ids import whole_id
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.catchup import CatchUp
 from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
 from dfs.chunkserver.segments import SegmentStore
@@ -36,6 +38,7 @@ class ChunkserverStatus:
     catch_up: CatchUp
     hand_over: HandOver
     scrub: Scrub
+    rebuilder: FragmentRebuilder
     workers: tuple[Worker, ...]
 
     def to_move(self) -> int:
@@ -62,7 +65,11 @@ class ChunkserverStatus:
         if self.health.exit_reason:
             errors.append((self.health.exit_reason, 1))
         # A client may have written a lost chunk again since the last attempt to repair it.
-        lost = [chunk_id for chunk_id in self.repair.lost if not store.has(chunk_id)]
+        lost = {whole_id(chunk_id) for chunk_id in self.repair.lost if not store.has(chunk_id)}
+        if wrong := self.rebuilder.wrong_parity:
+            errors.append(
+                ("fragments that cannot be rebuilt, because a client wrote wrong parity", wrong)
+            )
         if lost:
             errors.append(("chunks with no good replica on any chunkserver", len(lost)))
         number, unresponsive = self.repair.missing()
@@ -85,7 +92,7 @@ class ChunkserverStatus:
             "metrics": metrics_address,
             "workers": lines(self.workers),
             "chunks": len(store.index),
-            "copies": store.index.replication_factors(),
+            "copies": store.index.classes(),
             "seals": True,  # accepts encrypted chunks
             "chunk_bytes": store.index.stored_bytes,
             "to_move": self.to_move(),
@@ -96,6 +103,8 @@ class ChunkserverStatus:
                 i not in self.repair.lost and not store.has(i) for i in store.quarantine.ids
             ),
             "unavailable": (number, tuple(unresponsive)),
+            "fragments_waiting": self.catch_up.fragments_waiting,
+            "fragments_unobtainable": self.catch_up.unobtainable,
             "repair_queue": len(self.repair.queue),
             "lost": len(lost),
             "lost_ids": tuple(sorted(lost)[:MAX_LOST_IDS]),
