@@ -8,6 +8,7 @@ import trio
 
 from dfs.admin.members import change_blockers, describe_transition
 from dfs.admin.nodes import partitions_without_quorum, reach, statuses
+from dfs.admin.schemes import scheme_states
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
@@ -153,6 +154,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "transition": describe_transition(cluster),
         "copies": min(map(cluster.copies, ROLES)),
         "copies_wanted": cluster.n,
+        "erasure": scheme_states(cluster, answers),
         "nodes": nodes,
         "partitions_without_quorum": lost,
         "partitions_sharing_a_host": avoidable_sharing(cluster),

@@ -23,6 +23,7 @@ from dfs.cli.context import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.erasure_cmd import erasure
 from dfs.cli.member_cmd import copies, node
 from dfs.cli.progress_line import ProgressLine
 from dfs.cli.recover_cmd import recover
@@ -663,6 +664,7 @@ def set_(
 
 
 cluster.add_command(copies)
+cluster.add_command(erasure)
 cluster.add_command(node)
 cluster.add_command(recover)
 

@@ -10,6 +10,7 @@ import click
 import trio
 
 from dfs.admin.nodes import reach
+from dfs.admin.schemes import describe_scheme
 from dfs.admin.status import name_volumes, version_of
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.context import echo_json, run_async
@@ -97,6 +98,9 @@ def _overview_lines(report: ClusterReport) -> Iterator[str]:
         f"cluster {status['cluster_id'][:8]}: {state}, {count(len(status['nodes']), 'node')}, "
         f"{copies_in_words(status['copies'])}, map epoch {status['map_epoch']}\n"
     )
+    if schemes := status["erasure"]:
+        yield from (f"erasure coding {x['scheme']}: {describe_scheme(x)}" for x in schemes)
+        yield ""
     if status["transition"]:
         yield f"change under way: {status['transition']}"
         yield from (f"  waits: {text}" for text in status.get("waits_for", ())[:WAITS])

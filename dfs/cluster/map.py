@@ -172,11 +172,16 @@ class ClusterMap(MapContent):
         if len(self.stripes) >= MAX_SCHEMES:
             raise ConfigError(
                 f"a cluster can have {MAX_SCHEMES} erasure coding schemes: use one of"
-                f" {', '.join(map(str, self.schemes))}"
+                f" {', '.join(map(str, self.schemes))}, or disable one with `dfs cluster erasure`"
             )
         if not force:
             self.check_scheme(scheme)
         return self.with_stripes((*self.stripes, first_table(self.chunkservers(), scheme)))
+
+    def without_scheme(self, scheme: Scheme) -> "ClusterMap":
+        """The next map, without the table of an unused scheme; `ConfigError` in a transition."""
+        self._require_stable()
+        return self.with_stripes(table for table in self.stripes if table.scheme != scheme)
 
     def check_scheme(self, scheme: Scheme) -> None:
         """Raise `ConfigError` if the failure domains cannot carry the scheme."""
@@ -226,11 +231,7 @@ class ClusterMap(MapContent):
         `tables.place`. New `params` come from `growth.raised`. Raises `ConfigError` if a transition
         is in progress or the change is invalid.
         """
-        if self.transition is not None:
-            raise ConfigError(
-                f"the cluster is changing already (epoch {self.epoch}): wait until "
-                "`dfs cluster status` shows no transition, then try again"
-            )
+        self._require_stable()
         going = tuple(sorted(set(leaving)))
         members = self._members(nodes, going)
         if out is None:
@@ -268,6 +269,13 @@ class ClusterMap(MapContent):
             stripes=stripes,
         )
 
+    def _require_stable(self) -> None:
+        if self.transition is not None:
+            raise ConfigError(
+                f"the cluster is changing already (epoch {self.epoch}): wait until "
+                "`dfs cluster status` shows no transition, then try again"
+            )
+
     def _next_stripes(self, members: Sequence[ClusterNode], rows: Table) -> tuple[StripeTable, ...]:
         """The stripe tables for the servers of the next chunk table, `rows`."""
         before, after = self.chunkservers(), named_in(rows, members)
@@ -275,7 +283,8 @@ class ClusterMap(MapContent):
             if reason := refusal_of_change(before, after, scheme):
                 raise ConfigError(
                     f"this change would leave too few chunkservers: {reason}. Add a replacement in"
-                    " the same change"
+                    " the same change, or convert the volumes and run"
+                    f" `dfs cluster erasure --disable {scheme}`"
                 )
         out = {x.number for x in members if x.weight(CHUNK) > 0} - {x.number for x in after}
         return tuple(next_table(table, before, after, out) for table in self.stripes)

@@ -1,6 +1,5 @@
 """How many fragments of one stripe each failure domain may hold, and each server's fair share."""
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -23,11 +22,11 @@ class StripeSpread(NamedTuple):
 def spread_of(rows: Iterable[Row], nodes: Iterable[ClusterNode]) -> StripeSpread:
     """The spread that the rows of a stripe table have."""
     labels = {x.number: (x.zone, (x.zone, x.rack), x.host, x.number) for x in nodes}
-    distinct = {tuple(sorted(row)) for row in rows}
-    return StripeSpread._make(
-        max(max(Counter(labels[x][level] for x in row).values()) for row in distinct)
-        for level in range(len(StripeSpread._fields))
-    )
+    most = [0] * len(StripeSpread._fields)
+    for row in {tuple(sorted(row)) for row in rows}:
+        for level, domains in enumerate(zip(*map(labels.__getitem__, row), strict=True)):
+            most[level] = max(most[level], *map(domains.count, domains))
+    return StripeSpread(*most)
 
 
 class DomainTree:

@@ -69,7 +69,8 @@ _TYPES = (
         ERROR,
         "Some data is only on nodes that do not answer",
         "At least as many chunkservers are down as a volume has replicas, or the remaining"
-        " replicas of a chunk are corrupt. Reads of such data fail until a server returns.",
+        " replicas of a chunk are corrupt, or an erasure-coded chunk has fewer than K fragments"
+        " on running servers. Reads of such data fail until a server returns.",
         "Start those chunkservers, and do not remove them from the cluster.",
     ),
     CheckType(
@@ -207,12 +208,22 @@ _TYPES = (
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(
+        "ERASURE_DEGRADED",
+        WARNING,
+        "Erasure-coded data lacks fragments",
+        "A chunkserver with fragments of this scheme is down, or its fragments are still being"
+        " rebuilt on other servers. The data is readable, but reads are slower. The details say"
+        " how many more chunkservers may fail.",
+        "Start or replace the chunkservers that are down. Stop no other node until this ends.",
+    ),
+    CheckType(
         "REDUNDANCY_REDUCED",
         WARNING,
         "The cluster's layout protects less than it should",
         "The cluster has too few nodes for its replication factor, because it was created with"
         " `--grow` or went through a forced recovery. Or replicas share a host, because"
-        " there are too few hosts or the nodes of one host are in different zones.",
+        " there are too few hosts or the nodes of one host are in different zones. Or the"
+        " cluster has too few hosts for erasure-coded data that it has recovered or received.",
         "Add nodes on other hosts with `dfs cluster node add`, or correct the zones.",
         "operations.md",
     ),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from dfs.admin.schemes import describe_scheme, stored_schemes
 from dfs.base.formatting import count, human_duration, human_size
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
@@ -15,7 +16,7 @@ MAX_LAG = 60.0  # seconds
 
 def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
-    for rule in (_lost, _unavailable, _backups, _old_clients):
+    for rule in (_lost, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
@@ -64,6 +65,22 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
         if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.copies(CHUNK) - 1):
             text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
             yield "DATA_UNAVAILABLE", volume.name, text
+
+
+def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
+    for state in seen.status["erasure"]:
+        if not state["has_data"]:
+            continue
+        if state["partitions_unreadable"]:
+            yield "DATA_UNAVAILABLE", state["scheme"], describe_scheme(state)
+        elif state["partitions_degraded"]:
+            yield "ERASURE_DEGRADED", state["scheme"], describe_scheme(state)
+        elif "host" not in state["survives"]:
+            yield "REDUNDANCY_REDUCED", state["scheme"], describe_scheme(state)
+    stored = {x for d in seen.daemons() if d.role == CHUNK for x in stored_schemes(d.status)}
+    for scheme in sorted(stored.difference(seen.map.schemes)):
+        advice = f"run `dfs cluster erasure --enable {scheme}`"
+        yield "REDUNDANCY_REDUCED", str(scheme), f"has fragments, but is disabled: {advice}"
 
 
 def _quota(volume: VolumeSummary) -> Iterator[tuple[str, str]]:

@@ -40,16 +40,20 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
 
 
 def _check_schemes(old: ClusterMap, new: ClusterMap) -> None:
-    """A new scheme has no data to move, so it may be enabled during a transition."""
+    """A new scheme has no data to move, so it may be enabled during a transition.
+
+    A scheme is disabled only between transitions.
+    """
     added = [table for table in new.stripes if table.scheme not in old.schemes]
+    kept = [table for table in old.stripes if table.scheme in new.schemes or old.transition]
     servers = {node.number for node in old.chunkservers()}
     _require(
         all(table.old is None and all(map(servers.issuperset, table.rows)) for table in added),
         "a new stripe table names nodes that accept no chunks",
     )
     _require(
-        new == old.with_stripes((*old.stripes, *added)),
-        "a map that enables an erasure coding scheme changes nothing else",
+        new == old.with_stripes((*kept, *added)),
+        "a map that enables or disables an erasure coding scheme changes nothing else",
     )
 
 

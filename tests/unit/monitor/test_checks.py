@@ -6,6 +6,7 @@ import pytest
 
 from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
+from dfs.base.ids import Scheme
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import with_out
 from dfs.errors import Busy, Corrupt, DeadlineExceeded, Forbidden, UnknownMethod, Unreachable
@@ -59,6 +60,11 @@ def peer(lag, error="", **fields):
     return {"volume": {"peers": [PeerState("far", "site", lag, error)], **fields}}
 
 
+def coded(k, m, **changes):
+    stored = {"copies": (Scheme(k, m).redundancy(0),)}
+    return {"node_map": MAP.with_scheme(Scheme(k, m), force=True), "c1": stored, **changes}
+
+
 LOST = {"c1": {"lost": 1, "lost_ids": (b"x",)}}
 STUCK = {"status": {"transition": "moving chunks"}, "m1": {"map_age": 601}}
 OWN = ("DISK_FAILED", "DAEMON_STARTING", "MAP_BEHIND", "WORKER_FAILED", "FORKED")
@@ -92,6 +98,12 @@ CASES = [
     ("", {"c2": {"backlogs": {"catch-up": (5, 5, 1, 6)}}}),
     ("RECOVERING node2", {"c2": {"uptime": 5, "backlogs": {"catch-up": (0, 5, 0, 0)}}}),
     ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
+    ("", coded(2, 1)),
+    ("NODE_DOWN node4; ERASURE_DEGRADED 2+1", coded(2, 1, c4=DOWN)),
+    ("NODE_DOWN node4", coded(2, 1, c4=DOWN, c1={})),
+    ("REDUNDANCY_REDUCED 4+1", coded(4, 1)),
+    ("REDUNDANCY_REDUCED 2+1", coded(2, 1, node_map=MAP)),
+    ("DATA_UNAVAILABLE 4+1; NODE_DOWN node4", coded(4, 1, c4=DOWN)),
     ("CHANGE_STUCK cluster", STUCK),
     ("", STUCK | {"c2": {"backlogs": {"hand-over": (5, 5, 1, 700)}}}),
     ("WORKER_PAUSED node2", {"c2": {"workers": (("scrub", "paused", "", ""),)}}),
@@ -142,7 +154,8 @@ def test_every_code_is_raised_and_the_most_severe_come_first():
     seen = observe()
     seen.status["nodes"][0]["roles"]["metadata"]["open"] = True
     others = [check.code for check in evaluate(seen) + unreachable_report(DOWN).checks]
-    assert {*others, *(expected.split()[0] for expected, _ in CASES if expected)} == CODES.keys()
+    codes = {x.split()[0] for expected, _ in CASES if expected for x in expected.split("; ")}
+    assert {*others, *codes} == CODES.keys()
     severities = [kind.severity for kind in CODES.values()]
     assert severities == sorted(severities, reverse=True)
 

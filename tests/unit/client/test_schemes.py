@@ -1,0 +1,100 @@
+"""Enabling and disabling erasure coding schemes, over a cluster that is a dict of this process."""
+
+import pytest
+from fakecluster import FakeCluster
+
+from dfs.admin import schemes
+from dfs.base.ids import Scheme
+from dfs.client.membership import Membership
+from dfs.client.schemes import enable_scheme
+from dfs.cluster.edits import Drain
+from dfs.errors import Busy, ConfigError, Forbidden, InUse, StaleEpoch, Unreachable
+
+SCHEME = Scheme(2, 1)
+CURRENT = {"commit": ""}
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    made = FakeCluster(4)
+    made.answers["node.status"] = (CURRENT,)
+    made.users = []
+
+    async def volumes_with(*_):
+        return made.users
+
+    monkeypatch.setattr(schemes, "_volumes_with", volumes_with)
+    return made
+
+
+def before_the_next_proposal(cluster, action):
+    def propose(address, args):
+        del cluster.answers["map.propose"]
+        action()
+        return cluster.do_map_propose(address, args)
+
+    cluster.answers["map.propose"] = propose
+
+
+async def test_enabling_is_idempotent_and_leaves_staged_changes(cluster):
+    members = Membership(cluster.client())
+    await members.stage([Drain("node1")])
+    for _ in range(2):
+        await enable_scheme(cluster.client(), SCHEME)
+    assert (cluster.map.epoch, cluster.map.schemes) == (2, (SCHEME,))
+    assert (await members.staged()).edits == (Drain("node1"),)
+
+
+@pytest.mark.parametrize(
+    ("method", "answer", "error", "text"),
+    [
+        ("node.status", ({},), ConfigError, "node1 runs a release before"),
+        (
+            "node.status",
+            (CURRENT | {"old_clients": [("fuse", "a", ())]},),
+            ConfigError,
+            "fuse on a",
+        ),
+        ("node.status", Unreachable("refused"), ConfigError, "does not answer"),
+        ("map.propose", Forbidden("no"), Forbidden, "only an operator"),
+        ("map.propose", StaleEpoch("late"), Busy, "kept changing"),
+    ],
+)
+async def test_refusals_name_the_cause(cluster, method, answer, error, text):
+    cluster.answers[method] = answer
+    with pytest.raises(error, match=text):
+        await enable_scheme(cluster.client(), SCHEME)
+    assert not cluster.map.schemes
+
+
+@pytest.mark.full
+async def test_racing_schemes_are_both_enabled(cluster):
+    other = cluster.map.with_scheme(Scheme(3, 1))
+    before_the_next_proposal(cluster, lambda: setattr(cluster, "map", other))
+    await enable_scheme(cluster.client(), SCHEME)
+    assert cluster.map.schemes == (SCHEME, Scheme(3, 1))
+
+
+@pytest.mark.full
+async def test_a_forced_table_does_not_admit_new_volumes(cluster):
+    await enable_scheme(cluster.client(), Scheme(4, 1), force=True)
+    assert len(cluster.map.fragment_homes(Scheme(4, 1), 0)) == 5
+    with pytest.raises(ConfigError, match="at least 5 hosts"):
+        await enable_scheme(cluster.client(), Scheme(4, 1))
+
+
+async def test_only_an_unused_scheme_is_disabled(cluster):
+    await enable_scheme(cluster.client(), SCHEME)
+    before_the_next_proposal(cluster, lambda: cluster.users.append("late"))
+    for status, text in (
+        (({"copies": (0, SCHEME.redundancy(1))},), "node1 stores its fragments"),
+        (Unreachable("refused"), "may hold its data"),
+        ((CURRENT,), r"volumes use it \(late\)"),
+    ):
+        cluster.answers["node.status"] = status
+        with pytest.raises(InUse, match=text):
+            await schemes.disable_scheme(cluster.client(), SCHEME)
+        assert cluster.map.schemes == (SCHEME,)
+    cluster.users.clear()
+    await schemes.disable_scheme(cluster.client(), SCHEME)
+    assert not cluster.map.schemes
