@@ -3,7 +3,8 @@
 1. V3: the checkpoint's tree is the canonical tree of its content (`dfs.volume.tree.check`).
 2. V1, V2: names, parents, link counts, usage and extents agree (`dfs.volume.check`), in the state
    that the tree and the journal give at one sequence number.
-3. C1: every referenced chunk has at least W good replicas (`dfs.client.chunks.replica_check`).
+3. C1: every referenced chunk has at least W good replicas, or k good fragments
+   (`dfs.client.chunks.replica_check`).
 4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
 A check only reads, and can run beside writers. A repair uses an exclusive session, so that the
@@ -22,14 +23,13 @@ from typing import Any
 
 from dfs.base.formatting import count, local_time
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.client.chunks.replica_check import ChunkReplicas, Progress, check_replicas, wait_repaired
+from dfs.client.chunks.replica_check import CheckedChunk, Progress, check_replicas, wait_repaired
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
 from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
 from dfs.client.registry import VolumeInfo, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
-from dfs.cluster.chunk_replicas import quorum
 from dfs.cluster.forks import ANY_JOURNAL
 from dfs.errors import Corrupt, FsError
 from dfs.volume import tree
@@ -382,27 +382,20 @@ async def _check_chunks(
     node_map = cluster.get_map()
     found = await check_replicas(cluster, findings.chunks, progress)
     if repair:
-        poor = {c: copies.good for c, copies in found.items() if copies.good < len(copies.replicas)}
+        poor = {c: copies.good for c, copies in found.items() if copies.good < copies.total}
         found.update(await wait_repaired(cluster, poor))
         for chunk_id, before in poor.items():
-            now = found[chunk_id].good
+            now, unit = found[chunk_id].good, found[chunk_id].unit
             if now > before:
-                text = f"chunk {chunk_id.hex()} has {now} good replicas again; it had {before}"
+                text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
                 report.repaired.append(("C1", text))
     report.copies = sum(copies.good for copies in found.values())
     for chunk_id, copies in sorted(found.items()):
-        wanted = len(copies.replicas) if all_copies else quorum(node_map, chunk_id)
+        wanted = copies.total if all_copies else copies.required(node_map, chunk_id)
         if copies.good < wanted:
-            each = ", ".join(
-                f"{node_map.node(n).name} {state}"
-                for n, state in {**copies.replicas, **copies.others}.items()
-            )
-            report.problems.append(
-                (
-                    "C1",
-                    f"chunk {chunk_id.hex()} has {copies.good} of {wanted} good replicas ({each})",
-                )
-            )
+            each = ", ".join(f"{node_map.node(n).name} {state}" for n, state in copies.states())
+            have = f"{copies.good} of {wanted} good {copies.unit}"
+            report.problems.append(("C1", f"chunk {chunk_id.hex()} has {have} ({each})"))
         if copies.lost:
             unresponsive = [node_map.node(n).name for n in copies.unresponsive()]
             why, advice = _explain(chunk_id, copies, unresponsive)
@@ -415,7 +408,7 @@ async def _check_chunks(
     report.lost = _joined(report.lost)
 
 
-def _explain(chunk_id: bytes, copies: ChunkReplicas, unresponsive: list[str]) -> tuple[str, str]:
+def _explain(chunk_id: bytes, copies: CheckedChunk, unresponsive: list[str]) -> tuple[str, str]:
     """Return why a chunk is unavailable, and advice for the user."""
     if chunk_id == LOST_CHUNK:
         return (
@@ -425,12 +418,12 @@ def _explain(chunk_id: bytes, copies: ChunkReplicas, unresponsive: list[str]) ->
     short = chunk_id.hex()[:16]
     if unresponsive:
         return (
-            f"no reachable chunkserver has a good replica of chunk {short}",
+            f"{copies.shortage.format(server='reachable chunkserver')} of chunk {short}",
             f"bring back {', '.join(unresponsive)} and check again",
         )
-    bad = sum(state == "quarantined" for state in {**copies.replicas, **copies.others}.values())
+    bad = sum(state == "quarantined" for _, state in copies.states())
     return (
-        f"no chunkserver has a good replica of chunk {short}"
+        f"{copies.shortage.format(server='chunkserver')} of chunk {short}"
         + (f", {bad} have a corrupt one" if bad else ""),
         "restore it from a backup, or write it again; reads fail until then",
     )

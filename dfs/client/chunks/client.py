@@ -8,6 +8,9 @@ every server that has acknowledged a put to sync. Each reply contains the server
 changes on a restart. A server with a new `run_id` may have lost the chunk and does not count. The
 client keeps each chunk's buffers until W servers have proven it durable, and sends it again if
 needed. All retries are bounded, and an error lists the reply of every server.
+
+Erasure-coded chunks are written by `dfs.client.chunks.stripe_writer`, and read by
+`dfs.client.chunks.stripe_reader`. New data whose fragments cannot be stored safely is replicated.
 """
 
 import logging
@@ -23,18 +26,22 @@ from dfs.base.allowance import MemoryAllowance
 from dfs.base.buffers import immutable
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_cycle_of
-from dfs.base.ids import with_copies
+from dfs.base.ids import Redundancy, redundancy_for, scheme_in, scheme_of, with_copies
 from dfs.chunks import format as chunks
 from dfs.client.chunks.put import ChunkPut
 from dfs.client.chunks.reader import ChunkReader
-from dfs.client.chunks.store import PreparedChunk
+from dfs.client.chunks.store import PreparedChunk, PreparedStripe
+from dfs.client.chunks.stripe_quorum import RenewalQuorum, StripeQuorum, stripe_scheme
+from dfs.client.chunks.stripe_reader import StripeReader
+from dfs.client.chunks.stripe_writer import StripeWriter
 from dfs.client.chunks.touch import ChunkTouch
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
-from dfs.errors import DfsError, StaleEpoch
+from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, StaleEpoch
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.descriptors import boot_id as this_machine
+from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.threads import ThreadPool
 
 if TYPE_CHECKING:
@@ -52,6 +59,7 @@ WRITE_TIMEOUT = 60.0  # seconds for a put with all its attempts
 PATIENCE = 2.0  # seconds without a reply before another server stands in
 SYNC_TIMEOUT = 20.0
 AGAIN = 8  # concurrent puts when a barrier has to send chunks again
+WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
 
 Offload = Callable[..., Awaitable[Any]]
 
@@ -62,13 +70,14 @@ class ChunkClient:
     Any number of tasks may put, read and sync. `sync` covers every put that returned before it was
     called. `put` copies mutable buffers, but those given to `prepare` must not change.
 
-    - `copies`: returns the replication factor for new chunks, or 0 for the cluster's default.
+    - `copies`: returns the volume's redundancy class (`dfs.base.ids`), such as a number of copies.
     - `host`: this client's host in the cluster map, whose chunkserver is preferred for reads.
     - `offload`: runs the hashing and compression of large chunks; by default on two threads.
     - `machine`: identifies this machine for short-circuit reads; b"" disables them.
     """
 
     reader_class: type[ChunkReader] = ChunkReader
+    stripe_quorum: type[StripeQuorum] = StripeQuorum
 
     def __init__(
         self,
@@ -78,7 +87,7 @@ class ChunkClient:
         *,
         salt: bytes,
         compress: bool = True,
-        copies: Callable[[], int] = lambda: 0,
+        copies: Callable[[], Redundancy] = lambda: 0,
         random: Random,
         host: str = "",
         offload: Offload | None = None,
@@ -106,6 +115,10 @@ class ChunkClient:
             inline=INLINE,
             machine=this_machine() if machine is None else machine,
         )
+        unresponsive = unresponsive_nodes_of(rpc, clock)
+        self._stripe_reader = StripeReader(self._reader, get_map, unresponsive, offload)
+        self._stripe_writer = StripeWriter()
+        self._next_fallback_warning = 0.0
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
         self._unsynced: dict[bytes, ChunkPut] = {}
@@ -118,7 +131,7 @@ class ChunkClient:
         self._barrier = trio.Lock()
         self._nursery: trio.Nursery | None = None
         self._syncing_in_background = False
-        self._puts = self._put_bytes = self._syncs = self._reputs = 0
+        self._puts = self._put_bytes = self._syncs = self._reputs = self._fallbacks = 0
 
     @property
     def encrypts(self) -> bool:
@@ -162,16 +175,35 @@ class ChunkClient:
         Does not yield up to 64 KiB.  Raises `InvalidArgument` for a size outside the limits.
         """
         pieces = [data] if isinstance(data, bytes | bytearray | memoryview) else list(data)
-        copies = self._copies()
-        if sum([len(p) for p in pieces]) <= INLINE:
+        length = sum([len(p) for p in pieces])
+        redundancy = redundancy_for(self._copies(), length)
+        if length <= INLINE:
             pieces, chunk_id, buffers = self._encode(pieces)
         else:
             pieces, chunk_id, buffers = await self._offload(partial(self._encode, pieces))
-        chunk_id = with_copies(chunk_id, copies)
+        if scheme := scheme_in(redundancy):
+            fallback_id = with_copies(chunk_id, scheme.copies)
+            stripe: PreparedStripe = await self._offload(
+                PreparedStripe, scheme, buffers, pieces, fallback_id
+            )
+            return stripe
+        chunk_id = with_copies(chunk_id, redundancy)
         prepared = self._prepared.get(chunk_id)  # equal data shares one object
         if prepared is None:
             prepared = self._prepared[chunk_id] = PreparedChunk(chunk_id, buffers, pieces)
         return prepared
+
+    async def prepare_encoded(self, encoded: Buffer, setting: Redundancy) -> PreparedChunk:
+        """Prepare a result of `read_encoded` for a volume with this redundancy class.
+
+        This needs no key. The ID is final: a put fails instead of falling back to replicas.
+        """
+        header = chunks.ChunkHeader.parse(encoded)
+        redundancy = redundancy_for(setting, header.length)
+        if scheme := scheme_in(redundancy):
+            stripe: PreparedStripe = await self._offload(PreparedStripe, scheme, (encoded,))
+            return stripe
+        return PreparedChunk(with_copies(header.chunk_id, redundancy), (encoded,), ())
 
     def _encode(self, pieces: list[Buffer]) -> tuple[list[Buffer], bytes, list[Buffer]]:
         """Return the pieces to keep, the chunk ID and the encoded buffers. May run on a thread."""
@@ -187,6 +219,15 @@ class ChunkClient:
         self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
     ) -> int:
         """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
+        if scheme_of(prepared.chunk_id):
+            stripe = await self._as_stripe(prepared)
+            try:
+                return await self._put_stripe(stripe, self.stripe_quorum, least)
+            except (NoQuorum, DiskFull) as e:
+                # `DiskFull` with a delay means that this user must wait, also to write replicas.
+                if not stripe.fallback_id or (isinstance(e, DiskFull) and e.details):
+                    raise
+                self._fall_back(stripe, e)
         put = ChunkPut(
             self, prepared.chunk_id, prepared.buffers, durable=durable, least=gc_cycle_of(least)
         )
@@ -200,6 +241,34 @@ class ChunkClient:
             self._keep_until_synced(put)
             await self._limit_unsynced()
         return gc_epoch
+
+    async def _as_stripe(self, prepared: PreparedChunk) -> PreparedStripe:
+        """Split a whole chunk that has the ID of a stripe, as it comes from a backup."""
+        if isinstance(prepared, PreparedStripe):
+            return prepared
+        scheme = stripe_scheme(prepared.chunk_id)
+        stripe: PreparedStripe = await self._offload(PreparedStripe, scheme, prepared.buffers)
+        if stripe.chunk_id != prepared.chunk_id:
+            raise Corrupt(
+                f"the data of stripe {prepared.chunk_id.hex()[:16]} does not match its id"
+            )
+        return stripe
+
+    async def _put_stripe(
+        self, stripe: PreparedStripe, rule: type[StripeQuorum], least: int
+    ) -> int:
+        await self._wait_for_slow_servers()
+        gc_epoch = await self._stripe_writer.put(self, stripe, rule, gc_cycle_of(least))
+        self._puts += 1
+        self._put_bytes += stripe.size
+        return gc_epoch
+
+    def _fall_back(self, stripe: PreparedStripe, cause: DfsError) -> None:
+        stripe.chunk_id = stripe.fallback_id
+        self._fallbacks += 1
+        if self.clock.monotonic() >= self._next_fallback_warning:
+            self._next_fallback_warning = self.clock.monotonic() + WARN_EVERY
+            log.warning("new data is replicated instead of erasure-coded: %s", cause)
 
     def has_room(self, node: int) -> bool:
         """Whether the server's backlog allows another put."""
@@ -420,8 +489,32 @@ class ChunkClient:
         The epoch is 0 before the first GC cycle. A server of a release without GC cycles never
         deletes chunks, and counts as having the epoch `least`.
         """
-        touch = ChunkTouch(self.rpc, self.get_map, self.clock, self.quorum, least=least)
+        touch = ChunkTouch(
+            self.rpc,
+            self.get_map,
+            self.clock,
+            self.quorum,
+            least=least,
+            stripe_quorum=self.stripe_quorum,
+        )
         return await touch.ask(ids)
+
+    async def keep_stripe(self, stripe_id: bytes, *, least: int = 0) -> int:
+        """See `ChunkStore.keep_stripe`."""
+        touch = ChunkTouch(
+            self.rpc,
+            self.get_map,
+            self.clock,
+            self.quorum,
+            least=least,
+            stripe_quorum=RenewalQuorum,
+        )
+        (gc_epoch,) = await touch.ask([stripe_id])
+        if gc_epoch >= least:
+            return gc_epoch
+        # Encoding the plain data anew could compress it differently, which changes the ID.
+        whole = PreparedChunk(stripe_id, (await self.read_encoded(stripe_id),), ())
+        return await self._put_stripe(await self._as_stripe(whole), RenewalQuorum, least)
 
     # ------------------------------------------------------------------------------------ reading
 
@@ -433,18 +526,24 @@ class ChunkClient:
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return prepared.read(offset, length)
-        return await self._reader.read(chunk_id, offset, length)
+        return await self._read_stored(chunk_id, offset, length)
+
+    async def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+        return await self._reader_for(chunk_id).read(chunk_id, offset, length)
+
+    def _reader_for(self, chunk_id: bytes) -> ChunkReader | StripeReader:
+        return self._stripe_reader if scheme_of(chunk_id) else self._reader
 
     async def read_encoded(self, chunk_id: bytes) -> Buffer:
-        """A whole chunk as it is stored; see `ChunkReader.read_encoded`."""
-        return await self._reader.read_encoded(chunk_id)
+        """A whole encoded chunk, also for a stripe; see `ChunkReader.read_encoded`."""
+        return await self._reader_for(chunk_id).read_encoded(chunk_id)
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """Return verified plain bytes if that needs no wait, otherwise None."""
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return prepared.read(offset, length)
-        return self._reader.short_circuit.read_nowait(chunk_id, offset, length)
+        return self._reader_for(chunk_id).read_nowait(chunk_id, offset, length)
 
     def statistics(self) -> dict[str, int]:
         """Return counters for metrics and tests."""
@@ -456,6 +555,8 @@ class ChunkClient:
             "unsynced_bytes": self._unsynced_bytes,
             "syncs": self._syncs,
             "reputs": self._reputs,
+            "erasure_fallbacks": self._fallbacks,
+            "degraded_reads": self._stripe_reader.degraded_reads,
             **self._reader.statistics(),
         }
 

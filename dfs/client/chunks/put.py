@@ -197,8 +197,14 @@ class ChunkPut:
             have = f"the chunkservers that stored it are on fewer than {self.hosts} hosts"
         message = f"chunk {self.chunk_id.hex()[:16]}: {text}, {have}; {reasons or 'no answer'}"
         full = [node for node, e in self.errors.items() if isinstance(e, DiskFull)]
-        if full and (kinds == {DiskFull} or self.is_quorum([*self.acks, *full])):
-            # Suggest a delay only if all full servers do; otherwise waiting cannot help.
-            waits = [e.details for e in causes if isinstance(e, DiskFull)]
-            return DiskFull(message, *(max(waits) if all(waits) else ()))
-        return NoQuorum(message)
+        only_space = kinds == {DiskFull} or self.is_quorum([*self.acks, *full])
+        return write_error(message, causes, full=only_space)
+
+
+def write_error(message: str, causes: Collection[DfsError], *, full: bool) -> DfsError:
+    """The error of a failed put. `full` says that it would have succeeded with enough space."""
+    waits = [e.details for e in causes if isinstance(e, DiskFull)]
+    if full and waits:
+        # Suggest a delay only if all full servers do; otherwise waiting cannot help.
+        return DiskFull(message, *(max(waits) if all(waits) else ()))
+    return NoQuorum(message)

@@ -15,11 +15,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import trio
 
 from dfs.base.clock import Clock
+from dfs.base.ids import WHOLE, index_of
 from dfs.chunks import format as chunks
 from dfs.client.chunks.short_circuit import ShortCircuitReader
 from dfs.cluster import chunk_replicas
@@ -41,13 +42,15 @@ from dfs.rpc.unresponsive import unresponsive_nodes_of
 if TYPE_CHECKING:
     from dfs.chunks.sealing import Sealer
 
+T = TypeVar("T")
+
 TIMEOUT = 30.0
 HEDGE_LOW, HEDGE_HIGH = 0.1, 2.0  # seconds without a reply before another server is asked too
 INITIAL_LATENCY = 0.001  # seconds, assumed for a server that was never asked
 
 
 class ChunkReader:
-    """Reads ranges of chunks. Its only state is the latency of each server."""
+    """Reads ranges of chunks and fragments. Its only state is the latency of each server."""
 
     def __init__(
         self,
@@ -74,10 +77,15 @@ class ChunkReader:
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
         self._reads = self._bytes = self._hedges = self._corrupt = 0
 
-    def order(self, chunk_id: bytes) -> list[int]:
-        """Return all servers that may have the chunk, in the order in which to ask them."""
+    def order(self, chunk_id: bytes, *, everywhere: bool = False) -> list[int]:
+        """Return all servers that may have the chunk, in the order in which to ask them.
+
+        Decoding is cheaper than a search, so for a fragment these are by default only its homes.
+        """
         cluster = self._get_map()
         replicas, others = chunk_replicas.preference(cluster, chunk_id)
+        if replicas and not everywhere and index_of(chunk_id) != WHOLE:
+            return [*replicas, *chunk_replicas.old_replicas_of(cluster, chunk_id)]
         first = len(replicas)
         random, unresponsive = self._random.random, self._unresponsive
 
@@ -93,6 +101,10 @@ class ChunkReader:
             )
 
         return [node for _, node in sorted(enumerate((*replicas, *others)), key=cost)]
+
+    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+        """Return verified bytes if a local server has them at hand, otherwise None."""
+        return self.short_circuit.read_nowait(chunk_id, offset, length)
 
     async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
         """Return the verified plain bytes `[offset, offset + length)` of a chunk.
@@ -117,7 +129,7 @@ class ChunkReader:
         async def plain(answer: Buffer) -> Buffer:
             return await self._verified(answer, chunk_id, offset, length)
 
-        data = await self._fetch(chunk_id, first, count, plain)
+        data = await self.fetch(chunk_id, first, count, plain)
         self._bytes += length
         return data
 
@@ -128,19 +140,22 @@ class ChunkReader:
             await self._offload(chunks.verify, answer, chunk_id)
             return answer
 
-        data = await self._fetch(chunk_id, 0, -1, whole)
+        data = await self.fetch(chunk_id, 0, -1, whole)
         self._bytes += len(data)
         return data
 
-    async def _fetch(
+    async def fetch(
         self,
         chunk_id: bytes,
         first: int,
         count: int,
-        verified: Callable[[Buffer], Awaitable[Buffer]],
-    ) -> Buffer:
+        verified: Callable[[Buffer], Awaitable[T]],
+        *,
+        everywhere: bool = False,
+    ) -> T:
         """Return the first reply that passes `verified`, which raises `Corrupt` for a bad one."""
-        candidates = deque(self.order(chunk_id))
+        order = partial(self.order, chunk_id, everywhere=everywhere)
+        candidates = deque(order())
         answers: deque[tuple[int, tuple[Any, Buffer] | DfsError]] = deque()
         failures: dict[int, DfsError] = {}
         changed = trio.Event()
@@ -192,7 +207,7 @@ class ChunkReader:
                     learn_map(self._get_map, e)
                     if not candidates and self._get_map().epoch > epoch:
                         epoch = self._get_map().epoch
-                        candidates += (n for n in self.order(chunk_id) if n not in waiting)
+                        candidates += (n for n in order() if n not in waiting)
                     if candidates:
                         ask()
                 else:
@@ -258,8 +273,13 @@ def learn_map(get_map: Callable[[], ClusterMap], error: DfsError) -> bool:
 
 
 def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
-    reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in failures.items())
-    text = f"chunk {chunk_id.hex()[:16]} cannot be read: {reasons}"
+    what, shown = f"chunk {chunk_id.hex()[:16]}", failures
+    if index_of(chunk_id) != WHOLE:  # Other servers are not expected to have it.
+        what = f"fragment {index_of(chunk_id)}"
+        homes = chunk_replicas.replicas_of(cluster, chunk_id)
+        shown = {n: e for n, e in failures.items() if n in homes} or failures
+    reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in shown.items())
+    text = f"{what} cannot be read: {reasons}"
     if failures and all(isinstance(e, NotFound) for e in failures.values()):
         return NotFound(text)
     if any(isinstance(e, Corrupt) for e in failures.values()):

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from dfs.base.clock import Clock
+from dfs.base.ids import scheme_of
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.errors import DfsError
 
@@ -28,6 +29,9 @@ async def renew_chunks(
     for i, (chunk_id, length) in enumerate(chunks.items()):
         if gc_epochs[i] < least or gc_epochs[i] < 0:
             try:
+                if scheme_of(chunk_id):
+                    gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
+                    continue
                 data = await store.read(chunk_id, 0, length)
             except DfsError as e:
                 if lost is None:
@@ -35,7 +39,7 @@ async def renew_chunks(
                 lost[chunk_id] = e
                 continue
             prepared = await store.prepare(data)
-            if prepared.chunk_id != chunk_id:  # the volume's replication factor has changed
+            if prepared.chunk_id != chunk_id:  # the volume's redundancy class has changed
                 prepared = PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
             gc_epochs[i] = await store.put_prepared(prepared, durable=True, least=least)
     return min(gc_epochs) or began

@@ -2,16 +2,18 @@
 
 Each server verifies its own copy against the chunk's ID (`chunk.report`), so no data crosses the
 network. The check also starts the repair: a server quarantines a bad copy, and fetches a bad or
-missing one from another server.
+missing one from another server. A fragment is checked like a chunk with one replica.
 """
 
 from collections.abc import Callable, Iterable, Iterator
 
 import trio
 
+from dfs.base.ids import scheme_of, stored_ids
+from dfs.client.chunks.stripe_quorum import require_homes
 from dfs.client.connect import Cluster
 from dfs.cluster import chunk_replicas
-from dfs.cluster.map import CHUNK
+from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import DfsError
 
 PARALLEL = 8  # chunks being verified at a time
@@ -33,6 +35,8 @@ class ChunkReplicas:
     """
 
     __slots__ = ("others", "replicas")
+    unit = "replicas"
+    shortage = "no {server} has a good replica"
 
     def __init__(self, replicas: dict[int, str], others: dict[int, str]) -> None:
         self.replicas = replicas
@@ -58,13 +62,73 @@ class ChunkReplicas:
         states = {**self.replicas, **self.others}
         return [n for n, state in states.items() if state != GOOD and state not in ABSENT]
 
+    @property
+    def total(self) -> int:
+        """The number of replicas that the chunk should have."""
+        return len(self.replicas)
+
+    def required(self, node_map: ClusterMap, chunk_id: bytes) -> int:
+        """The number of good replicas below which the chunk counts as a problem."""
+        return chunk_replicas.quorum(node_map, chunk_id)
+
+    def states(self) -> list[tuple[int, str]]:
+        """Return (node number, state) for a report."""
+        return [*self.replicas.items(), *self.others.items()]
+
+
+class StripeFragments:
+    """The state of each fragment of a stripe, with the interface of `ChunkReplicas`."""
+
+    __slots__ = ("fragments", "k")
+    unit = "fragments"
+    shortage = "too few {server}s have a good fragment"
+
+    def __init__(self, k: int, fragments: list[ChunkReplicas]) -> None:
+        self.k = k
+        self.fragments = fragments
+
+    @property
+    def good(self) -> int:
+        """The number of fragments that are intact on their homes."""
+        return sum(fragment.good for fragment in self.fragments)
+
+    @property
+    def lost(self) -> bool:
+        """Whether the servers that replied have fewer than k good fragments."""
+        return sum(not fragment.lost for fragment in self.fragments) < self.k
+
+    @property
+    def repairable(self) -> bool:
+        """Whether a responsive home lacks its fragment and can rebuild it."""
+        return not self.lost and any(state in ABSENT for _, state in self.states())
+
+    def unresponsive(self) -> list[int]:
+        """Return the servers that did not reply, and so may have a fragment."""
+        return sorted({n for fragment in self.fragments for n in fragment.unresponsive()})
+
+    @property
+    def total(self) -> int:
+        """The number of fragments that the stripe should have."""
+        return len(self.fragments)
+
+    def required(self, _node_map: ClusterMap, _chunk_id: bytes) -> int:
+        """The number of good fragments below which the stripe counts as a problem."""
+        return self.k
+
+    def states(self) -> list[tuple[int, str]]:
+        """Return (node number, state) for the home of each fragment."""
+        return [state for fragment in self.fragments for state in fragment.replicas.items()]
+
+
+CheckedChunk = ChunkReplicas | StripeFragments
+
 
 async def check_replicas(
     cluster: Cluster, chunks: Iterable[bytes], progress: Progress | None = None
-) -> dict[bytes, ChunkReplicas]:
+) -> dict[bytes, CheckedChunk]:
     """Have the servers verify each chunk, and return their replies."""
     wanted = sorted(chunks)
-    found: dict[bytes, ChunkReplicas] = {}
+    found: dict[bytes, CheckedChunk] = {}
 
     async def worker(pending: Iterator[bytes]) -> None:
         for chunk_id in pending:
@@ -83,10 +147,29 @@ async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes,
     """Map each chunk that no responsive server has to the numbers of the unresponsive servers.
 
     Servers only consult their indexes. Most chunks are found on their first replica. Only chunks
-    that no replica has are looked up on all servers.
+    that no replica has are looked up on all servers. A stripe needs k fragments.
     """
+    wanted = sorted(chunks)
+    for stripe_id in filter(scheme_of, wanted):
+        await require_homes(cluster.get_map, stripe_id)
+    absent, unresponsive = await _locate(cluster, [i for c in wanted for i in stored_ids(c)])
+    return {
+        chunk_id: unresponsive
+        for chunk_id in wanted
+        if sum(i not in absent for i in stored_ids(chunk_id)) < _needed(chunk_id)
+    }
+
+
+def _needed(chunk_id: bytes) -> int:
+    """The number of replicas or fragments from which a chunk can be read."""
+    scheme = scheme_of(chunk_id)
+    return scheme.k if scheme else 1
+
+
+async def _locate(cluster: Cluster, ids: list[bytes]) -> tuple[set[bytes], tuple[int, ...]]:
+    """Return the chunks and fragments that no server reported, and the unresponsive servers."""
     node_map = cluster.get_map()
-    left = dict.fromkeys(sorted(chunks))
+    left = dict.fromkeys(ids)
     unresponsive: set[int] = set()
 
     async def ask(number: int, wanted: list[bytes]) -> None:
@@ -124,12 +207,12 @@ async def find_missing(cluster: Cluster, chunks: Iterable[bytes]) -> dict[bytes,
     if left:
         servers = [n.number for n in node_map.nodes if n.chunk_addr]
         await ask_all({number: list(left) for number in servers if number not in unresponsive})
-    return dict.fromkeys(left, tuple(sorted(unresponsive)))
+    return set(left), tuple(sorted(unresponsive))
 
 
 async def wait_repaired(
     cluster: Cluster, chunks: Iterable[bytes], *, timeout: float = REPAIR_TIMEOUT
-) -> dict[bytes, ChunkReplicas]:
+) -> dict[bytes, CheckedChunk]:
     """Wait until each responsive replica has a good copy, and return the latest states.
 
     Lost chunks are not waited for. The wait also ends after `timeout` seconds without progress.
@@ -147,14 +230,22 @@ async def wait_repaired(
         found.update(await check_replicas(cluster, left))
 
 
-async def _ask_all(cluster: Cluster, chunk_id: bytes) -> ChunkReplicas:
+async def _ask_all(cluster: Cluster, chunk_id: bytes) -> CheckedChunk:
+    if scheme := scheme_of(chunk_id):
+        await require_homes(cluster.get_map, chunk_id)
     node_map = cluster.get_map()
-    replicas = chunk_replicas.replicas_of(node_map, chunk_id)
-    copies = ChunkReplicas({n: await _ask(cluster, n, chunk_id) for n in replicas}, {})
-    if not copies.good:
-        numbers = [n.number for n in node_map.nodes if n.chunk_addr and n.number not in replicas]
-        copies.others = {n: await _ask(cluster, n, chunk_id) for n in numbers}
-    return copies
+    parts: dict[bytes, ChunkReplicas] = {}
+    for part_id in stored_ids(chunk_id):
+        replicas = chunk_replicas.replicas_of(node_map, part_id)
+        parts[part_id] = ChunkReplicas({n: await _ask(cluster, n, part_id) for n in replicas}, {})
+    found = StripeFragments(scheme.k, [*parts.values()]) if scheme else parts[chunk_id]
+    for part_id, part in parts.items():
+        if found.lost and not part.good:
+            others = [
+                n.number for n in node_map.nodes if n.chunk_addr and n.number not in part.replicas
+            ]
+            part.others = {n: await _ask(cluster, n, part_id) for n in others}
+    return found
 
 
 async def _ask(cluster: Cluster, number: int, chunk_id: bytes) -> str:

@@ -8,6 +8,8 @@ from typing import Protocol
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.base.ids import Scheme
+from dfs.chunks.fragments import split
 from dfs.env import Buffers
 from dfs.errors import InvalidArgument
 
@@ -38,6 +40,29 @@ class PreparedChunk:
         return found[0] if len(found) == 1 else b"".join(found)
 
 
+class PreparedStripe(PreparedChunk):
+    """A chunk that is also split into fragments, which total `size` bytes.
+
+    With a `fallback_id`, a put that cannot store the fragments replicates the chunk instead, and
+    changes `chunk_id` to that ID.
+    """
+
+    __slots__ = ("fallback_id", "fragments", "size")
+
+    def __init__(
+        self,
+        scheme: Scheme,
+        buffers: Sequence[Buffer],
+        pieces: Sequence[Buffer] = (),
+        fallback_id: bytes = b"",
+    ) -> None:
+        """Compute the parity, which takes milliseconds. May run on a thread."""
+        stripe_id, self.fragments = split(buffers, scheme)
+        super().__init__(stripe_id, buffers, pieces)
+        self.fallback_id = fallback_id
+        self.size = sum(len(part) for fragment in self.fragments for part in fragment)
+
+
 def slice_pieces(
     pieces: list[memoryview], starts: list[int], offset: int, length: int
 ) -> list[memoryview]:
@@ -66,7 +91,8 @@ class ChunkStore(Protocol):
         """Hash and encode a chunk, so that its ID is known before it is sent.
 
         Extents that only this client sees may reference the chunk at once. Until the put has ended,
-        `read` is served from the result, as long as the caller keeps it.
+        `read` is served from the result, as long as the caller keeps it. Neither holds for a
+        `PreparedStripe`, whose ID is final only after the put.
         """
 
     async def put_prepared(
@@ -84,6 +110,12 @@ class ChunkStore(Protocol):
         """Renew chunks and return their GC epochs, or -1 if fewer than W servers have one.
 
         An epoch means the same as in `put_prepared`, but may be below `least`.
+        """
+
+    async def keep_stripe(self, stripe_id: bytes, *, least: int = 0) -> int:
+        """Renew at least k fragments of a stripe that was written earlier; return their GC epoch.
+
+        Unlike `renew`, this works while a host is down. Raises the errors of a read or a put.
         """
 
     async def sync(self) -> None:

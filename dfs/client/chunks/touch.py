@@ -4,7 +4,7 @@ Data that the cluster already has then need not be sent again, and a commit can 
 chunks that have waited for a long time.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -12,7 +12,9 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
+from dfs.base.ids import scheme_of, stored_ids
 from dfs.client.chunks.reader import learn_map
+from dfs.client.chunks.stripe_quorum import StripeQuorum
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Rpc
@@ -35,21 +37,23 @@ class ChunkTouch:
         quorum: Callable[[ClusterMap, bytes], int],
         *,
         least: int,
+        stripe_quorum: type[StripeQuorum] = StripeQuorum,
     ) -> None:
         self._rpc = rpc
         self._get_map = get_map
         self._clock = clock
         self._quorum = quorum
+        self._stripe_quorum = stripe_quorum
         self._least = gc_cycle_of(least)
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
-        self._gc_cycles: dict[bytes, list[int]] = {}  # per chunk, of the servers that have it
+        self._gc_cycles: dict[bytes, list[int]] = {}  # of the copies of each chunk or fragment
         self._pending: dict[int, tuple[bytes, ...]] = {}  # server -> chunks, until it replies
         self._replied = trio.Event()
 
     async def ask(self, ids: Iterable[bytes]) -> list[int]:
         """Return the GC epoch that W copies of each chunk have, or -1 if fewer servers have it."""
         wanted, cluster = list(ids), self._get_map()
-        self._gc_cycles = {chunk_id: [] for chunk_id in wanted}
+        self._gc_cycles = {stored: [] for chunk_id in wanted for stored in stored_ids(chunk_id)}
         by_node: dict[int, list[bytes]] = {}
         for chunk_id in self._gc_cycles:
             for node in chunk_replicas.replicas_of(cluster, chunk_id):
@@ -65,9 +69,8 @@ class ChunkTouch:
                 on_reply=partial(self._answered, node),
                 epoch=cluster.epoch,
             )
-        quorums = {chunk_id: self._quorum(cluster, chunk_id) for chunk_id in self._gc_cycles}
-        await self._wait(quorums)
-        return [self._gc_epoch(chunk_id, quorums[chunk_id]) for chunk_id in wanted]
+        await self._wait(cluster, wanted)
+        return [self._gc_epoch(cluster, chunk_id, self._gc_cycles) for chunk_id in wanted]
 
     def _answered(self, node: int, answer: tuple[Any, Buffer] | DfsError) -> None:
         asked = self._pending.pop(node)
@@ -81,14 +84,14 @@ class ChunkTouch:
                     self._gc_cycles[chunk_id].append(known[0] if known else self._least)
         self._replied.set()
 
-    async def _wait(self, quorums: dict[bytes, int]) -> None:
+    async def _wait(self, cluster: ClusterMap, wanted: list[bytes]) -> None:
         """Wait for all replies, except from servers that are unresponsive while others reply."""
         asked = len(self._pending)
         avoids = self._unresponsive.avoids
         while self._pending and (
             len(self._pending) == asked or not all(avoids(CHUNK, node) for node in self._pending)
         ):
-            undecided = self._is_undecided(quorums)
+            undecided = self._is_undecided(cluster, wanted)
             with trio.move_on_after(PATIENCE if undecided else GRACE) as scope:
                 await self._replied.wait()
             if scope.cancelled_caught and len(self._pending) < asked:
@@ -96,20 +99,26 @@ class ChunkTouch:
                     self._unresponsive.failed(CHUNK, node)
             self._replied = trio.Event()
 
-    def _is_undecided(self, quorums: dict[bytes, int]) -> bool:
+    def _is_undecided(self, cluster: ClusterMap, wanted: list[bytes]) -> bool:
         """Whether the missing replies could change which chunks must be put."""
-        possible: dict[bytes, int] = {}
+        at_best = {stored_id: [*cycles] for stored_id, cycles in self._gc_cycles.items()}
         for asked in self._pending.values():
-            for chunk_id in asked:
-                possible[chunk_id] = possible.get(chunk_id, 0) + 1
-        for chunk_id, more in possible.items():
-            have = sum(known >= self._least for known in self._gc_cycles[chunk_id])
-            if have < quorums[chunk_id] <= have + more:
-                return True
-        return False
+            for stored_id in asked:
+                at_best[stored_id].append(self._least)
+        least = gc_epoch_of(self._least) if self._least else 0
+        return any(
+            self._gc_epoch(cluster, chunk_id, self._gc_cycles)
+            < least
+            <= self._gc_epoch(cluster, chunk_id, at_best)
+            for chunk_id in wanted
+        )
 
-    def _gc_epoch(self, chunk_id: bytes, quorum: int) -> int:
-        cycles: Sequence[int] = sorted(self._gc_cycles[chunk_id], reverse=True)
+    def _gc_epoch(self, cluster: ClusterMap, chunk_id: bytes, found: dict[bytes, list[int]]) -> int:
+        """The GC epoch that a quorum has according to `found`, or -1."""
+        if scheme_of(chunk_id):
+            held = {i: found[f][0] for i, f in enumerate(stored_ids(chunk_id)) if found[f]}
+            return self._stripe_quorum(cluster, chunk_id).gc_epoch(held)
+        cycles, quorum = sorted(found[chunk_id], reverse=True), self._quorum(cluster, chunk_id)
         if len(cycles) < quorum:
             return -1
         return gc_epoch_of(cycles[quorum - 1]) if cycles[quorum - 1] else 0

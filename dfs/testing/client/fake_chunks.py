@@ -81,6 +81,10 @@ class FakeChunks:
         """Touch chunks, and return -1 for each one that is not durable."""
         return [0 if yes else -1 for yes in await self.touch(list(ids))]
 
+    async def keep_stripe(self, stripe_id: bytes, *, least: int = 0) -> int:
+        """Raise `NotFound`, because this store never erasure-codes a chunk."""
+        raise NotFound(f"chunk {stripe_id.hex()}")
+
     async def sync(self) -> None:
         await trio.sleep(self.store.delay)
         self._check(writing=True)

@@ -1,0 +1,209 @@
+"""Sending the fragments of a stripe to their homes.
+
+No server stands in for a home, and every put is durable, so stripes need no barrier. A put returns
+once its `StripeQuorum` is met. The remaining requests complete in the background, and the servers
+rebuild what does not arrive. The garbage collector deletes the fragments of a failed put.
+"""
+
+from collections.abc import Collection
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.base.ids import fragment_id
+from dfs.client.chunks.put import TIMEOUT, PutSender, write_error
+from dfs.client.chunks.reader import learn_map
+from dfs.client.chunks.store import PreparedStripe
+from dfs.client.chunks.stripe_quorum import StripeQuorum, require_homes
+from dfs.cluster.map import CHUNK
+from dfs.env import Buffer, Priority
+from dfs.errors import (
+    DeadlineExceeded,
+    DfsError,
+    DiskFull,
+    NoQuorum,
+    Outdated,
+    StaleEpoch,
+    Unreachable,
+)
+from dfs.rpc.client import was_interrupted
+
+PATIENCE = 10.0  # seconds without any reply, after which a stripe is replicated instead
+PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is back
+RETRIES = 10  # after a map change or a connection reset
+
+Answer = tuple[Any, Buffer] | DfsError
+
+
+class StripeWriter:
+    """Puts stripes, and remembers which servers have failed.
+
+    While these servers rule out a quorum, a stripe that has a fallback fails before anything is
+    sent. An outage thus costs one timeout and a few useless fragments, not that much per chunk.
+    """
+
+    def __init__(self) -> None:
+        self._failed: set[int] = set()
+        self._probes: dict[int, tuple[float, trio.Event]] = {}  # node -> end of the wait, reply
+
+    async def put(
+        self, client: PutSender, stripe: PreparedStripe, rule: type[StripeQuorum], least: int
+    ) -> int:
+        """Store a quorum of fragments in GC cycle `least` or later, and return their GC epoch.
+
+        Raises `DiskFull`, `NoQuorum`, or `StaleEpoch` if the cluster map stays outdated.
+        """
+        get_map = client.get_map
+        await require_homes(get_map, stripe.chunk_id)
+        if stripe.fallback_id:
+            await self._check_homes(client, rule(get_map(), stripe.chunk_id))
+        retries = 0
+        while True:
+            attempt = _Attempt(client, stripe, rule, least, self._failed)
+            if await attempt.run(PATIENCE if stripe.fallback_id else TIMEOUT):
+                return attempt.quorum.gc_epoch(attempt.gc_cycles)
+            errors = attempt.errors.values()
+            stale = [e for e in errors if isinstance(e, StaleEpoch)]
+            outdated = attempt.map.epoch < get_map().epoch
+            if retries == RETRIES or not (stale or outdated or any(map(was_interrupted, errors))):
+                raise stale[0] if stale else attempt.error()
+            retries += 1
+            if not outdated:
+                await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
+
+    async def _check_homes(self, client: PutSender, quorum: StripeQuorum) -> None:
+        """Raise `NoQuorum` unless the homes that work can keep the stripe safe."""
+
+        def suffice() -> bool:
+            working = [i for i, node in enumerate(quorum.homes) if node not in self._failed]
+            return quorum.survives_host_loss(working)
+
+        if suffice():
+            return
+        failed = sorted(self._failed.intersection(quorum.homes))
+        for deadline, replied in [self._probe(client, node) for node in failed]:
+            with trio.move_on_at(deadline):
+                await replied.wait()
+        if not suffice():
+            names = ", ".join(map(client.get_map().name_of, failed))
+            raise NoQuorum(
+                f"a {quorum.scheme} stripe would not survive the loss of a host"
+                + (f" without {names}" if names else " in this cluster")
+            )
+
+    def _probe(self, client: PutSender, node: int) -> tuple[float, trio.Event]:
+        """Ask whether a server and its disk work again. Concurrent puts share the request."""
+
+        def answered(answer: Answer) -> None:
+            if not isinstance(answer, DfsError):
+                self._failed.discard(node)
+            self._probes.pop(node)[1].set()
+
+        probe = self._probes.get(node)
+        if probe is None:
+            probe = self._probes[node] = trio.current_time() + PROBE_WAIT, trio.Event()
+            address = client.get_map().address(CHUNK, node)
+            client.rpc.request(address, "chunk.sync", (), timeout=TIMEOUT, on_reply=answered)
+        return probe
+
+
+class _Attempt:
+    """One request for each fragment, all under the same map. Its state is keyed by index."""
+
+    def __init__(
+        self,
+        client: PutSender,
+        stripe: PreparedStripe,
+        rule: type[StripeQuorum],
+        least: int,
+        failed: set[int],
+    ) -> None:
+        self.map = client.get_map()
+        self.quorum = rule(self.map, stripe.chunk_id)
+        self.gc_cycles: dict[int, int] = {}  # of the stored fragments
+        self.errors: dict[int, DfsError] = {}
+        self._client = client
+        self._stripe = stripe
+        self._least = least
+        self._failed = failed
+        self._pending: set[int] = set()
+        self._replied = trio.Event()
+
+    async def run(self, patience: float) -> bool:
+        """Return whether the quorum was met before `patience` seconds passed without a reply."""
+        homes = self.quorum.homes
+        # A server with a large backlog gets its fragment only if the quorum needs it.
+        backlogged = [i for i, node in enumerate(homes) if not self._client.has_room(node)]
+        for index in range(len(homes)):
+            if index not in backlogged:
+                self._send(index)
+        while not self.quorum.is_met(self.gc_cycles):
+            if backlogged and not self._is_met_with(self._pending):
+                self._send(backlogged.pop())
+                continue
+            # After a lack of space, the remaining replies decide which error is raised.
+            if not self._pending or not self._is_met_with([*self._pending, *self._full()]):
+                return False
+            with trio.move_on_after(patience) as silence:
+                await self._replied.wait()
+            self._replied = trio.Event()
+            if silence.cancelled_caught:
+                for index in self._pending:
+                    self._fail(index, DeadlineExceeded("no answer"))
+                self._pending.clear()
+        return True
+
+    def _is_met_with(self, more: Collection[int]) -> bool:
+        return self.quorum.is_met({*self.gc_cycles, *more})
+
+    def _full(self) -> list[int]:
+        return [i for i, e in self.errors.items() if isinstance(e, DiskFull)]
+
+    def _send(self, index: int) -> None:
+        client, node = self._client, self.quorum.homes[index]
+        self._pending.add(index)
+        client.sent(node, self._stripe.size)  # one request keeps the whole stripe in memory
+        try:
+            client.rpc.request(
+                self.map.address(CHUNK, node),
+                "chunk.put",
+                (fragment_id(self._stripe.chunk_id, index), True, client.clock.time_ns()),
+                self._stripe.fragments[index],
+                timeout=TIMEOUT,
+                on_reply=partial(self._answered, index),
+                priority=Priority.BULK,
+                epoch=self.map.epoch,
+            )
+        except Unreachable as e:  # our own endpoint is closing
+            self._answered(index, e)
+
+    def _answered(self, index: int, answer: Answer) -> None:
+        node = self.quorum.homes[index]
+        self._pending.discard(index)
+        self._client.sent(node, -self._stripe.size)
+        if isinstance(answer, DfsError):
+            learn_map(self._client.get_map, answer)
+            self._fail(index, answer)
+        elif (cycle := answer[0][2]) < self._least:
+            text = f"the chunkserver is at GC cycle {cycle}, not {self._least}"
+            self.errors[index] = Outdated(text, self._least)
+        else:
+            self._failed.discard(node)
+            self.gc_cycles[index] = cycle
+        self._replied.set()
+
+    def _fail(self, index: int, error: DfsError) -> None:
+        self.errors[index] = error
+        if not isinstance(error, StaleEpoch | DiskFull):
+            self._failed.add(self.quorum.homes[index])
+
+    def error(self) -> DfsError:
+        """Return `DiskFull` if only space is missing, otherwise `NoQuorum` with each reason."""
+        name, homes = self.map.name_of, self.quorum.homes
+        reasons = "; ".join(f"{name(homes[i])}: {e}" for i, e in sorted(self.errors.items()))
+        message = (
+            f"chunk {self._stripe.chunk_id.hex()[:16]}: not written, because too few of its "
+            f"{self.quorum.scheme} fragments can be stored to survive the loss of a host; {reasons}"
+        )
+        return write_error(message, self.errors.values(), full=self._is_met_with(self._full()))
