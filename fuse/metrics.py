@@ -1,5 +1,6 @@
 """The Prometheus metrics of a mount; `dfs.daemon.metrics` serves them."""
 
+from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import FileSystem
 from dfs.daemon.metrics import COUNTER, GAUGE, MetricsPage, MetricSpec, measure_build
 from dfs.fuse.cache.coherence import KernelCache
@@ -46,10 +47,46 @@ NOTICES = (
     MetricSpec("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),
 )
 INODES = (MetricSpec("inodes", GAUGE, "mount_inodes", "Inodes that the kernel has references to"),)
+DISK_CACHE = (
+    MetricSpec("hit_bytes", COUNTER, "disk_cache_hit_bytes", "Bytes read from the disk cache"),
+    MetricSpec(
+        "miss_bytes", COUNTER, "disk_cache_miss_bytes", "Bytes that the disk cache did not supply"
+    ),
+    MetricSpec(
+        "dropped_bytes",
+        COUNTER,
+        "disk_cache_dropped_bytes",
+        "Fetched bytes that were not cached, because the cache disk was slow, full or failing",
+    ),
+    MetricSpec(
+        "corrupt",
+        COUNTER,
+        "disk_cache_corrupt_reads",
+        "Lookups that found damaged or half-written data",
+    ),
+    MetricSpec("errors", COUNTER, "disk_cache_errors", "Errors and timeouts of the cache disk"),
+    MetricSpec("evictions", COUNTER, "disk_cache_evictions", "Cache files that this mount evicted"),
+    MetricSpec(
+        "used",
+        GAUGE,
+        "disk_cache_used_bytes",
+        "Size of the shared disk cache when this mount last wrote to it",
+    ),
+    MetricSpec(
+        "capacity",
+        GAUGE,
+        "disk_cache_capacity_bytes",
+        "Size limit of the disk cache, or less if its disk is short of space",
+    ),
+)
 
 
 def measure(
-    fs: FileSystem, transport: FuseTransport, cache: KernelCache, page: MetricsPage
+    fs: FileSystem,
+    transport: FuseTransport,
+    cache: KernelCache,
+    page: MetricsPage,
+    disk_cache: DiskCache | None = None,
 ) -> None:
     """Write the mount's current metrics to a page."""
     for kind, count in transport.requests().items():
@@ -69,3 +106,5 @@ def measure(
     page.table(FILES, fs.files.statistics())
     page.table(NOTICES, cache.invalidator.statistics())
     page.table(INODES, cache.inodes.statistics())
+    if disk_cache is not None:
+        page.table(DISK_CACHE, disk_cache.statistics())

@@ -17,6 +17,7 @@ from dfs.base.formatting import printable
 from dfs.base.idmap import IDENTITY, IdMap
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.atimes import AccessTimes
+from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.daemon.metrics import MetricsServer
@@ -254,6 +255,7 @@ async def serve(
     ready: Callable[[], None],
     recovery: MountRecovery | None = None,
     governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
+    disk_cache: DiskCache | None = None,
 ) -> None:
     """Mount, call `ready`, and serve until SIGTERM, SIGINT or an unmount; then commit dirty data.
 
@@ -285,7 +287,8 @@ async def serve(
                 nursery.start_soon(_until_lost, fs, transport)
             if options.metrics is not None:
                 server = MetricsServer(
-                    partial(measure, fs, transport, cache), partial(_health_problem, fs)
+                    partial(measure, fs, transport, cache, disk_cache=disk_cache),
+                    partial(_health_problem, fs),
                 )
                 await nursery.start(server.run, *options.metrics)
                 log.info("metrics at http://%s/metrics", server.address)

@@ -5,14 +5,16 @@ import contextlib
 import logging
 import os
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
 
-from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict
+from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.diagnosis import reached
+from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
@@ -149,6 +151,7 @@ async def mount(
     )
     if conflict := find_conflict(vars(arguments)):
         raise ConfigError(conflict)
+    cache_size = parse_cache_size(arguments.cache_size)
     check_system()
     await current_poller().enable()
     if handoff is None or handoff.device < 0:
@@ -188,7 +191,13 @@ async def mount(
                 make=make if recovery is None else recovery.wrap_factory(make),
             ) as volume:
                 governor = memory_governor(volume, recovery)
-                await serve(volume.fs, options, lambda: ready.report("ready"), recovery, governor)
+                disk_cache = None
+                if arguments.cache_dir:
+                    directory = CacheDirectory(Path(arguments.cache_dir), cache_size)
+                    disk_cache = volume.chunks.use_disk_cache(directory)
+                async with disk_cache.filling() if disk_cache else contextlib.nullcontext():
+                    on_ready = partial(ready.report, "ready")
+                    await serve(volume.fs, options, on_ready, recovery, governor, disk_cache)
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
 
@@ -222,6 +231,8 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     for name in ("cluster", "log", "mountpoint", "sessions"):
         if getattr(arguments, name) and not ((handoff or arguments.held) and name == "mountpoint"):
             setattr(arguments, name, os.path.realpath(getattr(arguments, name)))
+    if arguments.cache_dir:  # without an access to its disk, which may hang
+        arguments.cache_dir = str(Path(arguments.cache_dir).absolute())
     ready = ReadyNotifier(arguments.ready_fd)
     if arguments.held and (handoff := wait_until_called(arguments.held, ready.close)) is None:
         return 0

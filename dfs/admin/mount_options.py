@@ -16,6 +16,10 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from dfs.base.idmap import ANONYMOUS, LAST, IdMap, parse_anonymous
+from dfs.base.sizes import parse_bytes
+from dfs.errors import ConfigError, InvalidArgument
+
+MIN_CACHE_SIZE = 64 << 20
 
 
 class MountOptionSpec(NamedTuple):
@@ -33,8 +37,8 @@ class MountOptionSpec(NamedTuple):
     variable: str | None = None  # an environment variable that `dfs mount` reads
     hidden: bool = False  # not listed by `dfs mount --help`
     in_config: bool = True
-    # Users of containers are not trusted with the host's ports or memory, and the mount service
-    # identifies its mounts by their source.  So each option must be allowed explicitly.
+    # Users of containers are not trusted with the host's ports, paths or memory, and the mount
+    # service identifies its mounts by their source.  So each option must be allowed explicitly.
     in_containers: bool = False
 
     @property
@@ -59,6 +63,25 @@ def _check_listen_address(text: str) -> None:
     parse_listen(text)
 
 
+def _check_cache_dir(text: str) -> None:
+    if not text.startswith("/"):
+        raise ConfigError(f"{text!r} is not an absolute path, such as /var/cache/dfs")
+
+
+def parse_cache_size(text: str | None) -> int | None:
+    """Return the bytes of `--cache-size`, or None if it is not set; raises `ConfigError`."""
+    if not text:
+        return None
+    problem = f"{text!r} is not a cache size: write a size of at least 64M, such as 100G"
+    try:
+        size = parse_bytes(text)
+    except InvalidArgument:
+        raise ConfigError(problem) from None
+    if size < MIN_CACHE_SIZE:
+        raise ConfigError(problem)
+    return size
+
+
 def _switch(name: str, text: str, **more: Any) -> MountOptionSpec:
     return MountOptionSpec(name, text, in_containers=True, **more)
 
@@ -72,6 +95,23 @@ def _id_map(name: str, kind: str) -> MountOptionSpec:
         name, text, "FROM:TO[:COUNT]", check=IdMap.parse, multiple=True, in_containers=True
     )
 
+
+# `dfs warmup` and `dfs mount-service` have these options too.
+DISK_CACHE_OPTIONS = (
+    MountOptionSpec(
+        "cache-dir",
+        "Cache file data in this directory on a local disk. Mounts can share the directory.",
+        "DIR",
+        check=_check_cache_dir,
+    ),
+    MountOptionSpec(
+        "cache-size",
+        "Size of the disk cache for all mounts that share it, such as 100G. By default, an existing"
+        " cache keeps its size and a new one gets 10G.",
+        "SIZE",
+        check=parse_cache_size,
+    ),
+)
 
 MOUNT_OPTIONS = (
     _switch("read-only", "Mount read-only. Every change fails with EROFS.", negative="read-write"),
@@ -135,6 +175,7 @@ MOUNT_OPTIONS = (
         bounds=(1, None),
         default=64,
     ),
+    *DISK_CACHE_OPTIONS,
     MountOptionSpec(
         "source", "The source name shown in /proc/mounts.", "NAME", hidden=True, in_config=False
     ),

@@ -31,6 +31,7 @@ SECTIONS = {
         "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),
         "mount": ("mount_cmd", "Mount a volume on a directory."),
         "umount": ("mount_cmd", "Unmount a volume."),
+        "warmup": ("warmup_cmd", "Load files into the disk cache of this machine."),
         "s3": ("s3_cmd", "Serve volumes as S3 buckets."),
     },
     "File commands": {

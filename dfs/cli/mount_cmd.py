@@ -9,7 +9,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dfs.admin.mount_options import MOUNT_OPTIONS, MountOptionSpec, find_conflict, to_arguments
+from dfs.admin.mount_options import (
+    DISK_CACHE_OPTIONS,
+    MOUNT_OPTIONS,
+    MountOptionSpec,
+    find_conflict,
+    to_arguments,
+)
 from dfs.base.formatting import local_time, printable
 from dfs.cli.at import time_option
 from dfs.cli.completion import volumes_and_locations
@@ -21,6 +27,7 @@ from dfs.cli.context import (
     json_result,
     quorum_timeout,
     run_async,
+    warn,
 )
 from dfs.cli.location import LOCATION, is_location
 from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
@@ -62,6 +69,13 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
 
 def _mount_options(command: F) -> F:
     for option in reversed(MOUNT_OPTIONS):
+        command = _click_option(option)(command)
+    return command
+
+
+def disk_cache_options(command: F) -> F:
+    """Add --cache-dir and --cache-size to another command."""
+    for option in reversed(DISK_CACHE_OPTIONS):
         command = _click_option(option)(command)
     return command
 
@@ -135,12 +149,16 @@ def mount(
         raise click.UsageError("--json and --foreground cannot be used together")
     if values["anon"] and not values["root_squash"]:
         raise click.UsageError("--anon needs --root-squash")
+    if values["cache_size"] and values["cache_dir"] is None:
+        raise click.UsageError("--cache-size needs --cache-dir")
     file = cluster_file(cluster_path)
     named, folder = volume, b"/"
     if is_location(volume):
         volume, folder, _ = LOCATION.convert(volume, None, None)
     where = check_mount_point(mountpoint)
     found = run_async(_find, file, volume, values["at"])
+    if values["cache_dir"]:
+        run_async(_check_disk_cache, Path(values["cache_dir"]), where)
     if found is not None:
         from dfs.client.history.restore_points import reference
 
@@ -167,6 +185,29 @@ def mount(
         "pid": pid,
         "time_ns": None if found is None else found.time,
     }
+
+
+async def _check_disk_cache(parent: Path, mountpoint: Path) -> None:
+    """Warn of an unusable cache. A failed cache disk must not keep a volume from being mounted."""
+    import trio
+
+    from dfs.client.diskcache.cache import TIMEOUT, describe_failure
+    from dfs.client.diskcache.directory import CacheDirectory
+
+    directory = CacheDirectory(parent)
+
+    def check() -> None:
+        if Path(os.path.realpath(parent)).is_relative_to(mountpoint):
+            raise ConfigError(f"--cache-dir {parent} is inside the mount: choose a local disk")
+        directory.create()
+
+    try:
+        with trio.fail_after(TIMEOUT):
+            await trio.to_thread.run_sync(check, abandon_on_cancel=True)
+    except OSError as e:
+        warn(describe_failure(directory, e))
+    except trio.TooSlowError:
+        warn(describe_failure(directory, "its disk does not respond"))
 
 
 async def _find(file: Path, volume: str, at: str | None) -> "State | None":

@@ -87,11 +87,7 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
     }
     environment: dict[str, str] = {}
     for table, of in ((VOLUME, volume), (MOUNT, "")):
-        found = {}
-        for name, value, problem in _read(ctx, file, table, of):
-            if problem:
-                raise ConfigError(problem)
-            found[name] = value
+        found = _values(ctx, file, table, of)
         if table == VOLUME and found.keys() & ENVIRONMENT.values():
             ctx.meta[_KEYED] = "require_encryption" not in given | found.keys()
         excluded = excluded_by({name: ctx.params[name] for name in given})
@@ -103,8 +99,30 @@ def _fill(ctx: click.Context, file: ConfigFile, volume: str) -> None:
             elif name not in given | excluded:
                 ctx.params[name] = value
         given |= found.keys() & ctx.params.keys()
+    use_configured_key(environment)
+
+
+def configured_options(cluster: Path, command: click.Command, volume: str) -> dict[str, Any]:
+    """Return what the file sets for a volume, by parameter or variable; raises `ConfigError`."""
+    file, ctx = find(cluster), click.Context(command)
+    if file is None:
+        return {}
+    return _values(ctx, file, MOUNT, "") | _values(ctx, file, VOLUME, volume)
+
+
+def use_configured_key(values: dict[str, Any]) -> None:
+    """Export the file's key options, unless the environment already selects a key."""
     if not any(os.environ.get(name) for name in ENVIRONMENT.values()):
-        os.environ.update(environment)
+        os.environ.update({name: values[name] for name in ENVIRONMENT.values() if name in values})
+
+
+def _values(ctx: click.Context, file: ConfigFile, table: str, volume: str) -> dict[str, Any]:
+    found = {}
+    for name, value, problem in _read(ctx, file, table, volume):
+        if problem:
+            raise ConfigError(problem)
+        found[name] = value
+    return found
 
 
 def _read(

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import click
 
+from dfs.admin.mount_options import to_arguments
 from dfs.cli.context import cluster_file, cluster_option
+from dfs.cli.mount_cmd import disk_cache_options
 from dfs.errors import ConfigError
 
 _PATH = click.Path(path_type=Path)
@@ -47,6 +49,7 @@ _PATH = click.Path(path_type=Path)
     help="Memory for the service and all its mounts, in MiB.  [default: the limit of the "
     "service's cgroup, or else half of the machine's memory]",
 )
+@disk_cache_options
 @click.option(
     "--unmount-all",
     is_flag=True,
@@ -70,6 +73,8 @@ def mount_service(
     state: Path,
     secrets: Path,
     memory: int | None,
+    cache_dir: str | None,
+    cache_size: str | None,
     unmount_all: bool,
     container: bool,
     ready_file: Path | None,
@@ -89,6 +94,8 @@ def mount_service(
 
     if ready_file and not container:
         raise click.UsageError("--ready-file needs --container")
+    if cache_size and not cache_dir:
+        raise click.UsageError("--cache-size needs --cache-dir")
     start_logging("info")
     if unmount_all:
         unmount_all_mounts(state.absolute(), secrets.absolute())
@@ -101,7 +108,8 @@ def mount_service(
         cluster = None  # each request names one
     limit = None if memory is None else memory << 20
     addresses, state = [path.absolute() for path in sockets], state.absolute()
-    service = partial(run, addresses, state, secrets.absolute(), cluster, memory=limit)
+    flags = to_arguments({"cache_dir": cache_dir, "cache_size": cache_size})
+    service = partial(run, addresses, state, secrets.absolute(), cluster, memory=limit, flags=flags)
     if container:
         service = partial(service, container=os.getpid())
         ServiceContainer(service, state, addresses[0], ready_file).run()

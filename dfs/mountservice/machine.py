@@ -13,7 +13,7 @@ import select
 import signal
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -122,8 +122,14 @@ def _start_time(pid: int) -> float:
 class LocalMountBackend:
     """The real `MountBackend`.  Each `target` is absolute and has no symbolic links."""
 
-    def __init__(self, state: Path, secrets: Path, cluster: Path | None) -> None:
-        """`state` holds pid files and logs, `secrets` is on a tmpfs, `cluster` is the default."""
+    def __init__(
+        self, state: Path, secrets: Path, cluster: Path | None, flags: Sequence[str] = ()
+    ) -> None:
+        """`state` holds pid files and logs, `secrets` is on a tmpfs, `cluster` is the default.
+
+        Every mount process gets `flags`, which may be options that requests must not set.
+        """
+        self._flags = flags
         self._runtime_dir = ClusterDir(state)
         self._secrets = secrets
         self._cluster = cluster
@@ -260,7 +266,7 @@ class LocalMountBackend:
     def _command_line(self, target: str, mount: MountRequest) -> tuple[Path, str, list[str]]:
         """Return the cluster file, the volume name and the flags for the mount process."""
         volume, _, folder = mount.volume.partition(":")
-        arguments = program_arguments(["survive", *mount.all_options])
+        arguments = [*program_arguments(["survive", *mount.all_options]), *self._flags]
         arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
         own = self._secret(target)
         return own if own.exists() else self.cluster_file(mount.cluster), volume, arguments

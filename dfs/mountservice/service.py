@@ -101,16 +101,18 @@ def run(
     *,
     container: int | None = None,
     memory: int | None = None,
+    flags: Sequence[str] = (),
 ) -> None:
     """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`.
 
     `container` is the ID of the container's main process (`dfs.mountservice.container_main`).
     `memory` is the limit of all mounts in bytes, in place of the cgroup's.
+    `flags` are the operator's options for every mount process.
     """
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
     with locked(state, math.inf if container else LOCK_TIMEOUT, "mount service"):
-        machine, clock = LocalMountBackend(state, secrets, cluster), SystemClock()
+        machine, clock = LocalMountBackend(state, secrets, cluster, flags), SystemClock()
         take_over = partial(machine.take_over, container) if container else None
         manager = MountManager(machine, MountList(state / "mounts.json"), clock, take_over)
         volumes = DockerVolumeList(state / "docker.json")

@@ -20,6 +20,7 @@ class Rig:
         self.cluster = cluster  # a `LocalCluster`
         self.far_cluster = far_cluster  # the second one, if the seed has mirrors or sites
         self.directory = directory  # for mount points and local files; empty at the start
+        self.cache_dir = directory / "cache"
         self.visibility = Visibility(self, model)
         self.fds = {}  # handle -> descriptor
         self.mappings = {}  # handle -> mmap
@@ -89,6 +90,8 @@ class Rig:
     def mount(self, mount):
         self.path(mount).mkdir(exist_ok=True)
         arguments = [*mount.options, "--pid-file", self.pid_file(mount.name), mount.volume.name]
+        if "disk_cache" in self._model.features:
+            arguments += ["--cache-dir", self.cache_dir]
         key = mount.volume.settings["key"]
         self.dfs("mount", *arguments, self.path(mount), key=key, user=mount.user)
 

@@ -76,6 +76,8 @@ mounts:
       memory: 256Mi
     limits:
       memory: 6Gi
+  cacheDir: ''
+  cacheSize: 10Gi
 mountDefault:
   enabled: null
   priorityClassName: system-node-critical

@@ -51,6 +51,8 @@ mounts:
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 6Gi}}  # shared by all mounts of a node
+  cacheDir: ""  # a directory of each node for a disk cache of file data; see docs/disk-cache.md
+  cacheSize: 10Gi
 # Mounts the volume `default` on every node, without the CSI driver.
 mountDefault:
   enabled: null  # null: only if the installation has it already

@@ -35,6 +35,9 @@ from dfs.client.chunks.stripe_quorum import RenewalQuorum, StripeQuorum, stripe_
 from dfs.client.chunks.stripe_reader import StripeReader
 from dfs.client.chunks.stripe_writer import StripeWriter
 from dfs.client.chunks.touch import ChunkTouch
+from dfs.client.diskcache.blocks import CacheFormat
+from dfs.client.diskcache.cache import DiskCache
+from dfs.client.diskcache.directory import CacheDirectory
 from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
@@ -119,6 +122,7 @@ class ChunkClient:
         self._stripe_reader = StripeReader(self._reader, get_map, unresponsive, offload)
         self._stripe_writer = StripeWriter()
         self._next_fallback_warning = 0.0
+        self._disk_cache: DiskCache | None = None
         # Prepared chunks that are not put yet. The callers of `prepare` keep them alive.
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
         self._unsynced: dict[bytes, ChunkPut] = {}
@@ -141,6 +145,12 @@ class ChunkClient:
     def encrypt(self, sealer: "Sealer") -> None:
         """Encrypt and decrypt chunks with `sealer`. Call this before the first put or read."""
         self._sealer = self._reader.sealer = self._reader.short_circuit.sealer = sealer
+
+    def use_disk_cache(self, directory: CacheDirectory) -> DiskCache:
+        """Serve `read`, and nothing else, through a disk cache. Call this after `encrypt`."""
+        cache_format = CacheFormat(self._salt, self._sealer)
+        self._disk_cache = DiskCache(directory, cache_format, self._read_stored, self.allowance)
+        return self._disk_cache
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Host the background barriers and the short-circuit connections until cancelled."""
@@ -526,6 +536,8 @@ class ChunkClient:
         prepared = self._prepared.get(chunk_id)
         if prepared is not None:
             return prepared.read(offset, length)
+        if self._disk_cache is not None:
+            return await self._disk_cache.read(chunk_id, offset, length)
         return await self._read_stored(chunk_id, offset, length)
 
     async def _read_stored(self, chunk_id: bytes, offset: int, length: int) -> Buffer:

@@ -30,6 +30,8 @@ VALUES = {
     "transport": "pyfuse3",
     "metrics": "127.0.0.1:9",
     "cache": 128,
+    "cache_dir": "/var/cache/dfs",
+    "cache_size": "1G",
     "source": "name",
 }
 every_option = pytest.mark.parametrize("option", MOUNT_OPTIONS, ids=lambda option: option.name)
@@ -41,7 +43,8 @@ def written(option):
 
 
 def with_required(option):
-    return [option, BY_KEY["root_squash"]] if option.name == "anon" else [option]
+    required = {"anon": "root_squash", "cache_size": "cache_dir"}.get(option.key)
+    return [option, BY_KEY[required]] if required else [option]
 
 
 def parsed(option):
@@ -122,7 +125,7 @@ def from_csi(option):
 @every_option
 @pytest.mark.parametrize("front_end", [from_docker, from_csi, lambda option: [written(option)]])
 def test_containers_get_only_the_options_meant_for_them(option, front_end):
-    if option.name in ("at", "metrics", "cache", "source"):
+    if option.name in ("at", "metrics", "cache", "cache-dir", "cache-size", "source"):
         with pytest.raises((InvalidArgument, Refused), match="there is no option"):
             program_arguments(front_end(option))
     else:
@@ -160,6 +163,26 @@ def test_a_flag_overrides_a_conflicting_option_in_the_file(keys, started, tmp_pa
 def test_the_cache_has_a_default_and_a_minimum(started):
     assert received([])["cache"] == 64
     assert (dfs_mount("--cache=0").exit_code, dfs_mount("--cache=1G").exit_code) == (2, 2)
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        ("--cache-size=1G", "needs --cache-dir"),
+        ("--cache-dir=here", "not an absolute path"),
+        *((f"--cache-dir=/c --cache-size={s}", "at least 64M") for s in ("500", "none", "big")),
+    ],
+)
+def test_wrong_options_of_the_disk_cache_are_refused(flags, message, started):
+    done = dfs_mount(*flags.split())
+    assert (done.exit_code, started) == (2, [])
+    assert message in done.output
+
+
+def test_an_empty_cache_dir_overrides_the_file(started, tmp_path):
+    configure(tmp_path, with_required(BY_KEY["cache_size"]))
+    assert dfs_mount("--cache-dir=").exit_code == 0
+    assert received(started[0])["cache_dir"] is None
 
 
 def test_the_table_is_cheap_to_import():

@@ -290,3 +290,15 @@ def test_an_empty_pod_of_a_used_cluster_needs_its_answer(tmp_path, has_data, in_
     command = ["sh", "-e", CHART / "format.sh"]
     done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == ((1, "") if zone is None else (0, f"--zone={zone}\n"))
+
+
+def test_the_disk_cache_is_a_host_directory_of_the_mount_service():
+    assert "cache" not in json.dumps(pods(render())["DaemonSet/mounts"])
+    pod = pods(render({"mounts": {"cacheDir": "/nvme", "cacheSize": "2Ti"}}))["DaemonSet/mounts"]
+    (container,) = pod["containers"]
+    assert container["args"][-4:] == ["--cache-dir", "/var/cache/dfs", "--cache-size", "2Ti"]
+    assert {"name": "cache", "mountPath": "/var/cache/dfs"} in container["volumeMounts"]
+    assert [v["hostPath"]["path"] for v in pod["volumes"] if v["name"] == "cache"] == ["/nvme"]
+    for name, value in ("cacheDir", "nvme"), ("cacheSize", "1Mi"):
+        with pytest.raises(ValueError, match=name):
+            render({"mounts": {name: value}})

@@ -15,7 +15,8 @@ spec:
         - name: mounts
           {{- include "dfs.container" (list . .Values.mounts) | nindent 10 }}
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
-          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready
+            {{- if .Values.mounts.cacheDir }}, --cache-dir, /var/cache/dfs, --cache-size, {{ .Values.mounts.cacheSize }}{{ end }}]
           securityContext: {privileged: true, runAsUser: 0}
           readinessProbe:
             exec: {command: [test, -e, /tmp/ready]}
@@ -27,7 +28,14 @@ spec:
             - {name: run, mountPath: /run/dfs}
             - {name: fuse, mountPath: /dev/fuse}
             - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            {{- if .Values.mounts.cacheDir }}
+            - {name: cache, mountPath: /var/cache/dfs}
+            {{- end }}
       volumes:
+        {{- with .Values.mounts.cacheDir }}
+        - name: cache
+          hostPath: {path: {{ quote . }}, type: DirectoryOrCreate}
+        {{- end }}
         - name: kubelet
           hostPath: {path: {{ quote $kubelet }}, type: Directory}
         - name: state

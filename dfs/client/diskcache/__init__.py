@@ -1,0 +1,1 @@
+"""A cache of file data on a local disk, which the mounts of a machine share."""
