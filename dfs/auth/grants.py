@@ -133,7 +133,8 @@ class Grants:
             changes = changes or (method == "vol.lease" and args[3] == _WRITE_LEASE)
             if changes and not writes:
                 return (
-                    f"the user has a read-only grant for volume {name}: use `dfs mount --read-only`"
+                    f"the user has a read-only grant for volume {name}: ask an operator for write"
+                    f" access (`dfs user grant USER {name}:rw`)"
                 )
             return ""
         if method in _KEYS and args[0] == USER_SPACE:

@@ -7,7 +7,9 @@ _UNSHOWABLE = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\
 
 
 def count(number: int, noun: str) -> str:
-    """`1 file`, `2 files`, `2 processes`."""
+    """`1 file`, `2 files`, `2 processes`, `2 copies`."""
+    if number != 1 and noun.endswith("y") and noun[-2:-1] not in "aeou":
+        return f"{number} {noun[:-1]}ies"
     ending = "es" if noun.endswith(("s", "sh")) else "s"
     return f"{number} {noun}{'' if number == 1 else ending}"
 

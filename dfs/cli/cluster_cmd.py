@@ -188,8 +188,8 @@ def init(
     target = ClusterDir(directory)
     target.create(new, nearby, secure=secure)
     click.echo(
-        f"made cluster {new.cluster_id.hex()[:8]} with {len(new.nodes)} nodes "
-        f"({kept} copies, {min(new.w, kept)} of them before a write is acknowledged) in "
+        f"made cluster {new.cluster_id.hex()[:8]} with {count(len(new.nodes), 'node')} "
+        f"({count(kept, 'copy')}, {min(new.w, kept)} before a write is acknowledged) in "
         f"{target.path}"
     )
     counts = {role: sum(node.weight(role) > 0 for node in new.nodes) for role in ROLES}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dfs.base.formatting import human_size, local_time, printable
+from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.at import at_option
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async
 from dfs.cli.location import LOCATION, VolumeLocation
@@ -416,9 +416,8 @@ def du(
                 {"path": top.text, "bytes": size, "files": files, "directories": directories}
             )
             if not as_json:
-                click.echo(
-                    f"{human_size(size):>10}  {files} files, {directories} directories  {top}"
-                )
+                counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
+                click.echo(f"{human_size(size):>10}  {counts}  {top}")
 
     problems = on_each(cluster_path, places, work, at=at)
     if as_json:

@@ -283,7 +283,10 @@ def scan(
             name = entry.key.hex() if as_hex else _key_text(entry.key)
             click.echo(name + values)
     if more:
-        click.echo(f"there are more than {limit} keys: raise --limit to see more", err=True)
+        verb = "is" if limit == 1 else "are"
+        click.echo(
+            f"there {verb} more than {count(limit, 'key')}: raise --limit to see more", err=True
+        )
 
 
 @kv.command()

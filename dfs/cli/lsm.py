@@ -86,8 +86,8 @@ def _print(node: str, state: dict[str, Any]) -> None:
     )
     click.echo(
         f"  work           {count(state['flushes'], 'flush')}, {count(state['merges'], 'merge')} "
-        f"since the start, {state['frozen_memtables']} memtables and "
-        f"{state['pending_merge']} runs waiting"
+        f"since the start, {count(state['frozen_memtables'], 'memtable')} and "
+        f"{count(state['pending_merge'], 'run')} waiting"
     )
     if reserve["missing"]:
         click.echo("  FULL DISK      the reserve is in use: puts are refused, deletes are not")

@@ -33,7 +33,7 @@ from dfs.cli.location import LOCATION, is_location
 from dfs.cli.mount_config import ConfiguredCommand, implies_encryption
 from dfs.cli.progress_line import ProgressLine
 from dfs.cli.suggestions import directories
-from dfs.errors import ConfigError
+from dfs.errors import ConfigError, Forbidden
 
 if TYPE_CHECKING:
     from dfs.client.states import State
@@ -175,7 +175,12 @@ def mount(
             environment("fuse"),
         )
     forget_dead(runtime_dir_of(file))
-    pid = start_mount(file, volume, where, options, pid_file and pid_file.absolute())
+    try:
+        pid = start_mount(file, volume, where, options, pid_file and pid_file.absolute())
+    except Forbidden as e:
+        if values["read_only"] or run_async(_may_write, file, volume):
+            raise
+        raise Forbidden(f"{e}, or use `dfs mount --read-only`") from e
     then = f" as of {local_time(found.time)}" if found is not None else ""
     click.echo(f"{printable(named)}{then} is mounted on {click.format_filename(mountpoint)}")
     return {
@@ -208,6 +213,15 @@ async def _check_disk_cache(parent: Path, mountpoint: Path) -> None:
         warn(describe_failure(directory, e))
     except trio.TooSlowError:
         warn(describe_failure(directory, "its disk does not respond"))
+
+
+async def _may_write(file: Path, volume: str) -> bool:
+    from dfs.client.diagnosis import reached
+    from dfs.client.opening import granted_volumes
+
+    async with reached(file) as cluster:
+        granted = await granted_volumes(cluster, timeout=quorum_timeout(), writable=True)
+    return granted is None or volume in granted
 
 
 async def _find(file: Path, volume: str, at: str | None) -> "State | None":

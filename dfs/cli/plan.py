@@ -4,6 +4,7 @@ from typing import Any
 
 import click
 
+from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.context import echo_json
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
@@ -33,7 +34,8 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
         echo_json({role: _as_json(plan, role, params) for role, plan in plans.items()})
         return
     click.echo(
-        f"{params.n} copies of each of {PARTITIONS} partitions; write quorum {params.w}, read "
+        f"{count(params.n, 'copy')} of each of {PARTITIONS} partitions; "
+        f"write quorum {params.w}, read "
         f"quorum {params.r}"
     )
     for role in (METADATA, CHUNK):
@@ -46,7 +48,7 @@ def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_
 def words(members: list[ClusterNode], found: Balance, params: ReplicationParams) -> list[str]:
     """The spread of copies over failure domains, and what is wrong with it, in sentences."""
     lines = []
-    for one, many, shared, count in (
+    for one, many, shared, domains in (
         ("zone", "zones", found.shared_zone, len({n.zone for n in members})),
         ("rack", "racks", found.shared_rack, len({(n.zone, n.rack) for n in members})),
         ("host", "hosts", found.shared_host, len({n.host for n in members})),
@@ -61,7 +63,8 @@ def words(members: list[ClusterNode], found: Balance, params: ReplicationParams)
         else:
             share = f"{shared} of {PARTITIONS} partitions have"
             lines.append(
-                f"WARNING: {share} two copies in one {one} ({count} {many}): losing that {one} "
+                f"WARNING: {share} two copies in one {one} ({count(domains, one)}): "
+                f"losing that {one} "
                 f"loses two of {params.n} copies"
             )
     uneven = {i: d for i, d in found.deviation.items() if abs(d) > UNEVEN}

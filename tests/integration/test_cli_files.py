@@ -158,7 +158,7 @@ def test_a_link_to_nothing_can_be_seen_and_removed(dfs, tmp_path):
 def test_sizes_for_people(dfs):
     dfs("put", "-", "files:/sized", stdin=bytes(3 << 19))
     assert b" 1.5 MiB 2" in dfs("ls", "-lh", "files:/sized")
-    assert b"1.5 MiB " in dfs("du", "-h", "files:/sized")
+    assert b"1.5 MiB  1 file, 0 directories " in dfs("du", "-h", "files:/sized")
     assert b"Usage:" in dfs("stat", "-h")
 
 

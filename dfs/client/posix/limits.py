@@ -71,9 +71,9 @@ class VolumeLimits:
             self.trim_reservations()
         if size > 0 and 0 < limits[0] < used[0] + self.reserved + size:
             taken = human_size(used[0] + self.reserved)
-            raise exceeded(human_size(limits[0]), taken, "in files")
+            raise exceeded(human_size(limits[0]), taken, "of file data", human_size(size))
         if inodes > 0 and 0 < limits[1] < used[1] + inodes:
-            raise exceeded(str(limits[1]), str(used[1]), "files and directories")
+            raise exceeded(str(limits[1]), str(used[1]), "files and directories", str(inodes))
 
     def trim_reservations(self) -> None:
         """Hook for `Quota`, called before EDQUOT is raised. This class has no reservations."""
@@ -89,10 +89,11 @@ def limits_of(params: dict[str, Any], value: bytes | None) -> tuple[int, int]:
     return params.get("quota_bytes", 0), params.get("quota_inodes", 0)
 
 
-def exceeded(limit: str, used: str, what: str) -> FsError:
-    """Return the EDQUOT error for a limit."""
+def exceeded(limit: str, used: str, what: str, wanted: str = "") -> FsError:
+    """Return the EDQUOT error for a limit. `wanted` is the growth that was refused."""
+    refused = f", so there is no room for {wanted} more" if wanted else ""
     return fs_error(
         errno.EDQUOT,
-        f"the volume's quota is {limit} {what} and {used} are used; delete data or raise the quota"
-        " with `dfs volume set`",
+        f"the volume's quota is {limit} {what}, with {used} in use{refused}; delete data or raise"
+        " the quota with `dfs volume set`",
     )

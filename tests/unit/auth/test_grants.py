@@ -32,7 +32,9 @@ def test_volumes():
         assert may(ALICE, "vol.commit", volume, 1, 1, 0, 0, (), 0) == writes
         assert not may(ALICE, "vol.take", volume, b"", "")
         assert not may(ALICE, "vol.delete", volume, False, "")
-    assert "read-only grant" in ALICE.refuses("vol.delegate", (READ, 1))
+    refusal = ALICE.refuses("vol.delegate", (READ, 1))
+    assert "read-only grant" in refusal
+    assert "dfs mount" not in refusal  # the server does not know which command asks
     assert "no grant for this volume" in ALICE.refuses("vol.open", (OTHER, "ro", b"", ""))
     assert "operator access" in ALICE.refuses("vol.open", (SYSTEM_VOLUME, "ro", b"", ""))
 
