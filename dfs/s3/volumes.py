@@ -18,12 +18,15 @@ from dfs.errors import (
     AlreadyExists,
     ConfigError,
     DfsError,
+    Forbidden,
     InvalidArgument,
     VolumeNotFound,
 )
+from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
 from dfs.s3.pool import IdlePool
 from dfs.s3.store.bucket import Bucket
+from dfs.s3.store.keys import shown
 
 log = logging.getLogger(__name__)
 
@@ -130,16 +133,23 @@ class GatewayVolumes:
 
     async def _require_empty(self, info: VolumeInfo) -> None:
         async with self.use(info, write=False) as bucket:
-            if not await bucket.is_empty():
-                raise S3Error("BucketNotEmpty", f"The bucket has files: see `dfs ls {info.name}:`.")
+            if (path := await bucket.find_content()) is not None:
+                raise S3Error(
+                    "BucketNotEmpty",
+                    f"The bucket still contains {shown(path)}. Delete its contents first; files"
+                    " that S3 does not list, such as symbolic links, need `dfs rm`.",
+                )
 
     def _is_open(self, info: VolumeInfo, mode: str) -> bool:
         opened = self._sessions.peek((info.volume_id, mode))
         return opened is not None and not opened.session.over
 
-    def _registry(self) -> contextlib.AbstractAsyncContextManager[Registry]:
+    @contextlib.asynccontextmanager
+    async def _registry(self) -> AsyncIterator[Registry]:
         opener = partial(registry, self._cluster, mode="ro", timeout=self._timeout)
-        return self._registries.use(None, opener)
+        with answer_within(self._timeout, "the list of volumes"):
+            async with self._registries.use(None, opener) as volumes:
+                yield volumes
 
     @contextlib.asynccontextmanager
     async def _serve(self, info: VolumeInfo, mode: str) -> AsyncIterator[_OpenBucket]:
@@ -168,6 +178,13 @@ class GatewayVolumes:
                 yield volume.fs
         except ConfigError as e:  # the key of an encrypted volume is missing
             raise S3Error("AccessDenied", f"The gateway cannot open {info.name}: {e}") from e
+        except Forbidden as e:
+            message = (
+                f"The gateway cannot open {info.name}: {e}. An operator must check the gateway's"
+                " credentials, and its DFS_KEY_FILE or DFS_KEY_COMMAND."
+            )
+            log.warning("%s", message)
+            raise S3Error("AccessDenied", message) from e
 
 
 async def _clean_up(bucket: Bucket, name: str) -> None:

@@ -283,6 +283,22 @@ def test_only_an_empty_bucket_without_snapshots_or_writers_is_deleted(s3, seoul,
 
 
 @full
+def test_the_directories_of_a_synced_tree_do_not_keep_a_bucket(s3, seoul, bucket, tmp_path):
+    (tmp_path / "a/b").mkdir(parents=True)
+    (tmp_path / "a/b/file").touch()
+    (tmp_path / "a/link").symlink_to("b")
+    seoul.dfs("sync", tmp_path, f"{bucket}:/tree")
+    for found in s3.list_objects_v2(Bucket=bucket)["Contents"]:
+        s3.delete_object(Bucket=bucket, Key=found["Key"])
+    with refused(409, "BucketNotEmpty", "'tree/a/link'"):
+        s3.delete_bucket(Bucket=bucket)
+    seoul.dfs("rm", f"{bucket}:/tree/a/link")
+    s3.delete_bucket(Bucket=bucket)
+    with refused(404):
+        s3.head_bucket(Bucket=bucket)
+
+
+@full
 def test_a_volume_is_replaced_by_one_with_a_quota(s3, seoul, bucket, at):
     s3.put_object(**at)
     seoul.dfs("volume", "delete", "--yes", "--force", bucket)
@@ -290,7 +306,7 @@ def test_a_volume_is_replaced_by_one_with_a_quota(s3, seoul, bucket, at):
         s3.get_object(**at)
     seoul.dfs("volume", "create", "--quota-bytes", "1MiB", bucket)
     s3.put_object(**at, Body=b"new", IfNoneMatch="*")
-    with refused(403, "QuotaExceeded"):
+    with refused(403, "QuotaExceeded", "no room for 20.0 MiB more"):
         s3.put_object(**at, Body=b"x" * 20 * MIB)
     assert read(s3, **at) == b"new"
 
@@ -319,7 +335,13 @@ def test_an_encrypted_volume_needs_its_key_in_the_gateway(s3, seoul, admin, tmp_
     monkeypatch.setitem(seoul.env, "DFS_KEY_FILE", str(tmp_path / "key"))
     seoul.dfs("volume", "create", "--encrypt", "vault")
     with GatewayProcess(seoul) as unlocked:
-        unlocked.client(admin).put_object(Bucket="vault", Key="file", Body=b"data")
+        client = unlocked.client(admin)
+        (tmp_path / "new").write_text("another secret")
+        seoul.dfs("volume", "rekey", "--new-key-file", tmp_path / "new", "vault")
+        with refused(403, "AccessDenied", "not the volume's key.*DFS_KEY_FILE"):
+            client.list_objects_v2(Bucket="vault")
+        (tmp_path / "new").replace(tmp_path / "key")
+        client.put_object(Bucket="vault", Key="file", Body=b"data")
     assert seoul.dfs("cat", "vault:/file").stdout == "data"
     with refused(403, "AccessDenied", "DFS_KEY_FILE"):
         s3.get_object(Bucket="vault", Key="file")

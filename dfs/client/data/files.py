@@ -155,9 +155,11 @@ class Files:
             return
         self.table.open_orphans.discard(file.ino)
         self.predictor.closed(file)
-        if file.orphan and purge:
-            await self._purge(file.ino)
-        self.table.remove_if_unused(file)
+        try:
+            if file.orphan and purge:
+                await self._purge(file.ino)
+        finally:
+            self.table.remove_if_unused(file)
 
     async def check_unlinked(self, ino: int) -> None:
         """Handle the removal of one of the file's names, which may have been the last."""

@@ -4,12 +4,11 @@ from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
-from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import ROOT, FileSystem
-from dfs.client.posix import listing
 from dfs.client.posix.namespace import Caller
 from dfs.s3.errors import S3Error
-from dfs.s3.store.keys import STAGING, parse_key, possible_path
+from dfs.s3.store.emptiness import find_content
+from dfs.s3.store.keys import parse_key, possible_path
 from dfs.s3.store.listing import ObjectPage, PageWalk
 from dfs.s3.store.multipart import MultipartUploads
 from dfs.s3.store.name_index import NameIndexes
@@ -52,7 +51,7 @@ class Bucket:
         """Create or replace an object. A refusal can come before the body is read to its end."""
         check_headers(headers)
         async with open_draft(self._tree, parse_key(key), condition) as draft:
-            await draft.write(body)
+            await draft.write(body, body.length)
             return await draft.publish(ObjectRecord(body.md5.hex(), headers, body.checksums))
 
     async def copy(
@@ -84,7 +83,7 @@ class Bucket:
             return [self._try_delete(txn, *each, is_open) for each in keys[at : at + DELETE_BATCH]]
 
         if any(condition.if_match is not None for _, condition in keys):
-            await self._tree.fs.session.refresh()  # an ETag depends on times, which never conflict
+            await self._tree.refresh()  # an ETag depends on times, which never conflict
         results: list[S3Error | None] = []
         for at in range(0, len(keys), DELETE_BATCH):
             results += await self._tree.change(partial(delete_batch, at))
@@ -100,10 +99,9 @@ class Bucket:
             return e
         return None
 
-    async def is_empty(self) -> bool:
-        """Whether the volume has no file of any type, apart from multipart uploads."""
-        entries = await self._tree.read(lambda txn: [*listing.names(txn, ROOT_INO, 0, 2, ())])
-        return all(name == STAGING for name, *_ in entries)
+    async def find_content(self) -> bytes | None:
+        """Return a path that prevents the deletion of the bucket, if there is one."""
+        return await find_content(self._tree)
 
     async def clean_up(self) -> None:
         """Delete expired uploads, and the parts that a killed gateway had yet to delete."""

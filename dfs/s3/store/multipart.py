@@ -153,7 +153,7 @@ class MultipartUploads:
         """Store or replace a part."""
         await self.get(key, upload_id)
         async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
-            await draft.write(body)
+            await draft.write(body, body.length)
             record = ObjectRecord(body.md5.hex(), {}, body.checksums)
             info = await draft.publish(record, partial(self._require, key, upload_id))
         return _part_info(number, info)

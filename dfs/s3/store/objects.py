@@ -52,6 +52,10 @@ class Body(Protocol):
         """Yield the blocks. An exception, even after the last block, cancels the write."""
 
     @property
+    def length(self) -> int | None:
+        """The size in bytes, if the request declares it."""
+
+    @property
     def md5(self) -> bytes:
         """The MD5 digest."""
 

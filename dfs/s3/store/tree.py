@@ -9,6 +9,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import Attr, get_attr
 from dfs.client.posix.namespace import Caller
 from dfs.errors import DfsError
+from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
 from dfs.s3.store.keys import KeyPath, shown
@@ -40,9 +41,14 @@ class ObjectTree:
         self.now = fs.session.cluster.clock.time_ns
         self._namespace = fs.namespace
 
+    async def refresh(self) -> None:
+        """Wait until reads see every change completed before the call."""
+        with answer_within(self.fs.session.deadline, "the bucket"):
+            await self.fs.session.refresh()
+
     async def read(self, op: Callable[[Txn], T]) -> T:
         """Run a read-only operation that sees every change completed before the call."""
-        await self.fs.session.refresh()
+        await self.refresh()
         return await self.fs.session.read(op)
 
     async def change(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:

@@ -11,6 +11,7 @@ from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
 from dfs.errors import FsError
+from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
 from dfs.s3.store.keys import KeyPath, shown
@@ -22,6 +23,8 @@ from dfs.s3.store.tree import UMASK, IsOpen, ObjectTree
 from dfs.volume import extents
 from dfs.volume.items import REG
 from dfs.volume.view import Txn
+
+UNDO_TIMEOUT = 1.0  # seconds to remove a file whose creation timed out; else it stays an orphan
 
 
 class ObjectDraft:
@@ -42,10 +45,13 @@ class ObjectDraft:
         self._ino = 0
         self._handle: int | None = None
 
-    async def write(self, blocks: AsyncIterable[Buffer]) -> None:
-        """Take the content from a stream."""
+    async def write(self, blocks: AsyncIterable[Buffer], length: int | None) -> None:
+        """Take the content from a stream. A known `length` allows a refusal before it is read."""
+        if length is not None and length > self._inline_limit:
+            await self._create_file()  # its commit also brings the usage up to date
+            await self._check_quota(lambda txn: self._fs.quota.admit(txn.get, length, 0))
         async for block in blocks:
-            if self._size + len(block) <= self._inline_limit:
+            if self._handle is None and self._size + len(block) <= self._inline_limit:
                 self._inline += block
             elif self._handle is None:
                 await self._fs.write(await self._create_file(), 0, self._inline + block)
@@ -58,7 +64,7 @@ class ObjectDraft:
         fs = self._fs
         if end - start <= INLINE or not can_share(source.fs, fs):
             async with contextlib.aclosing(source.read(start, end)) as blocks:
-                await self.write(blocks)
+                await self.write(blocks, end - start)
             return
 
         def admit(txn: Txn) -> None:
@@ -66,7 +72,7 @@ class ObjectDraft:
             freed = replaced.size if replaced and replaced.nlink == 1 else 0
             fs.quota.admit(txn.get, end - start - freed, 0)
 
-        await fs.files.orphans.retry_on_quota(partial(fs.session.read, admit))
+        await self._check_quota(admit)
         await self.join(source.fs, [SourceRange(source.info.key, source.attr, start, end)])
 
     async def join(self, source: FileSystem, ranges: Sequence[SourceRange]) -> None:
@@ -75,6 +81,9 @@ class ObjectDraft:
         if self._size:
             await self._create_file()
             await share(source, ranges, self._fs, self._ino)
+
+    async def _check_quota(self, admit: Callable[[Txn], None]) -> None:
+        await self._fs.files.orphans.retry_on_quota(partial(self._fs.session.read, admit))
 
     async def _create_file(self) -> int:
         if self._path.is_dir:
@@ -91,7 +100,10 @@ class ObjectDraft:
             except S3Error:
                 parent = await tree.read(check)
             try:
-                attr, self._handle = await fs.create_unnamed(parent, 0o666, tree.owner, umask=UMASK)
+                with answer_within(fs.session.deadline + UNDO_TIMEOUT, "the bucket"):
+                    attr, self._handle = await fs.create_unnamed(
+                        parent, 0o666, tree.owner, umask=UMASK
+                    )
             except FsError as e:
                 parent_was_deleted = e.errno == errno.ENOENT and parent != ROOT_INO
                 if not parent_was_deleted:
@@ -124,7 +136,7 @@ class ObjectDraft:
             return records.describe(txn, path.key, attr)
 
         if self._condition.if_match is not None:
-            await self._fs.session.refresh()  # an ETag depends on times, which never conflict
+            await tree.refresh()  # an ETag depends on times, which never conflict
         return (await tree.change(op, self._handle))._replace(checksums=record.checksums)
 
     def _link(self, txn: Txn, parent: int) -> int:

@@ -18,6 +18,7 @@ class BytesBody:
     """A request body. `at_end` is awaited after the last block."""
 
     def __init__(self, data, at_end=trio.lowlevel.checkpoint):
+        self.length = len(data)
         self.md5 = hashlib.md5(data).digest()
         self.checksums = {"sha1": hashlib.sha1(data).hexdigest()}
         self._blocks = [block for block in (data[:3000], data[3000:7000], data[7000:]) if block]

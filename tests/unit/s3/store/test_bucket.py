@@ -15,7 +15,7 @@ from dfs.client.paths import read_path, resolve, write_path
 from dfs.client.posix.attributes import Attr, get_xattr, set_attr
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
-from dfs.s3.store import records, sharing
+from dfs.s3.store import emptiness, records, sharing
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import ALWAYS, Condition
 from dfs.volume import items
@@ -58,7 +58,7 @@ async def test_an_object_is_a_file_with_its_md5_and_headers(size):
         assert await get(reader, b"a/b/c") == await read_path(reader.fs, b"/a/b/c") == data
         assert await get(reader, b"a/b/c", size // 3, size // 2) == data[size // 3 : size // 2]
         await bucket.delete(b"a/b/c")
-        assert await reader.is_empty()
+        assert await listed(reader) == []
 
 
 @SMALL_AND_LARGE
@@ -96,7 +96,7 @@ async def test_conditions_apply_at_the_end_of_the_body(data):
         assert [e and e.code for e in errors] == ["PreconditionFailed", None] * 20
         info = await put(bucket, b"k", data, Condition((await rival.head(b"k")).etag))
         await rival.delete(b"k", Condition(info.etag))
-        assert await bucket.is_empty()
+        assert await listed(bucket) == []
 
 
 async def test_a_reader_keeps_its_version_or_gets_an_error():
@@ -170,7 +170,7 @@ async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
         async with trio.open_nursery() as nursery:
             for n, key in enumerate(keys):
                 nursery.start_soon((bucket, other)[n % 2].delete, key)
-        assert await bucket.is_empty()
+        assert await listed(bucket) == []
 
 
 @pytest.mark.parametrize("change", [None, {"uid": 7}, {"gid": 7}, {"mode": 0o770}], ids=str)
@@ -187,7 +187,7 @@ async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(c
         assert (await bucket.head(b"inbox/")).size == 0
         assert (await resolve(bucket.fs, b"inbox")).ino == before.ino
         await bucket.delete(b"inbox/")
-        assert await bucket.is_empty()
+        assert await listed(bucket) == []
 
 
 async def test_the_etag_follows_the_content():
@@ -320,3 +320,67 @@ async def test_a_session_with_write_leases_is_refused():
     async with filesystem(new_home(), delegate=True) as fs:
         with pytest.raises(ValueError, match="delegate=False"):
             Bucket(fs)
+
+
+async def test_only_files_and_directories_stored_as_keys_count_as_content(monkeypatch):
+    monkeypatch.setattr(emptiness, "PAGE", 2)
+    home, names = new_home(), [b"%d" % n for n in range(5)]
+    async with open_bucket(home) as bucket, open_bucket(home, 2, mode="ro") as reader:
+        top = await bucket.fs.mkdir(ROOT_INO, b"top", 0o755)
+        for name in names:
+            await bucket.fs.mkdir(top.ino, name, 0o755)
+        await upload(bucket, b"unfinished", b"part")
+        for key in [b"top/%s/%s" % (n, last) for n in names for last in (b"d/", b".dfs-s3/f")]:
+            await put(bucket, key, b"")
+            assert await reader.find_content() == key
+            await bucket.delete(key)
+            assert await reader.find_content() is None
+
+
+async def test_a_body_over_the_quota_is_refused_unread_and_with_its_size():
+    async with open_bucket(new_home(quota_bytes=10_000)) as bucket:
+        await put(bucket, b"k", b"four")
+        body = BytesBody(DATA)
+        with pytest.raises(FsError, match=r"4 B in use, so there is no room for 19\.5 KiB more"):
+            await bucket.put(b"new", body, {})
+        assert b"".join([block async for block in body]) == DATA
+        assert await usage(bucket) == (4, 1)
+
+
+@SMALL_AND_LARGE
+async def test_a_body_needs_no_declared_length(data):
+    body = BytesBody(data)
+    body.length = None
+    async with open_bucket(new_home()) as bucket:
+        await bucket.put(b"k", body, {})
+        assert await get(bucket, b"k") == data
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(lambda bucket: bucket.head(b"k"), id="head"),
+        pytest.param(lambda bucket: get(bucket, b"k"), id="get"),
+        pytest.param(listed, id="list"),
+        pytest.param(lambda bucket: put(bucket, b"k", b"x"), id="small put"),
+        pytest.param(lambda bucket: put(bucket, b"k", DATA), id="large put"),
+        pytest.param(lambda bucket: put(bucket, b"k", b"x", Condition("*")), id="put if"),
+        pytest.param(lambda bucket: bucket.delete(b"k"), id="delete"),
+        pytest.param(lambda bucket: bucket.delete(b"k", Condition("*")), id="delete if"),
+    ],
+)
+async def test_without_a_quorum_concurrent_requests_wait_for_one_timeout(operation):
+    async def fail():
+        with trio.fail_after(bucket.fs.session.deadline + 2), pytest.raises((FsError, S3Error)):
+            await operation(bucket)
+
+    async with open_bucket(new_home()) as bucket:
+        await put(bucket, b"k", DATA)
+        bucket.fs.session.cluster.rpc.down = {1, 2, 3}
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(fail)
+                await trio.sleep(0.1)
+        assert not bucket.fs.files.table.files
+        bucket.fs.session.cluster.rpc.down = set()
+        await operation(bucket)

@@ -68,7 +68,7 @@ async def test_an_empty_directory_is_listed_and_a_name_that_is_no_key_is_not():
         assert await bucket.list(limit=0) == ([], [], None)
         await bucket.delete(b"empty/")
         assert await listed(bucket) == []
-        assert not await bucket.is_empty()
+        assert await bucket.find_content() == b"latin-\xe4"
 
 
 @pytest.mark.parametrize("restart", [False, True])
@@ -94,5 +94,5 @@ async def test_deleting_page_by_page_takes_linear_work(restart, monkeypatch):
             page = await bucket.list(after=after, limit=10)
             await bucket.delete_many([(info.key, ALWAYS) for info in page.objects])
             after = b"" if restart else page.next_after
-        assert await bucket.is_empty()
+        assert await listed(bucket) == []
         assert len(work) < 6 * count
