@@ -1,6 +1,7 @@
 """Cauchy Reed-Solomon coding over GF(2^8), by ISA-L through pyeclib.
 
 The unit is a row of k data blocks and m parity blocks. Short blocks count as padded with zeros.
+Parity block i, counted from k, is the sum of each data block j times 1 / (i XOR j), modulo 0x11D.
 pyeclib's own fragment headers are not stored, so the format depends only on the code itself.
 """
 

@@ -11,6 +11,8 @@ import trio
 from dfs.base.buffers import PAGE, allocate, allocate_aligned
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import partition_of
+from dfs.base.ids import Scheme, fragment_id
+from dfs.chunks import format as chunks
 from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks import short_circuit
@@ -462,3 +464,26 @@ async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
         if w.held() >= held:
             wrong.append("never revoked")
     assert wrong == ([mutant] if mutant else [])
+
+
+async def test_fragments_are_read_directly_and_a_damaged_one_is_decoded(tmp_path, monkeypatch):
+    monkeypatch.setattr("dfs.client.chunks.stripe_reader.HEDGE_LOW", 60)
+    monkeypatch.setattr("dfs.client.chunks.stripe_reader.HEDGE_HIGH", 60)
+    async with world(tmp_path) as w:
+        scheme, data, at = Scheme(2, 1), w.random.randbytes(2 << 20), 3 << 19
+        w.map = w.map.with_scheme(scheme, force=True)
+        encoded = b"".join(chunks.encode(data, b"s" * 16)[1])
+        stripe = await w.client.prepare_encoded(encoded, scheme.redundancy())
+        await w.client.put_prepared(stripe)
+        before = await w.opened(stripe.chunk_id)
+        assert await w.client.read(stripe.chunk_id, 5, len(data) - 5) == data[5:]
+        assert await w.client.read(stripe.chunk_id, at, 99) == data[at : at + 99]
+        assert w.client.statistics()["local_reads"] == before + 3
+        monkeypatch.setattr(short_circuit.linux, "RWF_NOWAIT", 0)  # some file systems refuse it
+        assert w.client.read_nowait(stripe.chunk_id, at, 99) == data[at : at + 99]
+        path, entry = w.segment_of(1, fragment_id(stripe.chunk_id, 1))
+        with path.open("r+b") as file:
+            file.seek(entry.offset + entry.stored - 4)
+            file.write(b"oops")
+        assert await w.client.read(stripe.chunk_id, at, len(data) - at) == data[at:]
+        assert w.client.statistics()["local_corrupt"] == 1
