@@ -1,6 +1,6 @@
 """The CPU time and the size of erasure coding, without a network or a disk.
 
-    .venv/bin/python tests/bench/fragments.py [SCHEME ...]
+.venv/bin/python tests/bench/fragments.py [SCHEME ...]
 """
 
 import sys
@@ -40,6 +40,6 @@ def measure(scheme):
 
 
 if __name__ == "__main__":
-    allocator.keep()
+    allocator.tune_allocator()
     for text in sys.argv[1:] or ("2+1", "4+2", "8+3"):
         measure(Scheme.parse(text))

@@ -193,7 +193,7 @@ async def test_a_stripe_from_a_backup_keeps_its_id_or_fails():
         cluster.crash(1)
         with pytest.raises(NoQuorum, match="survive the loss of a host; n1"):
             await client.put_prepared(PreparedChunk(stripe_id, (whole,), ()))
-    async with stripe_cluster(SCHEME, 1) as cluster:
+    async with stripe_cluster(SCHEME, 3, per_host=3) as cluster:
         client = connect(cluster)
         await client.put_prepared(PreparedChunk(stripe_id, (whole,), ()))
         assert await client.read(stripe_id, 0, SIZE) == DATA
@@ -221,7 +221,9 @@ async def test_fragments_far_from_home_are_found_and_renewed():
     async with written() as (cluster, client, _, _):
         stripe = await client.prepare(other(0))
         for chunk_id, part in zip(stored_ids(stripe.chunk_id), stripe.fragments, strict=True):
-            await cluster.call(cluster.home(chunk_id) % 6 + 1, "chunk.put", chunk_id, True, 0, data=part)
+            await cluster.call(
+                cluster.home(chunk_id) % 6 + 1, "chunk.put", chunk_id, True, 0, data=part
+            )
         assert await client.touch([stripe.chunk_id]) == [False]
         client.rpc.take("chunk.put")
         await renew_chunks(client, cluster.clock, {stripe.chunk_id: stripe.length})
@@ -255,9 +257,12 @@ async def test_clients_with_old_maps_read_and_write_during_and_after_a_transitio
         assert reader.statistics()["degraded_reads"] == late.statistics()["degraded_reads"] == 0
 
 
-async def test_a_client_fetches_the_map_that_has_the_scheme():
+async def test_a_client_fetches_the_map_that_has_the_scheme(monkeypatch):
     async with written() as (cluster, _, stripe_id, _):
         old = cluster_map(6, per_host=2)
+        with pytest.raises(NoQuorum, match="no placement"):  # no metadata server runs here
+            await connect(cluster, "alone", node_map=old).read(stripe_id, 0, 9)
+        monkeypatch.setattr(MapKeeper, "_others", lambda _: [old.node(1).chunk_addr])
         assert await connect(cluster, "reader", node_map=old).read(stripe_id, 0, 9) == DATA[:9]
         assert await connect(cluster, "writer", node_map=old).put(DATA) == stripe_id
 
@@ -270,7 +275,11 @@ async def test_the_replica_check_counts_repairs_and_misses_fragments():
         cluster.flip(homes[5], stored_ids(stripe_id)[5])
         assert await find_missing(connection, stripes) == {lost: ()}
         found = await check_replicas(connection, stripes)
-        assert [(found[i].good, found[i].lost) for i in stripes] == [(5, False), (4, False), (3, True)]
+        assert [(found[i].good, found[i].lost) for i in stripes] == [
+            (5, False),
+            (4, False),
+            (3, True),
+        ]
         found = await wait_repaired(connection, stripes)
         assert [found[i].good for i in stripes] == [6, 6, 3]
         for number in (1, 2, 3):
