@@ -36,9 +36,11 @@ from dfs.errors import (
     WrongVersion,
 )
 from dfs.rpc.breaker import BRIEF, CLOSED, CircuitBreaker
+from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
 from dfs.rpc.transport import Channel, connect, explain, unacknowledged
+from dfs.system.threads import ThreadPool
 from dfs.wire.connection import Connection, ConnectionState, Event
 from dfs.wire.frame import CAST, ERROR, REPLY, REQUEST
 
@@ -133,11 +135,13 @@ class Link:
         trust: LocalTrust,
         credential: Credential | None,
         welcome: RevocationCheck = never_revoked,
+        send_threads: Callable[[], ThreadPool] | None = None,
     ) -> None:
         """Start unconnected; `greet` creates the client side of a new connection.
 
         A local server must run as a user in `trust`. With a `credential`, a remote server needs a
-        certificate from the same cluster that passes the revocation check `welcome`.
+        certificate from the same cluster that passes the revocation check `welcome`. A bulk link
+        with TLS sends on the pool that `send_threads` returns.
         """
         self.address = address
         self.bulk = bulk
@@ -150,6 +154,7 @@ class Link:
         self._trust = trust
         self._credential = credential
         self._welcome = welcome
+        self._send_threads = send_threads
         self._server: PeerIdentity | None = None  # the server of the last TLS connection
         self._now = current_clock()
         self._credential_stamp: object = None  # the credential version that this connection used
@@ -413,7 +418,11 @@ class Link:
             return Channel(sock, self._greet(), self._progress)
         credential.refresh()
         self._credential_stamp = credential.stamp
-        channel = TlsChannel(sock, self._greet(), credential.client, self._progress, server=False)
+        common = sock, self._greet(), credential.client, self._progress
+        if self.bulk and self._send_threads is not None:
+            channel: TlsChannel = BulkTlsChannel(*common, threads=self._send_threads())
+        else:
+            channel = TlsChannel(*common, server=False)
         try:
             await channel.handshake()
             self._server = credential.check_server(channel.tls)

@@ -112,6 +112,8 @@ class RpcEndpoint:
                     self._closed = True
         finally:
             self._closed = True  # also when the run was cancelled before it began
+            if self._pool is not None:
+                self._pool.close()
 
     def _connection(self, role: ConnectionRole) -> Connection:
         return Connection(role, self.cluster_id, self.name, self._secret, VERSION)

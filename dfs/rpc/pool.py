@@ -12,9 +12,12 @@ from dfs.env import Priority
 from dfs.rpc.breaker import CircuitBreaker
 from dfs.rpc.client import Link
 from dfs.rpc.timers import Timers
+from dfs.system.cgroup import usable_cores
+from dfs.system.threads import ThreadPool
 from dfs.wire.connection import Connection
 
 BULK_SIZE = 64 << 10  # a request with more data than this is bulk whatever its priority
+MAX_SEND_THREADS = 8  # for all bulk links together; one event loop cannot keep more of them busy
 
 
 class LinkPool:
@@ -41,7 +44,9 @@ class LinkPool:
             "trust": trust,
             "credential": credential,
             "welcome": welcome,
+            "send_threads": self._send_threads,
         }
+        self._threads: ThreadPool | None = None
         self._random = random
         self._breakers: dict[str, CircuitBreaker] = {}  # one for both links: the peer is the same
         self._control: dict[str, Link] = {}
@@ -58,6 +63,16 @@ class LinkPool:
                 breaker = self._breakers[address] = CircuitBreaker(self._random)
             links[address] = link = Link(address, bulk=bulk, breaker=breaker, **self._shared)
         return link
+
+    def _send_threads(self) -> ThreadPool:
+        if self._threads is None:
+            self._threads = ThreadPool(min(usable_cores(), MAX_SEND_THREADS), name="tls-send")
+        return self._threads
+
+    def close(self) -> None:
+        """End the sending threads, after the tasks of all links have ended."""
+        if self._threads is not None:
+            self._threads.close()
 
     def review(self) -> None:
         """End the connections to servers whose certificates have been revoked."""

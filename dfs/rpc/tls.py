@@ -135,18 +135,23 @@ class TlsChannel(Channel):
         """See `Channel.send_loop`."""
         sends = 0
         while True:
-            if not self._rest and not self._encrypt():
+            if not (self._rest or self.connection.queue.size):
                 sends = 0
                 self._sender = current_task()
                 await wait_task_rescheduled(self._unpark)
                 continue
-            await self._send_rest()
+            await self._send_some()
             if self.on_progress is not None:
                 self.on_progress()
             sends += 1
             if sends >= SENDS:
                 sends = 0
                 await trio.lowlevel.checkpoint()
+
+    async def _send_some(self) -> None:
+        """Send the pending ciphertext, or else the next piece of the queue."""
+        if self._rest or self._encrypt():
+            await self._send_rest()
 
     async def _send_rest(self) -> None:
         """Send until the kernel has accepted all pending ciphertext."""

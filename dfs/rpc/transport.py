@@ -297,7 +297,7 @@ class Channel:
 
         def read() -> bool:
             n = self._receive_nowait()
-            return n < 0 or (handle(connection.received(n)) and self._drained and connection.idle)
+            return (n < 0 or handle(connection.received(n))) and self._drained and connection.idle
 
         await current_poller().serve(self.sock.fileno(), read)
 

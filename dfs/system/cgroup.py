@@ -1,17 +1,37 @@
-"""The memory limit that control groups (version 1 or 2) impose on this process."""
+"""The memory and CPU limits that control groups (version 1 or 2) impose on this process."""
 
 import contextlib
+import math
 import os
 from pathlib import Path, PurePosixPath
 
 from dfs.system import mountinfo
 
 _LIMIT_FILES = ("memory.limit_in_bytes", "memory.max", "memory.high")
+_QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))  # a quota, then its period
+_V1_MARKERS = {"memory": "memory.limit_in_bytes", "cpu": "cpu.cfs_quota_us"}
 
 
 def machine_memory() -> int:
     """Return the machine's physical memory in bytes."""
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def usable_cores(proc: Path = Path("/proc/self")) -> int:
+    """Return how many cores this process can keep busy, given its affinity and its CPU quota."""
+    cores = len(os.sched_getaffinity(0))
+    try:
+        membership = os.fsdecode((proc / "cgroup").read_bytes())
+        mounts = mountinfo.parse((proc / "mountinfo").read_bytes())
+    except OSError:  # the kernel has no cgroups, or a sandbox hides them
+        return cores
+    for directory in _locate("cpu", membership, mounts):
+        for names in _QUOTA_FILES:
+            with contextlib.suppress(OSError):  # no quota that we see
+                quota, period = b" ".join((directory / n).read_bytes() for n in names).split()
+                if quota.isdigit():
+                    cores = min(cores, math.ceil(int(quota) / int(period)))
+    return cores
 
 
 class MemoryCgroup:
@@ -30,7 +50,7 @@ class MemoryCgroup:
             return []
         if membership != self._membership:
             mounts = mountinfo.parse((self._proc / "mountinfo").read_bytes())
-            self._directories = _locate(os.fsdecode(membership), mounts)
+            self._directories = _locate("memory", os.fsdecode(membership), mounts)
             self._membership = membership
         return self._directories
 
@@ -45,15 +65,17 @@ class MemoryCgroup:
         return lowest if lowest < machine else None
 
 
-def _locate(membership: str, mounts: list[mountinfo.MountEntry]) -> list[Path]:
+def _locate(controller: str, membership: str, mounts: list[mountinfo.MountEntry]) -> list[Path]:
     lines = (line.split(":", 2) for line in membership.split("\n") if line)
     paths = {name: path for _, names, path in lines for name in names.split(",")}
-    kind, path = ("cgroup", paths["memory"]) if "memory" in paths else ("cgroup2", paths.get(""))
+    kind, path = (
+        ("cgroup", paths[controller]) if controller in paths else ("cgroup2", paths.get(""))
+    )
     for mount in reversed(mounts):  # a later mount hides an earlier one
         top = Path(mount.point)
         if mount.kind != kind or path is None:
             continue
-        if kind == "cgroup" and not os.access(top / _LIMIT_FILES[0], os.R_OK):
+        if kind == "cgroup" and not os.access(top / _V1_MARKERS[controller], os.R_OK):
             continue  # the hierarchy of another controller
         if own := _below(top, PurePosixPath(mount.root), PurePosixPath(path)):
             return [own, *(parent for parent in own.parents if parent.is_relative_to(top))]

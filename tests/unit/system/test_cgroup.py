@@ -1,10 +1,10 @@
-"""The memory limit is found in each way that container runtimes present cgroups."""
+"""Limits are found in each way that container runtimes present cgroups."""
 
 import os
 
 import pytest
 
-from dfs.system.cgroup import MemoryCgroup
+from dfs.system.cgroup import MemoryCgroup, usable_cores
 
 VERSIONS = {
     "cgroup": ("5:cpu:/x\n4:memory:{}\n0::/\n", "memory.limit_in_bytes", "9223372036854771712"),
@@ -42,3 +42,22 @@ def test_the_lowest_visible_limit_is_followed(tmp_path, kind, view):
 
 def test_a_kernel_without_cgroups_has_no_limit(tmp_path):
     assert MemoryCgroup(tmp_path).limit() is None
+
+
+@pytest.mark.parametrize("kind", VERSIONS)
+@pytest.mark.parametrize(("quota", "cores"), [(None, 16), (10, 1), (250, 3), (6400, 16)])
+def test_usable_cores_follow_affinity_and_quota(tmp_path, monkeypatch, kind, quota, cores):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _pid: range(16))
+    assert usable_cores(tmp_path) == 16
+    for group, value in (("tree", None), ("tree/pod", quota), ("tree/pod/a", None)):
+        (tmp_path / group).mkdir()
+        if kind == "cgroup2":
+            (tmp_path / group / "cpu.max").write_text(f"{value or 'max'} 100\n")
+        else:
+            (tmp_path / group / "cpu.cfs_quota_us").write_text(f"{value or -1}\n")
+            (tmp_path / group / "cpu.cfs_period_us").write_text("100\n")
+    (tmp_path / "cgroup").write_text(
+        "0::/pod/a\n" if kind == "cgroup2" else "5:cpu,cpuacct:/pod/a\n"
+    )
+    (tmp_path / "mountinfo").write_text(f"2 1 0:2 / {tmp_path}/tree rw - {kind} cgroup rw\n")
+    assert usable_cores(tmp_path) == cores
