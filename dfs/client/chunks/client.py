@@ -45,6 +45,7 @@ from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, StaleEpoch
 from dfs.rpc.client import was_interrupted
 from dfs.rpc.descriptors import boot_id as this_machine
 from dfs.rpc.unresponsive import unresponsive_nodes_of
+from dfs.system.cgroup import usable_cores
 from dfs.system.threads import ThreadPool
 
 if TYPE_CHECKING:
@@ -54,7 +55,10 @@ log = logging.getLogger(__name__)
 
 INLINE = 64 << 10  # bytes that are encoded or verified in the event loop instead of on a thread
 SHORT = 64 << 10  # the pieces of a chunk are joined if their average size is below this
-THREADS = 2  # for hashing and compression
+THREADS = (
+    2  # for hashing and compression, at least; more if there are cores beside the event loop's
+)
+MAX_THREADS = 6  # each adds an upload, and all uploads together must stay well below `PER_SERVER`
 IN_FLIGHT = 256 << 20  # bytes of puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
 KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
@@ -75,7 +79,8 @@ class ChunkClient:
 
     - `copies`: returns the volume's redundancy class (`dfs.base.ids`), such as a number of copies.
     - `host`: this client's host in the cluster map, whose chunkserver is preferred for reads.
-    - `offload`: runs the hashing and compression of large chunks; by default on two threads.
+    - `offload`: runs the hashing and compression of large chunks; by default on `threads`
+      threads. With it, nothing depends on the number of cores, as simulations require.
     - `machine`: identifies this machine for short-circuit reads; b"" disables them.
     """
 
@@ -103,8 +108,10 @@ class ChunkClient:
         self._compress = compress
         self._copies = copies
         self._sealer: Sealer | None = None
+        self.threads = THREADS
         if offload is None:
-            pool = ThreadPool(THREADS, name="chunks")
+            self.threads = max(THREADS, min(usable_cores() - 1, MAX_THREADS))
+            pool = ThreadPool(self.threads, name="chunks")
             finalize(self, pool.close)
             offload = pool.run
         self._offload = offload

@@ -81,6 +81,8 @@ def slice_pieces(
 class ChunkStore(Protocol):
     """Stores chunks by ID. The implementation is `dfs.client.chunks.client.ChunkClient`."""
 
+    threads: int  # how many chunks it can prepare at once
+
     @property
     def encrypts(self) -> bool:
         """Whether it has the key of an encrypted volume."""

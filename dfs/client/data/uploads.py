@@ -14,7 +14,8 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, DiskFull
 
-SLOTS = 4  # concurrent uploads
+SLOTS = 4  # concurrent uploads, at least
+SENDING = 2  # uploads that can be on the network while every thread prepares another
 RENEW = (
     6 * 3600.0
 )  # seconds after which an uncommitted chunk is put again; leaders accept twice that
@@ -33,7 +34,7 @@ class ChunkUploader:
         self._tasks = tasks
         self._clock = session.cluster.clock
         self._running: dict[ChunkUpload, trio.Event] = {}  # oldest first
-        self._slots = trio.Semaphore(SLOTS)
+        self._slots = trio.Semaphore(max(SLOTS, chunks.threads + SENDING))
         session.set_chunk_renewer(self._renew)
 
     def __len__(self) -> int:

@@ -33,6 +33,7 @@ class FakeChunks:
     def __init__(self, store: FakeChunkStore) -> None:
         self.store = store
         self.encrypts = False
+        self.threads = 1
         self._mine: set[bytes] = set()
         self._prepared: WeakValueDictionary[bytes, PreparedChunk] = WeakValueDictionary()
 
