@@ -113,7 +113,8 @@ def _pieces(buffers: list[Buffer]) -> Iterator[list[memoryview]]:
     """Group buffers into pieces of about `_PIECE` bytes, and split the longer ones."""
     piece: list[memoryview] = []
     size = 0
-    for view in map(memoryview, buffers):
+    for buffer in buffers:
+        view = memoryview(buffer)
         for start in range(0, len(view), _PIECE):
             piece.append(view[start : start + _PIECE])
             size += len(piece[-1])
