@@ -22,6 +22,8 @@ def read(name):
     """What a unit says for its instance; the words of a key that is repeated count together."""
     kind, _, instance = name.removesuffix(".service").partition("@")
     text = (UNITS / f"{kind}@.service").read_text().replace("%i", instance)
+    for drop_in in sorted(UNITS.glob(f"{kind}@{instance}.service.d/*.conf")):
+        text += drop_in.read_text()
     service = {}
     for line in text.splitlines():
         key, equals, value = line.partition("=")

@@ -27,6 +27,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from dfs.admin.disk_paths import check_contents, check_distinct, link_disk
 from dfs.admin.node_credentials import issue_all
 from dfs.admin.sharedfile import replace_file
 from dfs.auth.authority import FILE as AUTHORITY
@@ -132,10 +133,16 @@ class ClusterDir:
         return cls(file.parent)
 
     def create(
-        self, cluster: ClusterMap, local: Iterable[ClusterNode], *, secure: bool = False
+        self,
+        cluster: ClusterMap,
+        local: Iterable[ClusterNode],
+        *,
+        secure: bool = False,
+        disks: Mapping[str, Path] | None = None,
     ) -> None:
         """Write the cluster file, the map and the directories of the `local` nodes.
 
+        `disks` has the chunk directories of local members that keep them elsewhere.
         Unless it is `secure`, only a cluster whose nodes are all here has credentials.
         Raises `ConfigError` if there is a cluster already.
         """
@@ -145,10 +152,16 @@ class ClusterDir:
         except OSError as e:
             raise ConfigError(f"cannot make {self.path}: {e.strerror}") from e
         with locked(self.path, INIT_TIMEOUT, "`dfs cluster init`"):  # against a concurrent init
-            self._create(cluster, local, names, secure=secure)
+            self._create(cluster, local, names, disks or {}, secure=secure)
 
     def _create(
-        self, cluster: ClusterMap, local: Iterable[ClusterNode], names: list[str], *, secure: bool
+        self,
+        cluster: ClusterMap,
+        local: Iterable[ClusterNode],
+        names: list[str],
+        disks: Mapping[str, Path],
+        *,
+        secure: bool,
     ) -> None:
         if self.file.exists() or (self.path / "map").exists():
             raise ConfigError(
@@ -158,6 +171,11 @@ class ClusterDir:
         taken = sorted(name for name in names if (self.path / name).exists())
         if taken:
             raise ConfigError(f"{self.path / taken[0]} exists already: refusing to use it")
+        check_distinct([canonical(self.run), *map(canonical, disks.values())])
+        for path in disks.values():
+            check_contents(path)
+        for name, path in disks.items():
+            link_disk(self.path / name, canonical(path))
         for directory in (self.run, self.log):
             directory.mkdir(exist_ok=True)
         for node in local:
@@ -246,8 +264,12 @@ class ClusterDir:
 
     def process(self, node: ClusterNode, role: str) -> ManagedProcess:
         """The daemon of a node's role."""
-        name = f"{node.name}-{PROGRAMS[role]}"
-        data = str(self.path / node.name / DIRECTORIES[role])
+        return self.process_named(node.name, role)
+
+    def process_named(self, node: str, role: str) -> ManagedProcess:
+        """The same for a node that may no longer be a member."""
+        name = f"{node}-{PROGRAMS[role]}"
+        data = str(self.path / node / DIRECTORIES[role])
         return ManagedProcess(
             name,
             self.run / f"{name}.pid",
@@ -302,9 +324,8 @@ class ClusterDir:
 
     def roles(self, node: ClusterNode) -> list[str]:
         """Roles of a node whose data directories are here."""
-        return [
-            role for role in ROLES if (self.path / node.name / DIRECTORIES[role] / MARKER).exists()
-        ]
+        data = self.path / node.name  # `Path.exists` would raise for a disk that has failed
+        return [role for role in ROLES if os.path.lexists(data / DIRECTORIES[role] / MARKER)]
 
 
 def _directories(place: Path, without: Container[str]) -> list[Path]:

@@ -22,6 +22,7 @@ from dfs.admin.nodes import (
 from dfs.admin.unmount import unmount_all
 from dfs.base.formatting import count
 from dfs.client.diagnosis import reason
+from dfs.cluster.disks import disks_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import AMNESIA
 from dfs.errors import LOST_DISK, MUST_NOT_VOTE, ConfigError, DfsError, Unreachable
@@ -82,12 +83,18 @@ async def start(path: Path, names: tuple[str, ...], timeout: float) -> list[str]
 
 def _refuse_blank(directory: ClusterDir, nodes: list[ClusterNode]) -> list[Failure]:
     """Report missing data directories. The node's other daemon is still started."""
-    missing = [(node.name, " and ".join(map(str, directory.missing(node)))) for node in nodes]
+    missing = [(node, " and ".join(map(str, directory.missing(node)))) for node in nodes]
     return [
-        (name, f"{gone}: the directory or its MARKER file is missing. {AMNESIA}")
-        for name, gone in missing
+        (node.name, f"{gone}: the directory or its MARKER file is missing. {_remedy(node)}")
+        for node, gone in missing
         if gone
     ]
+
+
+def _remedy(node: ClusterNode) -> str:
+    if node.metadata_addr:
+        return AMNESIA
+    return f"Mount the disk, or run `dfs node disk replace {node.name}` if it is lost"
 
 
 async def _wait_for_all(
@@ -187,9 +194,10 @@ def _choose(
             )
         return local
     known = {node.name: node for node in local}
-    unknown = [name for name in names if name not in known]
+    unknown = [name for name in names if name not in known and not disks_of(local, name)]
     if unknown:
         raise ConfigError(
             f"no node {', '.join(unknown)} in {directory.path}; there are: {', '.join(known)}"
         )
-    return [known[name] for name in names]
+    chosen = (node for name in names for node in local if name in (node.name, owner_of(node)))
+    return list(dict.fromkeys(chosen))

@@ -14,6 +14,9 @@ A file lists the nodes; everything but `name` and one address has a default:
         metadata_weight: 1             # capacity in any unit
         chunk_weight: 1
         number: 1                      # default: its place in the list
+        disks:                         # one chunkserver for each, from the port of chunk_addr on
+          - /srv/disk1                 # with the weight chunk_weight
+          - {path: /srv/disk2, weight: 2}
 
 Values are read as text: `zone: no` and `rack: 010` mean "no" and "010".
 """
@@ -21,12 +24,14 @@ Values are read as text: `zone: no` and `rack: 010` mean "no" and "010".
 import dataclasses
 import itertools
 import math
+import os
 import secrets
 import unicodedata
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+from dfs.admin.disk_paths import check_distinct
 from dfs.admin.document import read_document
 from dfs.admin.local import check_name
 from dfs.cluster.address import is_address
@@ -36,8 +41,16 @@ from dfs.cluster.map import ClusterNode, ReplicationParams
 from dfs.cluster.mapformat import validate_members
 from dfs.errors import ConfigError
 
-_FIELDS = {field.name for field in dataclasses.fields(ClusterNode)} - {"node_id"}
+_FIELDS = {field.name for field in dataclasses.fields(ClusterNode)} - {"node_id"} | {"disks"}
 SHOWN = 60  # characters of a value in a message
+
+
+class ClusterLayout(NamedTuple):
+    """The contents of a node list."""
+
+    members: list[ClusterNode]
+    params: ReplicationParams | None
+    disks: dict[str, Path]  # the path of each member that is a disk, on its machine
 
 
 def local_nodes(
@@ -111,7 +124,12 @@ def with_disks(
 
 
 def read_spec(path: Path) -> tuple[list[ClusterNode], ReplicationParams | None]:
-    """Read the nodes, with fresh IDs, and the replication parameters. Raises `ConfigError`.
+    """Read the nodes, with fresh IDs, and the replication parameters. Raises `ConfigError`."""
+    return read_layout(path)[:2]
+
+
+def read_layout(path: Path) -> ClusterLayout:
+    """Read a node list, and give the members fresh IDs. Raises `ConfigError`.
 
     The members are validated here, so that every command reports the same errors.
     """
@@ -127,13 +145,46 @@ def read_spec(path: Path) -> tuple[list[ClusterNode], ReplicationParams | None]:
     if spec.get("replication") is not None:
         params = _params(f"{path}: replication", spec["replication"])
     nodes = _with_domains([_node(path, i, fields) for i, fields in enumerate(spec["nodes"], 1)])
+    disks = {
+        node.name: _disks(f"{path}, node {node.name}: disks", fields.get("disks"), node)
+        for node, fields in zip(nodes, spec["nodes"], strict=True)
+    }
+    paths = {
+        disk_name(name, i): place
+        for name, listed in disks.items()
+        for i, (place, _) in enumerate(listed, 1)
+    }
     try:
+        nodes = with_disks(nodes, {name: [w for _, w in listed] for name, listed in disks.items()})
         validate_members(
             sorted(nodes, key=lambda node: node.number), params or ReplicationParams(1, 1, 1, 1)
         )
+        for host in sorted({node.host for node in nodes}):
+            check_distinct(paths[x.name] for x in nodes if x.host == host and x.name in paths)
     except ConfigError as e:
         raise ConfigError(f"{path}: {e}") from e
-    return nodes, params
+    return ClusterLayout(nodes, params, paths)
+
+
+def _disks(where: str, listed: Any, node: ClusterNode) -> list[tuple[Path, float]]:
+    """Return the path and weight of each disk of a node."""
+    if listed is None:
+        return []
+    if not isinstance(listed, list) or not listed:
+        raise ConfigError(f"{where} must be a list of directories, not {_short(listed)}")
+    found = []
+    for entry in listed:
+        fields = entry if isinstance(entry, dict) else {"path": entry}
+        if unknown := set(fields) - {"path", "weight"}:
+            raise ConfigError(
+                f"{where}: unknown {_words(unknown)}; the known keys are path, weight"
+            )
+        path = fields.get("path")
+        if not (isinstance(path, str) and path.startswith("/") and path.isprintable()):
+            raise ConfigError(f"{where}: a disk needs an absolute path, not {_short(path)}")
+        weight = _weight(f"{where}: weight", fields.get("weight", node.chunk_weight))
+        found.append((Path(os.path.normpath(path)), weight))
+    return found
 
 
 def _with_domains(nodes: list[ClusterNode]) -> list[ClusterNode]:

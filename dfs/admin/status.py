@@ -17,9 +17,10 @@ from dfs.client.opening import registry
 from dfs.client.registry import CREATED
 from dfs.client.usage import survey
 from dfs.cluster.address import is_local
+from dfs.cluster.disks import owner_of
 from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.forks import Fork
-from dfs.cluster.map import METADATA, ROLES, ClusterMap
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError, Forbidden
 from dfs.version import describe
@@ -144,6 +145,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
                 "zone": node.zone,
                 "rack": node.rack,
                 "host": node.host,
+                "disk_of": None if owner_of(node) == node.name else owner_of(node),
                 "roles": roles,
             }
         )
@@ -156,6 +158,7 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "copies_wanted": cluster.n,
         "erasure": scheme_states(cluster, answers),
         "nodes": nodes,
+        "machines": _machines(nodes),
         "partitions_without_quorum": lost,
         "partitions_sharing_a_host": avoidable_sharing(cluster),
         "redundancy": _redundancy(cluster, answers),
@@ -167,6 +170,36 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
         "quarantined": quarantined,
         "errors": errors,
     }
+
+
+def _machines(nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Add up the chunkservers of each host. The sizes cover only the disks that work."""
+    by_host: dict[str, list[dict[str, Any]]] = {}
+    for node in nodes:
+        by_host.setdefault(node["host"], []).append(node)
+    machines = []
+    for host, members in by_host.items():
+        disks = [disk for node in members if (disk := node["roles"].get(PROGRAMS[CHUNK]))]
+        working = [x for x in disks if x["up"] and (x["full"] or not x.get("unhealthy"))]
+        sizes = ("used", "disk_free", "disk_total")
+        machines.append(
+            {
+                "host": host,
+                "nodes": [node["name"] for node in members],
+                "disks": len(disks),
+                "disks_up": len(working),
+                **{size: sum(disk.get(size, 0) for disk in working) for size in sizes},
+            }
+        )
+    return machines
+
+
+def by_owner(nodes: list[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    """Group the `nodes` of a report, so that each node is followed by its disks."""
+    groups: dict[str, list[dict[str, Any]]] = {}
+    for node in nodes:
+        groups.setdefault(node["disk_of"] or node["name"], []).append(node)
+    return groups
 
 
 def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:

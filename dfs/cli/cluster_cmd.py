@@ -1,6 +1,7 @@
 """`dfs cluster`, which creates, starts, stops, inspects and changes a cluster."""
 
 import secrets
+import shlex
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -156,7 +157,8 @@ def init(
       dfs cluster init --machines 10.0.0.1,10.0.0.2,10.0.0.3
     """
     from dfs.admin.local import ClusterDir
-    from dfs.admin.spec import local_nodes, read_spec
+    from dfs.admin.spec import local_nodes, read_layout
+    from dfs.cluster.disks import size_warning, owner_of
     from dfs.auth.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
     from dfs.cluster.domains import avoidable_sharing, sharing_warning
@@ -164,6 +166,7 @@ def init(
 
     if machines is not None:
         return _found_on_machines(machines, grow)
+    paths: dict[str, Path] = {}
     if spec is None:
         members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks), None
     else:
@@ -173,7 +176,7 @@ def init(
             raise click.UsageError(
                 "--host cannot be used with --spec, because the spec file gives the addresses"
             )
-        members, params = read_spec(spec)
+        members, params, paths = read_layout(spec)
         if grow and params not in (None, ReplicationParams()):
             raise click.UsageError(
                 f"--grow needs the default replication parameters: remove `replication` from {spec}"
@@ -186,9 +189,11 @@ def init(
         if spec is None or is_local(node.metadata_addr or node.chunk_addr)
     ]
     target = ClusterDir(directory)
-    target.create(new, nearby, secure=secure)
+    local_paths = {node.name: paths.pop(node.name) for node in nearby if node.name in paths}
+    target.create(new, nearby, secure=secure, disks=local_paths)
+    names = set(map(owner_of, new.nodes))
     click.echo(
-        f"made cluster {new.cluster_id.hex()[:8]} with {count(len(new.nodes), 'node')} "
+        f"made cluster {new.cluster_id.hex()[:8]} with {count(len(names), 'node')} "
         f"({count(kept, 'copy')}, {min(new.w, kept)} before a write is acknowledged) in "
         f"{target.path}"
     )
@@ -200,9 +205,9 @@ def init(
             f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}",
             err=True,
         )
-    if warning := sharing_warning(avoidable_sharing(new)):
+    for warning in filter(None, (sharing_warning(avoidable_sharing(new)), size_warning(new.nodes))):
         click.echo(f"WARNING: {warning}", err=True)
-    away = len(new.nodes) - len(nearby)
+    away = len({owner_of(node) for node in new.nodes if node not in nearby})
     if away:
         format_ = f"dfs node format --cluster-map {target.path / 'map'} --name NAME --data DIR"
         if secure:
@@ -212,12 +217,28 @@ def init(
             )
         else:
             click.echo(f"on the machine of each of the other {away}, run: {format_}")
+        _print_disk_commands(new, paths)
         click.echo(
             f"when all nodes are running, run once: dfs --cluster {target.file} cluster bootstrap"
         )
     if nearby:
         click.echo(f"start it: dfs cluster up --dir {directory}")
     return _created(target, [])
+
+
+def _print_disk_commands(new: "ClusterMap", paths: dict[str, Path]) -> None:
+    from dfs.cluster.disks import owner_of
+
+    by_node: dict[str, list[str]] = {}
+    for member in new.nodes:
+        if member.name in paths:
+            by_node.setdefault(owner_of(member), []).append(str(paths[member.name]))
+    for name, listed in by_node.items():
+        if all(member.name != name for member in new.nodes):
+            first = shlex.quote(listed[0])
+            click.echo(f"{name} has only disks: join it as {name}-disk1, with --disk {first}")
+        command = shlex.join(["dfs", "node", "disk", "add", name, *listed])
+        click.echo(f"when {name} is running, start its disks on its machine: {command}")
 
 
 def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:

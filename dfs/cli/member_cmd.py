@@ -1,6 +1,7 @@
 """`dfs cluster node` and `dfs cluster copies`, which stage changes to a cluster."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,7 +20,7 @@ from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
     from dfs.cluster.edits import Edit
-    from dfs.cluster.map import ClusterMap
+    from dfs.cluster.map import ClusterMap, ClusterNode
 
 
 @click.group()
@@ -35,6 +36,13 @@ def node() -> None:
       dfs cluster plan
       dfs cluster apply --epoch 2
     """
+
+
+_MACHINE = click.option(
+    "--machine",
+    is_flag=True,
+    help="Include all nodes and disks on the machine of NAME, which may also be a host label.",
+)
 
 
 def _description(*, zone: str, rack: str, weight: str) -> Callable[[F], F]:
@@ -126,15 +134,16 @@ def add(
 @node.command()
 @cluster_option
 @json_result
+@_MACHINE
 @click.argument("name", shell_complete=node_names)
-def drain(cluster_path: str | None, name: str) -> JsonObject:
+def drain(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
     """Stage moving all data off node NAME.
 
     The node stays a member. `dfs cluster node undrain` reverses the change.
     """
     from dfs.cluster.edits import Drain
 
-    return _stage(cluster_file(cluster_path), lambda *_: [Drain(name)])
+    return _stage_each(cluster_path, name, machine, Drain, _has_weight)
 
 
 @node.command()
@@ -145,19 +154,27 @@ def drain(cluster_path: str | None, name: str) -> JsonObject:
     default=0.0,
     help="Capacity in each role. [default: the mean weight of the other nodes]",
 )
+@_MACHINE
 @click.argument("name", shell_complete=node_names)
-def undrain(cluster_path: str | None, name: str, weight: float) -> JsonObject:
+def undrain(cluster_path: str | None, machine: bool, name: str, weight: float) -> JsonObject:
     """Stage moving data back onto the drained node NAME."""
     from dfs.cluster.edits import Undrain
 
-    return _stage(cluster_file(cluster_path), lambda *_: [Undrain(name, weight)])
+    return _stage_each(
+        cluster_path,
+        name,
+        machine,
+        partial(Undrain, weight=weight),
+        lambda member: not _has_weight(member),
+    )
 
 
 @node.command()
 @cluster_option
 @json_result
+@_MACHINE
 @click.argument("name", shell_complete=node_names)
-def remove(cluster_path: str | None, name: str) -> JsonObject:
+def remove(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
     """Stage the permanent removal (decommissioning) of node NAME.
 
     The node may be up or down. The other nodes re-replicate its data from the remaining
@@ -165,7 +182,7 @@ def remove(cluster_path: str | None, name: str) -> JsonObject:
     """
     from dfs.cluster.edits import Remove
 
-    return _stage(cluster_file(cluster_path), lambda *_: [Remove(name)])
+    return _stage_each(cluster_path, name, machine, Remove, lambda _: True)
 
 
 @node.command()
@@ -355,6 +372,35 @@ def copies(cluster_path: str | None, number: int) -> JsonObject:
     from dfs.cluster.edits import SetCopies
 
     return _stage(cluster_file(cluster_path), lambda *_: [SetCopies(number)])
+
+
+def _has_weight(member: "ClusterNode") -> bool:
+    from dfs.cluster.map import ROLES
+
+    return any(map(member.weight, ROLES))
+
+
+def _stage_each(
+    cluster_path: str | None,
+    name: str,
+    machine: bool,
+    edit: "Callable[[str], Edit]",
+    applies: "Callable[[ClusterNode], bool]",
+) -> JsonObject:
+    """Stage an edit for one member, or for all members of its machine to which it applies."""
+    from dfs.cluster.disks import disks_of, machine_of
+
+    def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
+        if not machine:
+            if disks_of(cluster.nodes, name):
+                click.echo(f"the disks of {name} are included only with --machine", err=True)
+            return [edit(name)]
+        members = machine_of(cluster.nodes, name)
+        # If the edit applies to no member, its refusal explains why.
+        edits = [edit(member.name) for member in list(filter(applies, members)) or members]
+        return [new for new in edits if new not in staged]
+
+    return _stage(cluster_file(cluster_path), make)
 
 
 def _stage(file: Any, make: Any) -> JsonObject:

@@ -16,6 +16,7 @@ from dfs.cli.context import (
     print_result,
     run_async,
 )
+from dfs.cli.disk_cmd import DISK_PATH, allow_directory_option, disk
 from dfs.cli.progress_line import ProgressLine
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
@@ -30,6 +31,9 @@ def node() -> None:
 
     To add or remove members of the cluster, use `dfs cluster node`.
     """
+
+
+node.add_command(disk)
 
 
 @node.command("format")
@@ -195,10 +199,24 @@ def format_(
     "the cluster has no authentication.",
 )
 @click.option("--cluster-id", default="", metavar="HEX", help="The ID of the cluster at ADDRESS.")
+@click.option(
+    "--disk",
+    "disk_path",
+    type=DISK_PATH,
+    metavar="PATH",
+    help="Keep the chunks of NAME on the empty disk that is mounted here.",
+)
+@allow_directory_option
 @click.argument("name")
 @click.argument("seeds", nargs=-1, metavar="[INVITATION | ADDRESS...]")
 def join(
-    directory: Path | None, allow: bool, cluster_id: str, name: str, seeds: tuple[str, ...]
+    directory: Path | None,
+    allow: bool,
+    cluster_id: str,
+    disk_path: Path | None,
+    allow_directory: bool,
+    name: str,
+    seeds: tuple[str, ...],
 ) -> JsonObject:
     """Set up this machine as node NAME, and start it.
 
@@ -212,9 +230,13 @@ def join(
     user, directories and units if they are missing. It is safe to repeat.
     """
 
+    from dfs.admin.disks import attach_before_join
     from dfs.admin.join import join as join_cluster
 
     with ProgressLine(f"setting up {name}"):
+        if disk_path is not None:
+            attach = partial(attach_before_join, allow_directory=allow_directory)
+            run_async(attach, name, disk_path, directory)
         run_async(
             partial(
                 join_cluster, name, seeds, cluster_id=cluster_id, directory=directory, allow=allow

@@ -11,7 +11,7 @@ import trio
 
 from dfs.admin.nodes import reach
 from dfs.admin.schemes import describe_scheme
-from dfs.admin.status import name_volumes, version_of
+from dfs.admin.status import by_owner, name_volumes, version_of
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.context import echo_json, run_async
 from dfs.cli.health_output import check_lines, colored, movement_lines, verdict_line
@@ -94,8 +94,9 @@ def _overview_lines(report: ClusterReport) -> Iterator[str]:
     state = "available" if status["available"] else _red("UNAVAILABLE")
     if status["forks"]:
         state = _red("FORKED") if status["available"] else f"{state}, {_red('FORKED')}"
+    nodes = by_owner(status["nodes"])
     yield (
-        f"cluster {status['cluster_id'][:8]}: {state}, {count(len(status['nodes']), 'node')}, "
+        f"cluster {status['cluster_id'][:8]}: {state}, {count(len(nodes), 'node')}, "
         f"{copies_in_words(status['copies'])}, map epoch {status['map_epoch']}\n"
     )
     if schemes := status["erasure"]:
@@ -105,8 +106,22 @@ def _overview_lines(report: ClusterReport) -> Iterator[str]:
         yield f"change under way: {status['transition']}"
         yield from (f"  waits: {text}" for text in status.get("waits_for", ())[:WAITS])
         yield ""
-    yield from _node_lines(status["nodes"])
+    if any(node["disk_of"] for node in status["nodes"]):
+        yield from _machine_lines(status["machines"])
+    yield from _node_lines([member for members in nodes.values() for member in members])
     yield from _version_lines(status["nodes"])
+
+
+def _machine_lines(machines: list[dict[str, Any]]) -> Iterator[str]:
+    rows = [["machine", "disks up", "stored", "free"]]
+    for machine in machines:
+        up = f"{machine['disks_up']} of {machine['disks']}"
+        free = f"{human_size(machine['disk_free'])} of {human_size(machine['disk_total'])}"
+        sizes = [human_size(machine["used"]), free] if machine["disks_up"] else ["-", "-"]
+        whole = machine["disks_up"] == machine["disks"]
+        rows.append([machine["host"], up if whole else _red(up), *sizes])
+    yield from table_lines(rows)
+    yield ""
 
 
 def _node_lines(nodes: list[dict[str, Any]]) -> Iterator[str]:

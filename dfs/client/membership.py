@@ -151,6 +151,13 @@ class Membership:
             raise
         return new
 
+    async def change(self, present: ClusterMap, edits: Sequence[Edit]) -> None:
+        """Start edits that follow the map `present` without staging them. Raises as `begin`."""
+        new = apply_edits(present, edits)
+        await self._check_releases(present, new)
+        await self._check_single(present, new)
+        await self._agree(new, edits)
+
     async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
         """COMPAT(0.2): refuse to raise N while a program may be unable to read map format 3."""
         if new.n != present.n:

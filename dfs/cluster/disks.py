@@ -6,16 +6,24 @@ detection and repair therefore need no concept of a disk, and older releases can
 """
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from dfs.cluster.node import ClusterNode
+from dfs.errors import ConfigError
 
-_NAME = re.compile(r"(.+)-disk[1-9][0-9]*")
+MAX_DISKS = 200  # in a cluster; more cause a warning
+_NAME = re.compile(r"(.+)-disk([1-9][0-9]*)")
 
 
 def disk_name(node: str, position: int) -> str:
     """The member name of a node's disk. Positions start at 1."""
     return f"{node}-disk{position}"
+
+
+def position_of(name: str) -> int:
+    """The position in the name of a disk, or 0 for any other name."""
+    match = _NAME.fullmatch(name)
+    return int(match[2]) if match else 0
 
 
 def owner_of(member: ClusterNode) -> str:
@@ -27,3 +35,24 @@ def owner_of(member: ClusterNode) -> str:
 def disks_of(members: Iterable[ClusterNode], node: str) -> list[ClusterNode]:
     """The members that are disks of the node."""
     return [member for member in members if member.name != node == owner_of(member)]
+
+
+def machine_of(members: Sequence[ClusterNode], name: str) -> list[ClusterNode]:
+    """All members on the host of a node or disk, or on the named host. Raises `ConfigError`."""
+    host = next((x.host for x in members if name in (x.name, owner_of(x))), name)
+    found = [member for member in members if member.host == host]
+    if not found:
+        hosts = ", ".join(sorted({member.host for member in members}))
+        raise ConfigError(f"there is no node or host {name} in the cluster; its hosts are {hosts}")
+    return found
+
+
+def size_warning(members: Iterable[ClusterNode]) -> str:
+    """Describe a cluster that has more disks than dfs is designed for, or return ""."""
+    disks = sum(bool(member.chunk_addr) for member in members)
+    if disks <= MAX_DISKS:
+        return ""
+    return (
+        f"the cluster has {disks} chunkservers, but dfs is designed for at most {MAX_DISKS}, "
+        "because each connects to all others: combine disks with RAID or LVM"
+    )

@@ -23,6 +23,7 @@ from dfs.system.configfile import (
 
 LEVELS = ("debug", "info", "warning", "error")
 USERS = "local-users"
+METRICS_OFFSET = "DFS_METRICS_PORT_OFFSET"
 
 
 def _address(text: str) -> None:
@@ -62,6 +63,15 @@ def parse_arguments(role: str, argv: list[str] | None) -> argparse.Namespace:
     # The values from the file become the defaults of the real command line.
     defaults = parser.parse_args([*words.values(), f"--data={given.data}"])
     return parser.parse_args(argv, defaults)
+
+
+def metrics_address(option: str) -> tuple[str, int]:
+    """Return where to serve metrics. The disks of a machine share the option, and add an offset."""
+    host, port = parse_listen(option)
+    offset = os.environ.get(METRICS_OFFSET, "0")
+    if not offset.isdecimal() or port + int(offset) > 65535:
+        raise ConfigError(f"{METRICS_OFFSET}={offset} cannot be added to the metrics port {port}")
+    return host, port and port + int(offset)
 
 
 def make_parser(role: str) -> argparse.ArgumentParser:

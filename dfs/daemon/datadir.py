@@ -106,10 +106,15 @@ def format_directory(directory: Path, marker: DirectoryMarker, first_map: bytes 
             )
         return False
     directory.mkdir(parents=True, exist_ok=True)
-    if any(entry.name not in _NO_DATA for entry in directory.iterdir()):
+    if has_data(directory):
         raise ConfigError(f"{directory} is not empty and has no {MARKER} file: refusing to use it")
     directory.chmod(0o700)
     if first_map:
         RealDisk(directory).write_atomic("map", first_map)
     RealDisk(directory).write_atomic(MARKER, json.dumps(asdict(marker), indent=1).encode() + b"\n")
     return True
+
+
+def has_data(directory: Path) -> bool:
+    """Whether a directory has more than a new file system or an interrupted format leaves."""
+    return any(entry.name not in _NO_DATA for entry in directory.iterdir())

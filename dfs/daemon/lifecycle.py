@@ -31,7 +31,7 @@ from dfs.cluster.address import is_address, is_local
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import trends
-from dfs.daemon.arguments import parse_arguments
+from dfs.daemon.arguments import metrics_address, parse_arguments
 from dfs.daemon.datadir import (
     MARKER,
     PROGRAMS,
@@ -144,7 +144,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         address = args.listen or node.address(role)
         credential = find_credential(args.data)
         check_address(address, insecure=args.insecure_listen_any or credential is not None)
-        metrics = parse_listen(args.metrics) if args.metrics else None
+        metrics = metrics_address(args.metrics) if args.metrics else None
         _raise_file_limit()
         tune_allocator()
         timeslice.set_timeslice(timeslice.SHORT)

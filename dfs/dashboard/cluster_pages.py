@@ -2,6 +2,7 @@
 
 from starlette.responses import RedirectResponse, Response
 
+from dfs.admin.status import by_owner
 from dfs.base import durations
 from dfs.dashboard import charts
 from dfs.dashboard.visit import PageVisit
@@ -19,9 +20,14 @@ async def overview(visit: PageVisit) -> Response:
     feed, span = visit.feed, visit.choice("span", charts.SPANS)
     members = [node["roles"] for node in feed.report.status["nodes"]]
     disks = [roles.get("chunkserver", {}) for roles in members]
+    up = [
+        all(daemon["up"] for member in group for daemon in member["roles"].values())
+        for group in by_owner(feed.report.status["nodes"]).values()
+    ]
     return visit.render(
         "overview",
-        nodes_up=sum(all(daemon["up"] for daemon in roles.values()) for roles in members),
+        nodes_up=sum(up),
+        node_count=len(up),
         any_up=any(daemon["up"] for roles in members for daemon in roles.values()),
         disk_total=sum(disk.get("disk_total", 0) for disk in disks),
         disk_free=sum(disk.get("disk_free", 0) for disk in disks),
@@ -39,7 +45,13 @@ async def overview(visit: PageVisit) -> Response:
 
 async def nodes(visit: PageVisit) -> Response:
     """The nodes by zone, with their daemons, disks and workers."""
-    return visit.render("nodes", loads={(load.node, load.role): load for load in visit.feed.loads})
+    machines = {machine["host"]: machine for machine in visit.feed.report.status["machines"]}
+    return visit.render(
+        "nodes",
+        by_owner=by_owner,
+        machines=machines,
+        loads={(load.node, load.role): load for load in visit.feed.loads},
+    )
 
 
 async def events(visit: PageVisit) -> Response:
