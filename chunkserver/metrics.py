@@ -73,6 +73,10 @@ def measure(
     page.gauge("fragments_unobtainable", text, node.catch_up.unobtainable)
     page.counter("scrub_bytes", "Bytes verified by the scrubber", node.scrub.verified)
     page.counter("scrub_errors", "Corrupt replicas found by the scrubber", node.scrub.found)
+    text = "Time since the last complete scrub ended, or since the first one became due"
+    page.gauge("scrub_age_seconds", text, node.scrub.age())
+    page.gauge("scrub_period_seconds", "The scrub period; 0 means never", node.scrub.period())
+    page.gauge("scrub_done_ratio", "Verified share of the current scrub", node.scrub.share_done())
     text = "Chunk writes refused because the user has too many unreferenced chunks"
     page.counter("chunks_refused_to_users", text, node.accounts.refused)
     page.counter(

@@ -93,7 +93,12 @@ class ChunkNode:
         rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
         self.rebuilder = FragmentRebuilder(env, peers)
         self.repair = Repair(env, store, peers, self.rebuilder, rate)
-        self.scrub = Scrub(env, store, self.repair.handle_corrupt)
+        self.scrub = Scrub(
+            env,
+            store,
+            self.repair.handle_corrupt,
+            interval=lambda: self.settings.current.scrub_period,
+        )
         self.catch_up = CatchUp(env, store, peers, self.rebuilder, self._peer_status, rate)
         self.hand_over = HandOver(env, store, peers, self.repair.verify, rate)
         self.compaction = Compaction(env, store, self.repair.handle_corrupt)

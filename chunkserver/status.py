@@ -108,5 +108,6 @@ class ChunkserverStatus:
             "repair_queue": len(self.repair.queue),
             "lost": len(lost),
             "lost_ids": tuple(sorted(lost)[:MAX_LOST_IDS]),
+            "scrub": self.scrub.fields(),
             "store": store.statistics(),
         }

@@ -167,3 +167,22 @@ tests:
               summary: "The mount a lost its session, so unsynced writes may be lost."
               runbook: docs/troubleshooting.md#inputoutput-error-eio
       - {alertname: DfsMountSessionLost, eval_time: 15m}
+
+  - name: One scrubber is late, one is on time, and one is turned off
+    interval: 1m
+    input_series:
+      - {series: 'dfs_scrub_age_seconds{instance="late"}', values: 2100x60}
+      - {series: 'dfs_scrub_period_seconds{instance="late"}', values: 1000x60}
+      - {series: 'dfs_scrub_age_seconds{instance="timely"}', values: 1700x60}
+      - {series: 'dfs_scrub_period_seconds{instance="timely"}', values: 1000x60}
+      - {series: 'dfs_scrub_age_seconds{instance="off"}', values: 2100x60}
+      - {series: 'dfs_scrub_period_seconds{instance="off"}', values: 0x60}
+    alert_rule_test:
+      - {alertname: DfsScrubOverdue, eval_time: 20m}
+      - alertname: DfsScrubOverdue
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {instance: late, severity: warning}
+            exp_annotations:
+              summary: "The chunkserver late has completed no scrub for two scrub periods."
+              runbook: docs/troubleshooting.md#scrub_overdue

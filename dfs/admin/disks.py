@@ -165,7 +165,7 @@ class LocalDisks:
             elif path != old:
                 raise ConfigError(
                     f"{name} still works, and replacing it would discard its replicas: add the new "
-                    f"disk and then run `dfs node disk remove {name}`, or stop its chunkserver first"
+                    f"disk and run `dfs node disk remove {name}`, or stop its chunkserver first"
                 )
             disk = await self._serve(member, path)
         await self._mark_in([name])
@@ -296,7 +296,7 @@ class LocalDisks:
         hosts = planned.map.count_hosts(CHUNK)
         if hosts < min(newest.n, newest.count_hosts(CHUNK)):
             raise ConfigError(
-                f"without {name}, the {newest.n} replicas would be on only {count(hosts, 'machine')}"
+                f"without {name}, {newest.n} replicas would be on only {count(hosts, 'machine')}"
                 ": add another disk first"
             )
         rooms = {newest.name_of(n): x.get("disk_room", x["disk_free"]) for n, x in answers.items()}

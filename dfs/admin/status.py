@@ -276,6 +276,7 @@ def _numbers(answer: dict[str, Any]) -> dict[str, Any]:
         "incomplete",
         "metrics",
         "sync",
+        "scrub",
         "unhealthy",
     )
     return {name: answer[name] for name in names if name in answer}

@@ -158,9 +158,9 @@ def init(
     """
     from dfs.admin.local import ClusterDir
     from dfs.admin.spec import local_nodes, read_layout
-    from dfs.cluster.disks import size_warning, owner_of
     from dfs.auth.authority import FILE as AUTHORITY
     from dfs.cluster.address import is_local
+    from dfs.cluster.disks import owner_of, size_warning
     from dfs.cluster.domains import avoidable_sharing, sharing_warning
     from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams
 
@@ -640,6 +640,12 @@ def _repair_rate(text: str) -> int:
     return rate
 
 
+def _check_period(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float | None:
+    if value and value < 3600:  # probably a number without its unit
+        raise click.BadParameter("the period must be at least 1h, or `never`")
+    return value
+
+
 @cluster.command("set")
 @cluster_option
 @json_option
@@ -659,8 +665,15 @@ def _repair_rate(text: str) -> int:
     "such as 20M or 1G. With `auto`, the rate is 128 MiB/s and grows with the backlog. Running "
     "chunkservers apply a change within about 10 seconds.",
 )
+@click.option(
+    "--scrub-period",
+    type=duration,
+    callback=_check_period,
+    metavar="TIME",
+    help="How often each chunkserver reads and verifies all its data, such as 7d, 30d or `never`.",
+)
 def set_(
-    cluster_path: str | None, as_json: bool, out_after: float | None, repair_rate: int | None
+    cluster_path: str | None, as_json: bool, out_after: float | None, repair_rate: int | None, scrub_period: float | None
 ) -> None:
     """Change cluster-wide settings, or show them.
 
@@ -672,16 +685,18 @@ def set_(
     """
     from dfs.admin.members import settings
 
-    given = {"out_after": out_after, "repair_rate": repair_rate}
+    given = {"out_after": out_after, "repair_rate": repair_rate, "scrub_period": scrub_period}
     changes = {name: value for name, value in given.items() if value is not None}
     found = run_async(partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes))
     if as_json:
-        echo_json({"out_after": found.out_after, "repair_rate": int(found.repair_rate) or None})
+        echo_json({"out_after": found.out_after, "repair_rate": int(found.repair_rate) or None, "scrub_period": found.scrub_period})
     else:
         when = f"after {format_duration(found.out_after)}" if found.out_after else "never"
         click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")
         rate = f"{human_size(found.repair_rate)}/s" if found.repair_rate else "auto"
         click.echo(f"repair rate of each chunkserver: {rate}")
+        period = format_duration(found.scrub_period) if found.scrub_period else "never"
+        click.echo(f"scrub period: {period}")
 
 
 cluster.add_command(copies)

@@ -127,7 +127,7 @@ def remove(cluster_path: str | None, name: str) -> JsonObject:
     return {"name": name, "path": str(path)}
 
 
-def _run(cluster_path: str | None, title: str, work: "Callable[[LocalDisks], Awaitable[T]]") -> T:
+def _run(cluster_path: str | None, title: str, work: Callable[["LocalDisks"], Awaitable[T]]) -> T:
     from dfs.admin.disks import local_disks
 
     async def connected() -> T:

@@ -17,6 +17,8 @@ KEY = b"map/settings"
 FORMAT = 1
 _OUT_AFTER, _GC_RATE = "out_after", "gc_rate"
 _REPAIR_RATE = "repair_rate"
+_SCRUB_PERIOD = "scrub_period"
+SCRUB_PERIOD = 7 * 86400.0  # seconds, by default
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +29,7 @@ class ClusterSettings:
     others: dict[str, Any] = field(default_factory=dict)  # of newer versions
     gc_rate: float = 0.0  # the most objects that GC deletes per second; 0: no limit
     repair_rate: float = 0.0  # bytes per second that each chunkserver may move; 0: automatic
+    scrub_period: float = SCRUB_PERIOD  # seconds from one scrub of a disk to the next; 0: never
 
     def encode(self) -> bytes:
         """Encode the value of the KV entry."""
@@ -35,6 +38,8 @@ class ClusterSettings:
             values[_GC_RATE] = self.gc_rate
         if self.repair_rate:
             values[_REPAIR_RATE] = self.repair_rate
+        if self.scrub_period != SCRUB_PERIOD:
+            values[_SCRUB_PERIOD] = self.scrub_period
         return codec.pack((FORMAT, values))
 
 
@@ -50,6 +55,7 @@ def decode(values: Sequence[bytes]) -> ClusterSettings:
         seconds = float(others.pop(_OUT_AFTER, OUT_AFTER))
         rate = float(others.pop(_GC_RATE, 0.0))
         repair_rate = float(others.pop(_REPAIR_RATE, 0.0))
+        scrub_period = float(others.pop(_SCRUB_PERIOD, SCRUB_PERIOD))
     except (RemoteProtocolError, TypeError, ValueError) as e:
         raise Corrupt(
             f"the settings of the cluster cannot be read ({e}): set them again with `dfs cluster"
@@ -70,4 +76,9 @@ def decode(values: Sequence[bytes]) -> ClusterSettings:
             f"the settings of the cluster have an invalid repair rate of {repair_rate} bytes per"
             " second: set it again with `dfs cluster set --repair-rate`"
         )
-    return ClusterSettings(seconds, others, rate, repair_rate)
+    if not 0 <= scrub_period < float("inf"):
+        raise Corrupt(
+            f"the settings of the cluster have an invalid scrub period of {scrub_period} s: set it"
+            " again with `dfs cluster set --scrub-period`"
+        )
+    return ClusterSettings(seconds, others, rate, repair_rate, scrub_period)

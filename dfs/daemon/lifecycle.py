@@ -49,7 +49,6 @@ from dfs.daemon.metrics import (
     measure_disk,
     measure_rpc,
     metrics_handler,
-    parse_listen,
 )
 from dfs.disk.real import RealDisk
 from dfs.env import Disk, Env
@@ -136,7 +135,8 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
 
 def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
     marker = read_marker(args.data, role)
-    disk = RealDisk(args.data)
+    # The directory of a disk is a link, and messages should name the mount point.
+    disk = RealDisk(args.data.resolve() if args.data.is_symlink() else args.data)
     disk.lock()
     try:
         cluster = load_map(disk, args.map, marker)

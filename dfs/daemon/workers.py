@@ -6,6 +6,7 @@ retried later; any other exception ends the daemon. `ObservedLoop` lists loops o
 """
 
 import logging
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
@@ -85,6 +86,10 @@ class Worker(ABC):
     async def run_once(self) -> int:
         """Do one round; returns how much was done (in items of this worker)."""
 
+    def postponed(self) -> float:
+        """Seconds until a round is due, asked after each interval. `wake` overrides the answer."""
+        return 0.0
+
     # ------------------------------------------------------------------------------ for subclasses
 
     @property
@@ -145,6 +150,10 @@ class Worker(ABC):
             self._due = self._env.clock.monotonic() + seconds
             with trio.move_on_after(seconds):
                 await self._woken.wait()
+            while not self._woken.is_set() and (left := self.postponed()):
+                self._due = None if left == math.inf else self._env.clock.monotonic() + left
+                with trio.move_on_after(self._interval):
+                    await self._woken.wait()
             await self._wait_resumed()
             self._woken = trio.Event()
             await self.round()

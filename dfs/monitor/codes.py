@@ -116,7 +116,8 @@ _TYPES = (
         "Other nodes have taken over the data of a node",
         "A node was down for longer than `dfs cluster set --out-after`. The cluster marks it in"
         " again once it has stayed up for a while.",
-        "Start the node. If it will not return, run `dfs cluster node remove NAME`.",
+        "Start the node. If it will not return, run `dfs cluster node remove NAME`. For a failed"
+        " disk, run `dfs node disk replace NAME` on its machine.",
         "operations.md",
     ),
     CheckType(
@@ -179,6 +180,17 @@ _TYPES = (
         " disk is not measured.",
         "Check its SMART data and what else uses it. Replace it if it stays slow.",
         "operations.md#replacing-a-failed-disk",
+    ),
+    CheckType(
+        "SCRUB_OVERDUE",
+        WARNING,
+        "A disk has not been verified for too long",
+        "A chunkserver has completed no scrub for two scrub periods, so corrupt replicas may go"
+        " unnoticed. Its scrubber is paused, its disk is too slow or too busy for the period, it"
+        " was down for long, or the period was just shortened.",
+        "Check `dfs node workers NODE`, and resume a paused scrubber. If the disk cannot keep up,"
+        " raise `dfs cluster set --scrub-period`.",
+        "disks.md#scrubbing",
     ),
     CheckType(
         "REPLICA_CORRUPT",

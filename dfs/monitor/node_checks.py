@@ -30,6 +30,7 @@ STUCK_AFTER = 600.0
 GC_HELD_AFTER = RESTART_SHOWN = 3600.0
 
 SLOW_FACTOR = 10
+OVERDUE_PERIODS = 2
 FORECAST_FACTOR = 12  # how far a trend is extrapolated, in multiples of its observed length
 
 
@@ -211,6 +212,10 @@ def _work(seen: ClusterObservation, daemon: RunningDaemon) -> Iterator[tuple[str
     status = daemon.status
     if paused := [name for name, state, *_ in status.get("workers", ()) if state == PAUSED]:
         yield "WORKER_PAUSED", ", ".join(paused)
+    scrub = status.get("scrub")
+    if scrub and 0 < OVERDUE_PERIODS * scrub["period"] < scrub["age"]:
+        done = f"{100 * scrub['fraction']:.0f} % of the next pass is done"
+        yield "SCRUB_OVERDUE", f"no complete pass for {human_duration(scrub['age'])}; {done}"
     seconds, why = status.get("gc_held_up", (0, ""))
     if seconds > GC_HELD_AFTER:
         yield "GC_HELD_UP", why

@@ -10,7 +10,7 @@ from manual.pages import blocks
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
 
-PAGES = ("install.md", "operations.md", "disaster-recovery.md")
+PAGES = ("install.md", "operations.md", "disks.md", "disaster-recovery.md")
 BLOCKS = [text for page in PAGES for text in blocks((REPO / "docs" / page).read_text(), "sh")]
 
 
@@ -33,14 +33,14 @@ def change(machine, beginning):
     return re.sub(r"--epoch \d+", f"--epoch {epoch}", apply)
 
 
-def apply(machine, command, newcomer):
+def apply(machine, command, newcomer, options=""):
     """Apply a change, and run the join command that it prints on the new node's machine."""
     with machine.begin(command) as applying:
         said = []
         for line in applying.stdout:
             said.append(line)
             for join in pasted(line).values():
-                newcomer.sh(join)
+                newcomer.sh(join + options)
     assert applying.returncode == 0, "".join(said) + machine.journal()
 
 
@@ -165,3 +165,45 @@ def healthy(machine):
     nodes = json.loads(done.stdout or "{}").get("nodes", [])
     roles = [role for node in nodes for role in node["roles"].values()]
     return nodes if all(role["up"] and not role.get("unhealthy") for role in roles) else []
+
+
+@pytest.mark.full
+def test_disks_of_a_secure_cluster(tmp_path):
+    mount = "for d in {}; do mkdir -p /srv/disk$d; mount -t tmpfs -o size={} disk /srv/disk$d; done"
+
+    def refusal(machine, command):
+        done = machine.sh(command, check=False)
+        assert done.returncode == 1, done
+        return done.stderr
+
+    with Machines(tmp_path, ["node1", "node2"]) as machines:
+        one, two = machines.values()
+        one.sh(f"dfs cluster init --machines {one.address}; dfs cluster bootstrap")
+        one.sh("""printf '[chunkserver]\nmetrics = "9102"\n' > /etc/dfs/dfs.toml""")
+        add, replace = block("dfs node disk add"), block("dfs node disk replace")
+        one.sh(mount.format(1, "2g"))
+        assert "no file system is mounted at /srv/disk2" in refusal(one, add)
+        one.sh("mkdir /srv/disk2; mount --bind /srv/disk1 /srv/disk2")
+        assert "the same file system" in refusal(one, add)
+        one.sh(f"umount /srv/disk2; {mount.format(2, '4g')}")
+        small, large = json.loads(one.sh(f"{add.strip()} --json", timeout=400))["disks"]
+        assert large["weight"] == pytest.approx(2 * small["weight"], rel=0.02)
+        last = json.loads(one.sh("dfs cluster status --json"))["nodes"][2]["roles"]["chunkserver"]
+        assert (last["metrics"], last["disk_path"]) == ("127.0.0.1:9104", "/srv/disk2")
+        assert not last["open"]
+
+        one.sh("dfs cluster wait; systemctl stop dfs-chunkserver@node1-disk2; umount /srv/disk2")
+        assert "failed" in refusal(one, "systemctl start dfs-chunkserver@node1-disk2")
+        assert "no file system is mounted" in refusal(one, replace)
+        assert not one.sh("ls -A /srv/disk2")
+        one.sh(f"{mount.format(2, '4g')}; {replace}")
+
+        # A machine with only disks uses the credential of the first, until that is removed.
+        two.sh(mount.format("1 2", "2g"))
+        stage = f"dfs cluster node add node2-disk1 --chunk tcp://{two.address}:7402 --json"
+        epoch = json.loads(one.sh(stage))["epoch"]
+        apply(one, f"dfs cluster apply --epoch {epoch}", two, " --disk /srv/disk1")
+        two.sh("dfs node disk add node2 /srv/disk2; dfs node disk remove node2-disk1", timeout=400)
+        two.sh("umount /srv/disk1; test ! -e /var/lib/dfs/node2-disk1")
+        status = json.loads(two.sh("dfs cluster status --json"))
+        assert [(x["disks_up"], x["disks"]) for x in status["machines"]] == [(3, 3), (1, 1)]

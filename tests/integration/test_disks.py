@@ -62,7 +62,7 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     assert c.dfs("fsck", "--all-copies", "v", check=False).returncode
     c.dfs("cluster", "set", "--out-after", "3s")
     wait_until(lambda: list(c.map().out(CHUNK)) == [failed], PATIENCE, "the disk is marked out")
-    c.dfs("cluster", "set", "--out-after", "never")
+    c.dfs("cluster", "set", "--out-after", "never", "--scrub-period", "1d")
     wait_whole(c)
     for old, new in zip(before.tables[1], c.map().tables[1], strict=True):
         assert set(old) - set(new) <= {failed}, "only the share of the failed disk moves"
@@ -83,7 +83,12 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     c.dfs("node", "disk", "replace", "node1-disk2", tmp_path / "new")
     wait_whole(c)
     assert not c.map().out(CHUNK)
-    c.down("node3-disk1", "node3-disk2", "node3-disk3", "node3-disk4")
+
+    def scrub_period():
+        return c.status()["nodes"][-1]["roles"]["chunkserver"].get("scrub", {}).get("period")
+
+    wait_until(lambda: scrub_period() == 86400, PATIENCE, "the setting reaches a chunkserver")
+    c.kill("node3", ["chunkserver"])
     c.kill("node4", ["chunkserver"])
     assert_readable(c, tmp_path / "from the first machine")
 

@@ -35,6 +35,7 @@ CONSTANTS = {
     ("Key-value store", "Value"): "dfs.metadata.kv.versions:MAX_VALUE",
     ("Key-value store", "Siblings of a key"): "dfs.metadata.kv.versions:MAX_SIBLINGS",
     ("Cluster", "Partitions"): "dfs.base.hashing:PARTITIONS",
+    ("Cluster", "Disks (chunkservers)"): "dfs.cluster.disks:MAX_DISKS",
     ("Cluster", "Voters"): "dfs.cluster.mapformat:MAX_VOTERS",
     ("Cluster", "Downtime before a node is marked out"): "dfs.cluster.mark_out:OUT_AFTER",
     ("Cluster", "Validity of an invitation"): "dfs.metadata.admission:LONGEST",

@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from dfs.base.codec import pack
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.hashing import partition_of
 from dfs.chunks import format as chunks
@@ -218,7 +219,7 @@ async def test_scrub_finds_what_nobody_reads_and_goes_on_after_a_restart():
         await trio.sleep(5)
         assert await node.scrub.run_once() == 10
         assert node.scrub.found == 1
-        node.scrub._save(ids[6])
+        cluster.disks[1].write_atomic("scrub", pack((1, ids[6])))
         await cluster.stop(1)
         node = await cluster.start(1)
         assert await node.scrub.run_once() == 3
