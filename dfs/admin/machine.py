@@ -134,7 +134,9 @@ def make_directory(directory: Path) -> None:
 
 
 async def call(*command: str) -> None:
-    """Run a system program with our standard output and error. Raises `DfsError`."""
-    done = await trio.run_process(command, check=False, cwd="/")
+    """Run a system program and log its output, which must not mix with JSON. Raises `DfsError`."""
+    done = await trio.run_process(command, check=False, cwd="/", capture_stdout=True)
+    for line in done.stdout.decode(errors="replace").splitlines():
+        log.info(line)
     if done.returncode:
         raise DfsError(f"{' '.join(command[:2])} failed with status {done.returncode}")

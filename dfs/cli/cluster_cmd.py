@@ -640,7 +640,9 @@ def _repair_rate(text: str) -> int:
     return rate
 
 
-def _check_period(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float | None:
+def _check_period(
+    _ctx: click.Context, _param: click.Parameter, value: float | None
+) -> float | None:
     if value and value < 3600:  # probably a number without its unit
         raise click.BadParameter("the period must be at least 1h, or `never`")
     return value
@@ -673,7 +675,11 @@ def _check_period(_ctx: click.Context, _param: click.Parameter, value: float | N
     help="How often each chunkserver reads and verifies all its data, such as 7d, 30d or `never`.",
 )
 def set_(
-    cluster_path: str | None, as_json: bool, out_after: float | None, repair_rate: int | None, scrub_period: float | None
+    cluster_path: str | None,
+    as_json: bool,
+    out_after: float | None,
+    repair_rate: int | None,
+    scrub_period: float | None,
 ) -> None:
     """Change cluster-wide settings, or show them.
 
@@ -689,7 +695,13 @@ def set_(
     changes = {name: value for name, value in given.items() if value is not None}
     found = run_async(partial(settings, cluster_file(cluster_path), quorum_timeout(), **changes))
     if as_json:
-        echo_json({"out_after": found.out_after, "repair_rate": int(found.repair_rate) or None, "scrub_period": found.scrub_period})
+        echo_json(
+            {
+                "out_after": found.out_after,
+                "repair_rate": int(found.repair_rate) or None,
+                "scrub_period": found.scrub_period,
+            }
+        )
     else:
         when = f"after {format_duration(found.out_after)}" if found.out_after else "never"
         click.echo(f"a node that is down is marked out and its data is re-replicated: {when}")

@@ -86,6 +86,8 @@ def _out(seen: ClusterObservation) -> Iterator[Finding]:
         out = [role for role in node["roles"].values() if role["out"]]
         if not all(role["up"] for role in out):
             yield "NODE_OUT", node["name"], "still down"
+        elif any(role.get("unhealthy") and not role["full"] for role in out):
+            yield "NODE_OUT", node["name"], "runs, but cannot work"
         elif out:
             left = [x["seconds"] for x in returned if x["node"] == node["name"]]
             wait = human_duration(max(left)) if left else "a while"

@@ -207,3 +207,21 @@ def test_disks_of_a_secure_cluster(tmp_path):
         two.sh("umount /srv/disk1; test ! -e /var/lib/dfs/node2-disk1")
         status = json.loads(two.sh("dfs cluster status --json"))
         assert [(x["disks_up"], x["disks"]) for x in status["machines"]] == [(3, 3), (1, 1)]
+
+
+@pytest.mark.slow
+def test_disks_from_the_node_list(tmp_path):
+    (nodes,) = blocks((REPO / "docs/disks.md").read_text(), "yaml")
+    with Machines(tmp_path, ["node1"]) as machines:
+        one = machines["node1"]
+        one.sh(f"cat > /nodes.yaml <<'END'\n{nodes.replace('10.0.0.1', one.address)}END")
+        said = one.sh("dfs node setup; dfs cluster init --secure --spec /nodes.yaml --dir /etc/dfs")
+        format_, add = re.findall(r"dfs node (?:format|disk add) .*", said)
+        one.sh(format_.replace("NAME", "node1").replace("DIR", "/var/lib/dfs/node1"))
+        one.sh("chown -R dfs /var/lib/dfs; mkdir /srv; systemctl start dfs-metadata@node1")
+        disks = json.loads(one.sh(f"{add} --allow-directory --json"))["disks"]
+        assert [(x["name"], x["weight"]) for x in disks] == [
+            ("node1-disk1", 8),
+            ("node1-disk2", 16),
+        ]
+        one.sh("dfs cluster bootstrap; dfs volume create v; dfs put /bin/bash v:/; dfs fsck v")

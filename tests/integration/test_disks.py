@@ -5,6 +5,7 @@ import random
 import shutil
 
 import pytest
+from dashboardserver import DashboardServer, marked
 from localcluster import LocalCluster, wait_until
 
 from dfs.admin import disk_hosts
@@ -72,7 +73,10 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     c.kill("node2")
     shutil.rmtree(c.dir / "node2")
     lose(c, *second)
-    assert [machine["disks_up"] for machine in c.status()["machines"]] == [3, 0, 4]
+    wait_until(lambda: [x["disks_up"] for x in c.status()["machines"]] == [3, 0, 4], PATIENCE)
+    with DashboardServer(c) as dashboard:
+        assert marked(dashboard.http.get("/nodes"), "node") == c.nodes
+        wait_until(lambda: "3 of 4 disks up" in dashboard.http.get("/nodes").text, PATIENCE)
     assert_readable(c, tmp_path / "degraded")
 
     c.dfs("cluster", "node", "add", "node4", "--zone", "zone2")

@@ -108,6 +108,14 @@ spec:
       annotations:
         summary: At the rate of the last 6 hours, the disk of {{ $labels.instance }} will be full within a day.
         runbook: docs/operations.md#disk-space
+    - alert: DfsScrubOverdue
+      expr: dfs_scrub_age_seconds > 2 * (dfs_scrub_period_seconds > 0)
+      for: 30m
+      labels:
+        severity: warning
+      annotations:
+        summary: The chunkserver {{ $labels.instance }} has completed no scrub for two scrub periods.
+        runbook: docs/troubleshooting.md#scrub_overdue
     - alert: DfsMountSessionLost
       expr: increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1
       labels:

@@ -92,6 +92,7 @@ VARIABLES = """
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |
 | `DFS_REQUIRE_ENCRYPTION` | `0` | `1` makes commands, mounts and the library refuse unencrypted volumes. |
 | `DFS_LOCAL_USERS` | none | Comma-separated users and `@groups` to trust on loopback connections, or `any`. See `local-users`. |
+| `DFS_METRICS_PORT_OFFSET` | `0` | Added to the metrics port of a daemon. The unit of each [disk](../disks.md#files-and-limits) sets it. |
 | `DFS_SURVIVE` | `0` | `1` is the same as `dfs mount --survive`. |
 | `DFS_FUSE_TRANSPORT` | `kernel` | The FUSE transport of a mount without a `transport` option. |
 | `NODE_NAME` | the host name | The name of this machine. Clients use it to find nearby replicas, and `dfs csi` reports it. |

@@ -11,8 +11,6 @@ from dfs.chunkserver.scrub import FILE, Scrub
 from dfs.env import Env
 from dfs.testing.simulator.disk import SimDisk
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 HOUR = 3600
 IDS = [bytes([i]) * 32 for i in range(0, 256, 4)]
 

@@ -106,10 +106,13 @@ CASES = [
     ("DATA_UNAVAILABLE 4+1; NODE_DOWN node4", coded(4, 1, c4=DOWN)),
     ("CHANGE_STUCK cluster", STUCK),
     ("", STUCK | {"c2": {"backlogs": {"hand-over": (5, 5, 1, 700)}}}),
-    ("SCRUB_OVERDUE node2", {
-        f"c{i}": {"scrub": {"period": period, "age": 9000, "fraction": 0.5}}
-        for i, period in ((1, 0), (2, 4000), (3, 5000))
-    }),
+    (
+        "SCRUB_OVERDUE node2",
+        {
+            f"c{i}": {"scrub": {"period": period, "age": 9000, "fraction": 0.5}}
+            for i, period in ((1, 0), (2, 4000), (3, 5000))
+        },
+    ),
     ("WORKER_PAUSED node2", {"c2": {"workers": (("scrub", "paused", "", ""),)}}),
     ("GC_HELD_UP node2", {"m2": {"gc_held_up": (3601, "why")}}),
     ("VERSION_MIXED node1 node2 node3 node4", {"c2": {"version": "0.1.0"}}),
