@@ -12,8 +12,7 @@ from dfs.s3.errors import S3Error
 def answer_within(seconds: float, what: str) -> Iterator[None]:
     """Raise ServiceUnavailable if the block, which waits for `what`, takes longer.
 
-    A session's own deadline is not enough, because requests share the session. The deadline of a
-    refresh starts only when the previous refresh has failed, which doubles the wait.
+    A session's own deadline is not enough, because it applies to each step of the block.
     """
     with trio.move_on_after(seconds) as waiting:
         yield

@@ -32,7 +32,7 @@ class Freshness:
         self._confirmed = self._followed = float("-inf")
         self._ended = False
         self._news = trio.lowlevel.ParkingLot()
-        self._refreshes: list[ResultWaiter] = []
+        self._refreshes: list[tuple[float, ResultWaiter]] = []
         self._refresh_wanted = trio.lowlevel.ParkingLot()
 
     @property
@@ -109,12 +109,12 @@ class Freshness:
     def request_refresh(self) -> ResultWaiter:
         """Ask the refresh task for a new request; the waiter resolves once its reply is applied."""
         waiter = ResultWaiter()
-        self._refreshes.append(waiter)
+        self._refreshes.append((self._clock.monotonic(), waiter))
         self._refresh_wanted.unpark_all()
         return waiter
 
-    async def take_refresh_requests(self) -> list[ResultWaiter]:
-        """Wait for refresh requests, and return all that the next request will serve."""
+    async def take_refresh_requests(self) -> list[tuple[float, ResultWaiter]]:
+        """Wait for refresh requests, and return each with its time, the oldest first."""
         while not self._refreshes:
             await self._refresh_wanted.park()
         refreshes, self._refreshes = self._refreshes, []

@@ -253,9 +253,15 @@ class Watcher:
         while True:
             # A caller that arrives after the request was sent needs the next request.
             waiting = await state.freshness.take_refresh_requests()
-            error = await self._refresh(self._clock.monotonic() + state.deadline)
-            for waiter in waiting:
-                waiter.resolve(error or True)
+            while waiting:
+                error = await self._refresh(waiting[0][0] + state.deadline)
+                # A timeout fails only the callers whose own deadline has passed.
+                now = self._clock.monotonic()
+                expired = sum(asked + state.deadline <= now for asked, _ in waiting)
+                served = expired if error and expired else len(waiting)
+                for _, waiter in waiting[:served]:
+                    waiter.resolve(error or True)
+                del waiting[:served]
 
     async def look(self, needs: Sequence[Need]) -> None:
         """Bring the view up to date, after the holders of these leases have done what is needed.

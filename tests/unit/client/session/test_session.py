@@ -170,6 +170,21 @@ async def test_at_the_deadline_a_commit_fails_once_and_a_new_session_takes_over(
         assert s.sid != first
 
 
+async def test_each_refresh_waits_for_one_deadline_from_its_own_start():
+    async def refresh(after):
+        await trio.sleep(after)
+        began = trio.current_time()
+        with pytest.raises(FsError):
+            await s.refresh()
+        assert 20 <= trio.current_time() - began < 23
+
+    async with open_session(new_home().client(), VOLUME, deadline=20.0) as s:
+        s.cluster.rpc.down = {1, 2, 3}
+        async with trio.open_nursery() as nursery:
+            for after in (0, 1, 10, 19, 25):
+                nursery.start_soon(refresh, after)
+
+
 async def test_a_fenced_session_is_replaced_and_operations_go_on():
     home = new_home()
     async with open_session(home.client(), VOLUME) as s:
