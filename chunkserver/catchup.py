@@ -112,7 +112,8 @@ class CatchUp(TransferWorker):
         self.progress = f"{self.pulled} chunks pulled in total"
         if left := self.incomplete():
             self.progress += f"; {left} incoming partitions are incomplete"
-        self._interval = 15.0 if left else 180.0
+        soon = left or self.stripe_completeness.is_provisional(self._peers.map())
+        self._interval = 15.0 if soon else 180.0
         return self.pulled - before
 
     async def _pull_fragments(self, problems: list[str]) -> None:

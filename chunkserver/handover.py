@@ -177,8 +177,7 @@ class HandOver(TransferWorker):
     ) -> list[bytes]:
         """Make the chunks durable on one replica.
 
-        Return the chunks that were skipped, because the local copy is corrupt or missing, or
-        because the replica has become unavailable.
+        Return the chunks that were skipped because the local copy is corrupt or missing.
         """
         left: list[bytes] = []
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
@@ -190,8 +189,9 @@ class HandOver(TransferWorker):
             chunk_id, entry = chunk
             async with self.transfer(entry.stored, queue * entry.stored):
                 if replica in self._unavailable:
-                    left.append(chunk_id)
-                    return
+                    raise Unreachable(
+                        f"{self._peers.map().name_of(replica)} has just failed a request"
+                    )
                 try:
                     _, buffers = await self._store.read(chunk_id)
                     args = (chunk_id, True, entry.stamp, True)

@@ -54,10 +54,14 @@ class ChunkPeers:
         m = self._get_map()
         epoch, flags = self._flags.get(redundancy, (0, b""))
         if epoch != m.epoch:
-            flags = bytes(
-                self.number in chunk_replicas.partition_replicas(m, p, redundancy)
-                for p in range(PARTITIONS)
-            )
+            me, scheme, every = self.number, scheme_in(redundancy), range(PARTITIONS)
+            if scheme is not None and scheme in m.schemes:  # much faster, and needed k+m times
+                index = index_in(redundancy)
+                flags = bytes(m.fragment_homes(scheme, p)[index] == me for p in every)
+            else:
+                flags = bytes(
+                    me in chunk_replicas.partition_replicas(m, p, redundancy) for p in every
+                )
             self._flags[redundancy] = (m.epoch, flags)
         return flags
 

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from dfs.base.ids import Scheme, fragment_id, index_of, scheme_in, scheme_of, whole_id
 from dfs.chunkserver.index import count_of, counts_in, same_in
-from dfs.chunkserver.peers import ChunkPeers
+from dfs.chunkserver.peers import ChunkPeers, FetchedChunk
 from dfs.chunkserver.rebuild import FragmentRebuilder, StripeSurvey
 from dfs.chunkserver.segments import SegmentStore
 from dfs.chunkserver.stripe_completeness import StripeCompleteness
@@ -148,20 +148,20 @@ class StripePass:
         if not self._rebuilder.can_obtain(chunk_id, stripe):
             return False
         cost = stripe.cost(index_of(chunk_id))
-        async with self._worker.transfer(cost, self.waiting * cost):
-            if not self._is_missing(chunk_id, stripe):
-                return True
-            try:
-                data, plain, stamp = await self._rebuilder.obtain(chunk_id, stripe)
-            except (NotFound, NoQuorum) as e:
-                self._worker.last_error = str(e)
-                return False
-            if await self._store.put(
-                chunk_id, [data], len(data), plain, stamp, moved=True, copy=True
-            ):
-                self.obtained += 1
-                self._worker.did(1, len(data))
+        try:
+            async with self._worker.transfer(cost, self.waiting * cost):
+                if self._is_missing(chunk_id, stripe):
+                    await self._put(chunk_id, await self._rebuilder.obtain(chunk_id, stripe))
+        except (NotFound, NoQuorum) as e:
+            self._worker.last_error = str(e)
+            return False
         return True
+
+    async def _put(self, chunk_id: bytes, fragment: FetchedChunk) -> None:
+        data, plain, stamp = fragment
+        if await self._store.put(chunk_id, [data], len(data), plain, stamp, moved=True, copy=True):
+            self.obtained += 1
+            self._worker.did(1, len(data))
 
     def _is_fenced(self, partition: int) -> bool:
         """Whether no old home that answered could still store a write with an older map."""

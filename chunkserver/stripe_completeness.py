@@ -59,6 +59,10 @@ class StripeCompleteness:
         """Return the other incoming partitions."""
         return {p for _, p in self.incoming(m)} - self.incomplete(m)
 
+    def is_provisional(self, m: ClusterMap) -> bool:
+        """Whether the return of a server could make a partition incomplete again."""
+        return any(self._settled[key][1] for key in self.incoming(m) if key in self._settled)
+
     def awaited(self, m: ClusterMap) -> set[int]:
         """Return the servers that a transition waits for if it needs their fragments."""
         alive = {node.number for node in m.nodes if self._peer_status(node.number) != "dead"}

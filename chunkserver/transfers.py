@@ -113,7 +113,7 @@ class TransferWorker(Worker):
             try:
                 yield
             finally:
-                if clock.monotonic() - began > SLOW_TRANSFER:
+                if slow := clock.monotonic() - began > SLOW_TRANSFER:
                     window.total_tokens = max(1, window.total_tokens // 2)
-                else:
-                    window.total_tokens = min(IN_FLIGHT, window.total_tokens + 1)
+            if not slow:  # and only after a success, because failures can be quick
+                window.total_tokens = min(IN_FLIGHT, window.total_tokens + 1)

@@ -225,6 +225,15 @@ PINS = {
         "no_chunks": (1, "G4:"),
         "mirror_in_parts": (1, "G4: the mirror"),
     },
+    "stripes": {
+        "copy-only": (0, "F2:"),
+        "rebuild-only": (0, "F7: a move"),
+        "old-stamp": (0, "F5:"),
+        "new-stamp": (0, "F6:"),
+        "retry-parity": (0, "F7: an idle"),
+        "unsynced": (0, "F3:"),
+        "await-aborted": (0, "F4:"),
+    },
     "succession": {
         "past_holders": (5, "an entry of another session under a delegation"),
         "past_writers": (3, "an exclusive session is not the only one that writes"),
