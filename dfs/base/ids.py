@@ -145,6 +145,17 @@ def redundancy_for(setting: Redundancy, length: int) -> Redundancy:
     return scheme.copies if scheme and length < MIN_STRIPE else setting
 
 
+def replicas_in(setting: Redundancy) -> int:
+    """The replication factor of the replicated chunks of a volume; 0 for the cluster's default."""
+    return redundancy_for(setting, 0)
+
+
+def expansion_of(setting: Redundancy) -> float:
+    """The bytes that all servers together store for each byte; 0 for the cluster's default."""
+    scheme = scheme_in(setting)
+    return scheme.width / scheme.k if scheme else setting
+
+
 def scheme_of(chunk_id: bytes) -> Scheme | None:
     """The scheme of a stripe or a fragment, or None for a replicated chunk."""
     return scheme_in(redundancy_of(chunk_id))

@@ -11,6 +11,7 @@ from dfs.base.formatting import human_size, local_time, printable
 from dfs.cli.at import TIME_SYNTAX
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import cluster_file, cluster_option, echo_json, json_option, run_async, warn
+from dfs.cli.oldcopies import warn_if_too_small
 from dfs.cli.suggestions import files
 from dfs.cli.units import limit_of_bytes
 
@@ -242,6 +243,7 @@ def receive(
                         expect=meter.expect,
                         progress=meter.done,
                     )
+                warn_if_too_small(volumes.cluster)
                 return received, stream.more()
 
     if token:

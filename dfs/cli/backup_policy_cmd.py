@@ -20,6 +20,7 @@ from dfs.cli.context import (
     run_async,
     warn,
 )
+from dfs.cli.oldcopies import warn_if_too_small
 from dfs.cli.suggestions import files
 from dfs.cli.units import duration
 from dfs.errors import Corrupt, DfsError, InUse, NotFound, WrongVersion
@@ -487,6 +488,7 @@ def restore(
                 await restore_chain(
                     volumes, new_volume, store, chain, chunks, identities, by=by, progress=progress
                 )
+            warn_if_too_small(volumes.cluster)
         return chain[-1]
 
     done = run_async(work)

@@ -11,6 +11,7 @@ import click
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.completion import volume_names
 from dfs.cli.context import JsonObject, cluster_file, echo_json, run_async
+from dfs.cli.oldcopies import warn_if_too_small
 from dfs.cli.progress_line import ProgressLine
 from dfs.cli.registry import with_registry
 from dfs.cli.suggestions import files
@@ -82,7 +83,9 @@ def with_both(
                 there = await stack.enter_async_context(connect_registry(other))
             except Forbidden as e:
                 raise Forbidden(f"{other}: {e}; {advice}") from e
-            return await work(here, there)
+            result = await work(here, there)
+            warn_if_too_small(there.cluster)
+            return result
 
     return run_async(run)
 

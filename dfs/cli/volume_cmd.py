@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dfs.base.formatting import count, human_size, local_time
+from dfs.base.ids import Scheme
 from dfs.cli.at import time_option
 from dfs.cli.completion import snapshot_names, volume_names
 from dfs.cli.context import (
@@ -34,8 +35,15 @@ from dfs.cli.volumelist import (
     usage_as_dict,
     with_default_copies,
 )
-from dfs.cli.volumeoptions import copies_option, history_option, quota_options
+from dfs.cli.volumeoptions import (
+    check_one_redundancy,
+    copies_option,
+    erasure_option,
+    history_option,
+    quota_options,
+)
 from dfs.errors import DfsError, InUse
+from dfs.volume.redundancy import as_fields
 
 if TYPE_CHECKING:
     from dfs.client.chunks.client import ChunkClient
@@ -70,6 +78,7 @@ def _owner() -> tuple[int, int]:
 @quota_options
 @history_option
 @copies_option
+@erasure_option
 @click.option(
     "--encrypt",
     is_flag=True,
@@ -85,6 +94,7 @@ def create(
     quota_files: int | None,
     history: str | None,
     copies: int | None,
+    erasure: Scheme | None,
     encrypt: bool,
     name: str,
 ) -> None:
@@ -98,6 +108,7 @@ def create(
     Examples:
       dfs volume create photos
       dfs volume create --quota-bytes 10GiB --quota-files 100000 scratch
+      dfs volume create --erasure 2+1 archive
       head -c 32 /dev/urandom | base64 > vault.key
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
@@ -106,6 +117,7 @@ def create(
     from dfs.client.registry import check_name
 
     check_name(name)
+    check_one_redundancy(copies, erasure)
     params: dict[str, Any] = {"compress": False} if no_compress else {}
     if any(owner := _owner()):
         params["owner"] = owner
@@ -115,6 +127,8 @@ def create(
         params["quota_inodes"] = quota_files
     if history:
         params["history"] = history
+    if erasure:
+        params["erasure"] = erasure
 
     async def work() -> "VolumeInfo":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
@@ -234,7 +248,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     if as_json:
         echo_json(
             [
-                {**entry_as_dict(entry), **usage_as_dict(used), "copies": copies_of(entry, used)}
+                {**entry_as_dict(entry), **usage_as_dict(used), **as_fields(copies_of(entry, used))}
                 | ({"usage_error": unknown[entry.name]} if entry.name in unknown else {})
                 for entry, used in found
             ]
@@ -281,7 +295,7 @@ def info(cluster_path: str | None, as_json: bool, name: str) -> None:
 
     found = run_async(work)
     if as_json:
-        echo_json(found)
+        echo_json(found | as_fields(found["copies"]))
         return
     click.echo(f"volume {name} ({found['id']}), {found['state']}")
     click.echo(f"  made        {local_time(found['params']['created'])}")
@@ -314,6 +328,7 @@ async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
 @quota_options
 @history_option
 @copies_option
+@erasure_option
 @click.argument("name", shell_complete=volume_names)
 def set_(
     cluster_path: str | None,
@@ -322,17 +337,18 @@ def set_(
     quota_files: int | None,
     history: str | None,
     copies: int | None,
+    erasure: Scheme | None,
     name: str,
 ) -> None:
-    """Change the quotas, retention policy or replication factor.
+    """Change the quotas, retention policy or redundancy.
 
     Mounts apply a new quota within a second. If a quota is below the current usage, only
     operations that would increase the usage fail. Restore points that a shorter retention
     policy no longer covers expire within minutes.
 
-    A new replication factor applies to new writes at once, and the command re-replicates
-    existing data before it returns. If it is interrupted, repeat it. Snapshots and restore
-    points keep the old replication factor.
+    A new replication factor or erasure coding scheme applies to new writes at once, and the
+    command converts existing data before it returns. If it is interrupted, repeat it. Snapshots
+    and restore points keep their data as it was stored. --copies ends erasure coding.
 
     \b
     Examples:
@@ -342,14 +358,16 @@ def set_(
     from dfs.cli.client import registry
     from dfs.cli.client import volume as open_volume
     from dfs.client.data.quota import read_limits
-    from dfs.client.data.replication import set_copies, validate_copies
+    from dfs.client.data.replication import prepare_erasure, set_copies, validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.session.session import open_session
     from dfs.client.usage import change_limits
 
+    check_one_redundancy(copies, erasure)
+    redundancy = erasure.redundancy() if erasure else copies
     changes_quota = quota_bytes is not None or quota_files is not None
-    if not changes_quota and history is None and copies is None:
-        options = "--quota-bytes, --quota-files, --history or --copies"
+    if not changes_quota and history is None and redundancy is None:
+        options = "--quota-bytes, --quota-files, --history, --copies or --erasure"
         raise click.UsageError(f"nothing to set: give {options}")
     file = cluster_file(cluster_path)
 
@@ -362,7 +380,10 @@ def set_(
         volume_id = (await volumes.find(name)).volume_id
         if copies:
             asked = await validate_copies(cluster, copies)
+        if redundancy:
             fs, chunks = await stack.enter_async_context(open_volume(file, name))
+        if erasure:
+            asked = await prepare_erasure(fs.session.cluster, erasure)
         if changes_quota:
             limits = await change_limits(volumes, name, quota_bytes, quota_files)
             changed.append("quota")
@@ -374,9 +395,9 @@ def set_(
         if history is not None:
             await volumes.keep(name, history)
             changed.append("history")
-        if copies:
+        if redundancy:
             await set_copies(fs.session, asked)
-            changed.append("number of copies for new data")
+            changed.append(f"{'scheme' if erasure else 'number of copies'} for new data")
             await volumes.note(name, {"copies": asked})
             await _recopy(fs, chunks)
         return limits
@@ -393,11 +414,11 @@ def set_(
     size, files = run_async(work)
     if as_json:
         fields = {"name": name, "quota_bytes": size or None, "quota_files": files or None}
-        set_too = {"history": history, "copies": copies}
+        set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
         echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
     else:
         kept = "" if history is None else f", history {history}"
-        kept += f", {copies_in_words(copies)}" if copies else ""
+        kept += f", {copies_in_words(redundancy)}" if redundancy else ""
         click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
 
 
@@ -485,7 +506,7 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonO
 
 
 async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
-    """Give all file data of a volume the number of copies that the volume asks for."""
+    """Give all file data of a volume the redundancy that the volume asks for."""
     from dfs.cli.progress import ProgressMeter
     from dfs.client.data.recopy import recopy
 

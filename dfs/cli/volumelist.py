@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.base.ids import scheme_in
 from dfs.csi.names import own_record
 
 if TYPE_CHECKING:
@@ -12,7 +13,9 @@ if TYPE_CHECKING:
 
 
 def copies_in_words(number: int) -> str:
-    """As in `3 copies`."""
+    """Describe a redundancy class, as in `3 copies` or `erasure coding 4+2`."""
+    if scheme := scheme_in(number):
+        return f"erasure coding {scheme}"
     return "1 copy" if number == 1 else f"{number} copies"
 
 
@@ -41,8 +44,10 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
         size, quota, inodes, files = numbers
         state = "" if entry.state == "created" else f"  ({entry.state})"
         made = local_time(entry.params["created"]) if "created" in entry.params else "-"
+        redundancy = copies_of(entry, used)
+        copies = str(scheme_in(redundancy) or redundancy)
         lines.append(
-            f"{entry.name:{width}} {copies_of(entry, used):6} {size:>10} {quota:>10} {inodes:>8}"
+            f"{entry.name:{width}} {copies:>6} {size:>10} {quota:>10} {inodes:>8}"
             f" {files:>8}  {claim}{made}{state}"
         )
     return lines
@@ -69,7 +74,7 @@ def with_default_copies(entry: "VolumeInfo", cluster: "ClusterMap") -> "VolumeIn
 
 
 def copies_of(entry: "VolumeInfo", used: "VolumeUsage | None") -> int:
-    """Return the current replication factor, or the registered one if the usage is unknown."""
+    """Return the current redundancy class, or the registered one if the usage is unknown."""
     number = entry.params.get("copies", 0) if used is None else used.copies
     return int(number or entry.params["n"])
 

@@ -2,7 +2,7 @@
 
 import click
 
-from dfs.base.ids import MAX_COPIES
+from dfs.base.ids import MAX_COPIES, Scheme
 from dfs.cli.context import F
 from dfs.cli.units import limit_of_bytes, limit_of_files, parse_value
 
@@ -51,3 +51,25 @@ copies_option = click.option(
     help="Replication factor of file data: the number of chunkservers that store each chunk.  "
     "[default for a new volume: that of the cluster]",
 )
+
+
+def _scheme(_ctx: click.Context, _option: click.Parameter, text: str | None) -> Scheme | None:
+    from dfs.volume.redundancy import parse_scheme
+
+    return None if text is None else parse_value(parse_scheme, text)
+
+
+erasure_option = click.option(
+    "--erasure",
+    callback=_scheme,
+    metavar="K+M",
+    help="Erasure-code file data instead of replicating it: store each large chunk as K data and "
+    "M parity fragments, of which any M may be lost. 4+2 needs six chunkservers on at least three "
+    "hosts. Afterwards, releases before 0.3 cannot use the cluster.",
+)
+
+
+def check_one_redundancy(copies: int | None, erasure: Scheme | None) -> None:
+    """Raise a usage error if both `--copies` and `--erasure` are given."""
+    if copies and erasure:
+        raise click.UsageError("--copies and --erasure cannot be used together")

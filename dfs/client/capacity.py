@@ -22,6 +22,7 @@ from typing import Any, Protocol
 import trio
 
 from dfs.base.disk_limits import DiskLevel
+from dfs.base.ids import expansion_of, replicas_in
 from dfs.client.connect import Cluster
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
@@ -79,7 +80,7 @@ class ClusterWatch:
         self.copies: Callable[[], int] = lambda: 0  # see `use_copies`
 
     def use_copies(self, copies: Callable[[], int]) -> None:
-        """Count space for a volume's replication factor; 0 stands for the cluster's default."""
+        """Count space for a volume's redundancy class; 0 stands for the cluster's default."""
         self.copies = copies
 
     def capacity(self) -> tuple[int, int]:
@@ -102,8 +103,8 @@ class ClusterWatch:
         free += round(stored * share)
         known = self._cluster.get_map()
         servers = sum(bool(node.chunk_addr) for node in known.nodes)  # below N while it grows
-        copies = self.copies() or max(1, min(known.n, servers))
-        return total // copies, free // copies
+        expansion = expansion_of(self.copies()) or max(1, min(known.n, servers))
+        return int(total // expansion), int(free // expansion)
 
     def tell(self, volume: bytes, refuse: Refuse) -> None:
         """Subscribe `refuse` to changes in whether the volume and its file data may grow."""
@@ -196,7 +197,7 @@ class ClusterWatch:
             return
         replicas = known.volume_replicas(self._volume)
         servers = [n.number for n in known.nodes if n.chunk_addr]
-        least = self.copies() // 2 + 1 if self.copies() else known.w
+        least = replicas_in(self.copies()) // 2 + 1 if self.copies() else known.w
         full = self._why_full(known, METADATA, replicas, len(replicas) // 2 + 1)
         full_of_data = self._why_full(known, CHUNK, servers, min(least, len(servers)))
         state = full, full_of_data, self._space_coming(full_now=bool(full or full_of_data))

@@ -22,8 +22,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dfs.base.formatting import count, local_time
-from dfs.base.ids import SYSTEM_VOLUME
-from dfs.client.chunks.replica_check import CheckedChunk, Progress, check_replicas, wait_repaired
+from dfs.base.ids import SYSTEM_VOLUME, redundancy_for, redundancy_of
+from dfs.client.chunks.replica_check import (
+    CheckedChunk,
+    Progress,
+    check_replicas,
+    wait_repaired,
+)
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
 from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
@@ -84,6 +89,7 @@ class Report:
     planned: list[tuple[str, str]] = field(default_factory=list)  # what a repair would do
     older: list[RevertedFile] = field(default_factory=list)  # files that a repair reverts
     damaged: list[State] = field(default_factory=list)  # restore points that lack tree nodes
+    unconverted: int = 0  # bytes of chunks with another redundancy class than the volume asks for
 
     @property
     def ok(self) -> bool:
@@ -107,6 +113,7 @@ class Report:
             "bytes": self.size,
             "chunks": self.chunks,
             "copies": self.copies,
+            "unconverted_bytes": self.unconverted,
             "problems": [{"invariant": i, "text": t} for i, t in self.problems],
             "repaired": [{"invariant": i, "text": t} for i, t in self.repaired],
             "lost": [
@@ -138,6 +145,15 @@ class Report:
             *(f"  lost: {loss}" for loss in self.lost),
             *self._older_lines(),
             *self._damaged_lines(),
+            *self._unconverted_lines(),
+        ]
+
+    def _unconverted_lines(self) -> list[str]:
+        if not self.unconverted:
+            return []
+        return [
+            f"  {self.unconverted} bytes are not stored as the volume's setting asks; `dfs volume"
+            " set` with --erasure or --copies converts them"
         ]
 
     def _damaged_lines(self) -> list[str]:
@@ -260,6 +276,12 @@ async def _fsck(
 
 def _add_findings(report: Report, findings: Findings) -> None:
     report.problems += findings.problems
+    report.unconverted = sum(
+        length
+        for chunk_id, length in findings.chunks.items()
+        if redundancy_of(chunk_id) != redundancy_for(findings.redundancy, length)
+        and chunk_id != LOST_CHUNK
+    )
     report.inodes, report.directories = findings.inodes, findings.directories
     report.size, report.chunks = findings.file_bytes, len(findings.chunks)
 

@@ -23,9 +23,10 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from dfs.base.formatting import count
-from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
+from dfs.client.data.replication import prepare_erasure
 from dfs.client.links import VolumeLinks
 from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.naming import summarize_sessions
@@ -46,6 +47,7 @@ from dfs.errors import (
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
 from dfs.volume.items import DIR, Inode
+from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -135,7 +137,8 @@ class Registry:
     async def create(self, name: str, params: dict[str, Any] | None = None) -> VolumeInfo:
         """Make a volume; `params` override the defaults of the genesis entry.
 
-        Raises `AlreadyExists`, `InvalidArgument`, `NoQuorum`, `FsError` EIO.
+        The parameter `erasure`, such as "4+2", selects erasure coding. Raises `AlreadyExists`,
+        `InvalidArgument`, `NoQuorum`, `FsError` EIO, and `ConfigError` for a refused scheme.
         """
         defaults = {
             "salt": self.cluster.random.randbytes(16),
@@ -143,7 +146,11 @@ class Registry:
             "compress": True,
             "class": "strict",
         }
-        new = self.new(name, {**defaults, **(params or {})})
+        new = self.new(name, {**defaults, **stored_params(params or {})})
+        if scheme := scheme_in(new.params.get("copies", 0)):
+            there = await self.read(partial(_get, name=name))
+            if there is None:  # otherwise `begin` refuses, or resumes an attempt that did this
+                await prepare_erasure(self.cluster, scheme)
         return await self.finish(await self.session.transact(partial(begin, new=new)))
 
     def new(self, name: str, params: dict[str, Any]) -> VolumeInfo:

@@ -1,6 +1,6 @@
 """The settings of a volume, which belong to the volume and never to one of its restore points.
 
-Quotas, the replication factor and the wrapped key are items in the volume's tree, so clients learn
+Quotas, the redundancy class and the wrapped key are items in the volume's tree, so clients learn
 of changes from the journal. Every snapshot therefore holds old values, which must never take effect
 again. Rollbacks, clones, reads of the history and backups use this module to combine the files of a
 restore point with the current settings.
@@ -34,7 +34,7 @@ class VolumeSettings(NamedTuple):
 
     quota_bytes: int = 0  # 0: no limit
     quota_inodes: int = 0
-    copies: int = 0  # 0: the cluster's default
+    copies: int = 0  # the redundancy class; 0: the cluster's default
     secret: bytes = b""  # the SECRET item; empty if the volume is not encrypted
 
     @classmethod

@@ -34,7 +34,7 @@ _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, Busy)  # another replica m
 
 
 class VolumeUsage(NamedTuple):
-    """A volume's usage and limits. A quota of 0 is unlimited; 0 copies is the cluster's default."""
+    """A volume's usage and limits. A quota of 0 is unlimited; `copies` is a redundancy class."""
 
     bytes: int
     inodes: int

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from dfs.admin.fstab import program_arguments
 from dfs.base.idmap import LAST
+from dfs.base.ids import Scheme
 from dfs.base.sizes import parse_number
 from dfs.client.geo.linking import FIRST_NAME
 from dfs.client.site_names import check_site_name
@@ -155,6 +156,13 @@ def _number(name: str, text: str) -> int:
     raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
 
 
+def _scheme(name: str, text: str) -> Scheme:
+    try:
+        return Scheme.parse(text)
+    except ValueError as e:
+        raise invalid(f"parameter {name}: {e}") from None
+
+
 def _policy(_name: str, text: str) -> str:
     try:
         return retention.storable(text)
@@ -166,6 +174,7 @@ ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of thi
 # Parameters of a storage class, each with its parser and its name in the volume registry.
 _FIXED = {
     "copies": (_number, "copies"),
+    "erasure": (_scheme, "erasure"),
     "compress": (_flag, "compress"),
     ENCRYPT: (_flag, ENCRYPT),
 }
@@ -214,6 +223,8 @@ def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, 
             found[own] = read(name, text)
         elif name not in names and (mutable or not name.startswith(_FOREIGN)):
             raise invalid(f"unknown parameter {name!r}; the parameters are {', '.join(names)}")
+    if {"copies", "erasure"} <= found.keys():
+        raise invalid("the parameters copies and erasure cannot be used together: omit one of them")
     return found
 
 

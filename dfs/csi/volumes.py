@@ -53,6 +53,7 @@ from dfs.csi.requests import (
 )
 from dfs.csi.sizes import clone_size
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
+from dfs.volume.redundancy import stored_params
 from dfs.volume.retention import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
@@ -229,6 +230,8 @@ class VolumeController:
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             if copies := wanted.params.pop("copies", 0):
                 copies = await validate_copies(volumes.cluster, copies)
+            elif scheme := wanted.params.pop("erasure", None):
+                copies = scheme.redundancy()
             if copies:
                 wanted.params["copies"] = copies
             if wanted.params.pop(ENCRYPT, False):
@@ -290,7 +293,8 @@ class VolumeController:
         copies = source.params.get("copies", 0)
         if wanted.params.get("copies", copies) != copies:
             raise invalid(
-                "a clone has the replication factor of its source: omit the parameter copies"
+                "a clone has the replication factor or the scheme of its source: omit the"
+                " parameters copies and erasure"
             )
         if wanted.params.pop(SEALED_KEY, b"") and SEALED_KEY not in source.params:
             raise invalid(
@@ -373,7 +377,7 @@ class VolumeController:
         """Report the free space of the whole cluster, regardless of the zone."""
         for capability in request.volume_capabilities:
             VolumeAccess.of(capability)
-        copies = parameters(request.parameters).get("copies", 0)
+        copies = stored_params(parameters(request.parameters)).get("copies", 0)
         async with connect_as_caller(self._file, {}) as cluster, watching(cluster) as watch:
             watch.use_copies(lambda: copies)
             with trio.move_on_after(CAPACITY_TIMEOUT):

@@ -119,6 +119,7 @@ class VolumeSummary:
     quota_bytes: int = 0
     quota_inodes: int = 0
     copies: int = 0
+    erasure: str | None = None  # a scheme such as "4+2"; `copies` is then m+1, which is as safe
     seq: int = 0  # the number of journal entries
     leader: str = ""
     snapshots: int = 0

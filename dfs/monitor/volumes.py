@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dfs.base.ids import SYSTEM_VOLUME
+from dfs.base.ids import SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.geo.reports import ReportReader
@@ -107,7 +107,9 @@ class VolumeTracker:
                 usage = from_wire(*error) if error else decode_usage(*values)
                 if isinstance(usage, VolumeUsage):
                     volume.bytes, volume.inodes, volume.quota_bytes, volume.quota_inodes, _ = usage
-                    volume.copies = usage.copies or self._copies
+                    scheme = scheme_in(usage.copies)
+                    volume.copies = scheme.m + 1 if scheme else usage.copies or self._copies
+                    volume.erasure = str(scheme) if scheme else None
                     volume.seq = position.seq
                     volume.leader = position.node if position.is_leader else ""
                     volume.clients = _clients(sessions)

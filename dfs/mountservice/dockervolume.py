@@ -11,6 +11,7 @@ from dfs.admin.fstab import check_conflicts, program_arguments
 from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
+from dfs.volume.redundancy import stored_params
 
 MAX_NAME_LENGTH = 63  # of a dfs volume; Docker's anonymous volumes have names of 64 characters
 MODES = ("shared", "exclusive", "read-only")
@@ -22,7 +23,7 @@ class DockerVolumeSpec(NamedTuple):
     """The parsed options of a Docker volume."""
 
     volume: str  # NAME or NAME:/FOLDER in the cluster
-    params: dict[str, int]  # used if the volume must be created
+    params: dict[str, Any]  # used if the volume must be created
     mode: str  # one of `MODES`
     options: tuple[str, ...]  # of the mount, as in /etc/fstab
     cluster: str | None  # a cluster file to use instead of the service's
@@ -59,7 +60,7 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     volume, mode = left.pop("volume", usual), left.pop("mode", MODES[0])
     if mode not in MODES:
         raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
-    params = {}
+    params: dict[str, Any] = {}
     for option, read, param in (
         ("size", parse_bytes, "quota_bytes"),
         ("files", parse_number, "quota_inodes"),
@@ -67,6 +68,9 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     ):
         if option in left and (number := read(left.pop(option))):
             params[param] = number
+    if "erasure" in left:
+        params["erasure"] = left.pop("erasure")
+        stored_params(params)  # refuses a malformed scheme, and one beside `copies`
     cluster = left.pop("cluster", None)
     # A flag is written as `-o noexec` or `-o noexec=true`.
     mounted = [key if _FLAG.get(value, False) else f"{key}={value}" for key, value in left.items()]
@@ -74,7 +78,7 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     try:
         program_arguments(mount_options)
     except InvalidArgument as e:
-        own = "size, files, copies, mode, volume, cluster"
+        own = "size, files, copies, erasure, mode, volume, cluster"
         raise InvalidArgument(f"{e}; the Docker options are {own}") from None
     return DockerVolumeSpec(volume, params, mode, mount_options, cluster)
 
@@ -111,7 +115,9 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
         except (AlreadyExists, Forbidden):
             pass  # a user who may not create volumes may still have a grant for this one
         info, _ = await find_volume(cluster, name)
-        other = [key for key, value in params.items() if info.params.get(key) != value]
+        stored = stored_params(params)
+        other = [key for key, value in stored.items() if info.params.get(key) != value]
+        other = [key if key in params else "erasure" for key in other]
         if other and info.params:
             raise AlreadyExists(
                 f"volume {name} already exists with a different {', '.join(other)}: omit that"

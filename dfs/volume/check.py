@@ -33,6 +33,7 @@ class Findings:
     references: dict[bytes, list[Range]] = field(default_factory=dict)
     damaged: list[tuple[Range, str]] = field(default_factory=list)
     links: dict[int, set[tuple[int, bytes]]] = field(default_factory=dict)
+    redundancy: int = 0  # the volume's setting
 
     def problem(self, invariant: str, text: str) -> None:
         """Note a problem."""
@@ -94,7 +95,7 @@ def _read(key: bytes, value: bytes, salt: bytes, found: Findings, state: _State)
         elif kind == items.QUOTA:
             items.decode_quota(value)
         elif kind == items.COPIES:
-            items.decode_copies(value)
+            found.redundancy = items.decode_copies(value)
         elif kind == items.SECRET:
             items.decode_secret(value)
         else:

@@ -16,7 +16,7 @@ as a directory's entries. A value is a canonical msgpack tuple that starts with 
     ORPHAN    ino u64                     (1,)            on ino 0: unlinked, perhaps still open
     USAGE     -                           (1, bytes, inodes)     on ino 0
     QUOTA     -                           (1, bytes, inodes)     on ino 0: limits of USAGE, 0 = none
-    COPIES    -                           (1, number)            on ino 0: replicas, 0 = default
+    COPIES    -                           (1, number)            on ino 0: the redundancy class
     SECRET    -                           (1, salt, cost, sealed key)     on ino 0: encryption key
     ROUND     -                           never stored; reading it depends on the GC cycle
     COMPANY   -                           never stored; reading it depends on the open sessions
@@ -386,7 +386,7 @@ def encode_copies(number: int) -> bytes:
 
 
 def decode_copies(value: Buffer) -> int:
-    """The volume's replication factor for new chunks; 0 means the cluster's default."""
+    """The volume's redundancy class (`dfs.base.ids`); 0 means the cluster's default."""
     _, number = decode(value, 2)
     return int(number)
 

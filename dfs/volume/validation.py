@@ -10,7 +10,7 @@ from typing import Any
 
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE
-from dfs.base.ids import MAX_COPIES
+from dfs.base.ids import MAX_COPIES, scheme_in
 from dfs.errors import DfsError, InvalidArgument
 from dfs.volume import items
 from dfs.volume.effects import (
@@ -228,7 +228,10 @@ def _quota(_key: bytes, f: Sequence[Any]) -> bool:
 
 
 def _copies(_key: bytes, f: Sequence[Any]) -> bool:
-    return len(f) == 2 and type(f[1]) is int and 0 <= f[1] <= MAX_COPIES
+    if len(f) != 2 or type(f[1]) is not int:
+        return False
+    scheme = scheme_in(f[1])
+    return f[1] == scheme.redundancy() if scheme else 0 <= f[1] <= MAX_COPIES
 
 
 def _secret(_key: bytes, f: Sequence[Any]) -> bool:

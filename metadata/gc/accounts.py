@@ -6,6 +6,7 @@ See "Accounts of users" in `chunkserver/README.md`.
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
+from dfs.base.ids import whole_id
 from dfs.errors import DfsError, UnknownMethod
 from dfs.metadata.gc.refcounts import CHUNK, RefCounts
 
@@ -33,7 +34,8 @@ async def settle(
                     if believe
                     else counts.referenced(CHUNK, [i for i, _ in page])
                 )
-                counts.end_grace(CHUNK, [i for i, hurry in page if hurry and i not in known])
+                urgent = {i for i, hurry in page if hurry and i not in known}
+                counts.end_grace(CHUNK, sorted(urgent | {*map(whole_id, urgent)}))
                 named = tuple(sorted(known))
                 if after == at:
                     break

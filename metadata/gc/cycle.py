@@ -13,7 +13,7 @@ import trio
 
 from dfs.base.gc_epochs import gc_cycle_of, gc_epoch_of
 from dfs.base.hashing import partition_of
-from dfs.base.ids import SYSTEM_VOLUME
+from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids, whole_id
 from dfs.client import states
 from dfs.client.connect import Cluster
 from dfs.client.links import is_mirror
@@ -464,18 +464,16 @@ class GcCycle:
         kind, number = server
         named = self._counts.referenced(kind, [name for name, _ in found])
         now = self._clock.time_ns()
-        self._counts.add_garbage(
-            Garbage(
-                kind,
-                name,
-                AT_REPLICAS if number in self._locations(kind, name) else number,
-                b"",
-                now,
-                n,
-            )
-            for name, n in found
-            if name not in named
-        )
+
+        def garbage(name: bytes, size: int) -> Garbage:
+            if number not in self._locations(kind, name):
+                return Garbage(kind, name, number, b"", now, size)
+            # A stripe is one row, because servers would rebuild fragments that go one by one.
+            if scheme := scheme_of(name):
+                name, size = whole_id(name), size * scheme.k
+            return Garbage(kind, name, AT_REPLICAS, b"", now, size)
+
+        self._counts.add_garbage(garbage(name, n) for name, n in found if name not in named)
         self.report.judged += len(found)
 
     async def _sweep(self, ready: set[GcServer], number: int) -> None:
@@ -518,26 +516,33 @@ class GcCycle:
         before = gc_epoch_of(before) if kind == table.CHUNK else before
         places: dict[int, list[bytes]] = {}
         for row in rows:
-            for node in self._locations(kind, row.id) if row.place == AT_REPLICAS else (row.place,):
-                places.setdefault(node, []).append(row.id)
+            if row.place != AT_REPLICAS:
+                places.setdefault(row.place, []).append(row.id)
+                continue
+            for name in stored_ids(row.id):
+                for node in self._locations(kind, name):
+                    places.setdefault(node, []).append(name)
         for node, names in places.items():
             if GcServer(kind, node) not in ready:
                 self._counts.put_cursor(kind, node, b"")  # it is checked again when it returns
                 continue
             try:
                 method = f"{_METHODS[kind]}.delete"
-                (left, *_), _ = await self._call(kind, node, method, (tuple(names), before))
+                for start in range(0, len(names), PAGE):  # a row may have become many fragments
+                    args = tuple(names[start : start + PAGE]), before
+                    (left, *_), _ = await self._call(kind, node, method, args)
+                    stayed.update(left, map(whole_id, left))
             except DfsError as e:
                 self.report.held_up.append(f"garbage at node {node}: {e}")
                 self._counts.put_cursor(kind, node, b"")
-            else:
-                stayed.update(left)
         return stayed
 
     def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
         """The nodes that may store an object: current and old replicas, and out nodes."""
         cluster, role, partition = self._cluster.get_map(), _ROLES[kind], partition_of(name)
         nodes = *cluster.replicas(role, partition), *cluster.old_replicas(role, partition)
+        if scheme_of(name):
+            nodes = chunk_replicas.old_replicas_of(cluster, name)
         nodes += cluster.out(role)
         if kind == table.CHUNK:
             return tuple(dict.fromkeys((*nodes, *chunk_replicas.replicas_of(cluster, name))))

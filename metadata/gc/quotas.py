@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from dfs.auth.grants import PREFIX, merge_siblings
-from dfs.base.ids import CLUSTER_SPACE
+from dfs.base.ids import CLUSTER_SPACE, replicas_in
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
 from dfs.client.posix.limits import limits_of
@@ -99,7 +99,8 @@ class QuotaEnforcer:
             was_closed = self._is_closed(info)
             usual = self._cluster.get_map().n
             size = await measure(counts, self._fetch, root, usual)
-            stored = size.stored // ((asked and items.decode_copies(asked)) or usual)
+            # Correct clients may replicate all data of an erasure-coded volume.
+            stored = size.stored // ((asked and replicas_in(items.decode_copies(asked))) or usual)
             taken = max(size.files, stored, size.items - PER_INODE * size.inodes)
             self._update_note(f"{name} bytes", taken, limits[0], BYTES)
             self._update_note(f"{name} inodes", size.inodes, limits[1], INODES)

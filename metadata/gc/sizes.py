@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from dfs.base.codec import unpack
-from dfs.base.ids import copies_of
+from dfs.base.ids import expansion_of, redundancy_of
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume.items import EXTENT, F_KIND, F_SIZE, GROUP_SIZE, INODE, REG
 from dfs.volume.node import TreeNode, decode
@@ -24,7 +24,7 @@ class Size(NamedTuple):
 
     files: int = 0  # as the sizes of regular files say
     inodes: int = 0
-    stored: int = 0  # as their extents say, once for each copy that there is to be
+    stored: int = 0  # as their extents say, with all replicas or parity
     items: int = 0  # of the tree itself
 
 
@@ -70,5 +70,5 @@ def _leaf(node: TreeNode, copies: int) -> Size:
                 files += max(0, inode[F_SIZE])
         elif key[8] == EXTENT:
             length, kind, chunk_id, *_ = unpack(value)[1:]
-            stored += length * ((kind and copies_of(chunk_id)) or copies)
+            stored += int(length * ((kind and expansion_of(redundancy_of(chunk_id))) or copies))
     return Size(min(files, MOST), inodes, stored, size)

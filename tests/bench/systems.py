@@ -127,15 +127,17 @@ class LocalDisk(ComparedSystem):
 class Dfs(ComparedSystem):
     """A cluster of three nodes."""
 
+    disks, volume_options = 0, ()
+
     def __init__(self, base):
         super().__init__(base)
-        self.cluster = LocalCluster(base)
+        self.cluster = LocalCluster(base, disks=self.disks)
         self.pid_files = f"{self.cluster.dir}/run/*.pid"
         self.cli = f"DFS_CLUSTER={self.cluster.dir}/cluster.json {sys.executable} -m dfs.cli.main"
 
     def start(self):
         self.cluster.init().up()
-        self.cluster.dfs("volume", "create", "bench")
+        self.cluster.dfs("volume", "create", *self.volume_options, "bench")
 
     def mount_command(self, where, *, read_only):
         return f"{self.cli} mount {'--read-only' * read_only} bench {where}"
@@ -193,6 +195,7 @@ class GlusterFs(ComparedSystem):
 
     programs = ("glusterd", "gluster", "glusterfs")
     packages = "glusterfs-server glusterfs-client"
+    layout, bricks = "replica 3", 3
 
     def start(self):
         base = self.base
@@ -207,8 +210,8 @@ class GlusterFs(ComparedSystem):
         )
         shell(self.in_background("glusterd", f"glusterd --no-daemon -f {base}/glusterd.vol"))
         wait_until(lambda: succeeds("gluster volume list"), what="glusterd answers")
-        bricks = " ".join(f"{ADDRESS}:{base}/brick{i}" for i in REPLICAS)
-        shell(f"gluster --mode=script volume create bench replica 3 {bricks} force")
+        bricks = " ".join(f"{ADDRESS}:{base}/brick{i + 1}" for i in range(self.bricks))
+        shell(f"gluster --mode=script volume create bench {self.layout} {bricks} force")
         self.pid_files += " $(find /run/gluster -name '*.pid')"  # bricks and the self-heal daemon
         shell("gluster --mode=script volume start bench")
 

@@ -26,6 +26,7 @@ RESULT = r"\| readdir_1k \|.*\d"
             "rivals.py --systems dfs --scale 0.1 --only readdir_1k,create_own_2m,read_once_4m",
             rf"(?s){RESULT}.*\| create_own_2m \|.*\| read_once_4m \|.*\d",
         ),
+        ("dispersed.py --systems dfs --scale 0.02 --runs 1", r"per byte \| 1\.5"),
         ("volumes.py 3 --seconds 1", r"synced write.*\d"),
         (f"compare.py {ONE}", RESULT),
         (f"transports.py {ONE}", RESULT),

@@ -12,14 +12,16 @@ from tests.combined.plan import FEATURES
 
 ROOT = Path(__file__).resolve().parents[2]
 # Mirrors and sites would double the cost of the long seeds, so they have a brief one of their own.
-# The same goes for the interfaces besides mounts, and for the disk cache.
-SEPARATE = ("mirrors", "sites", "s3", "fsspec", "transfers", "disk_cache")
+# The same goes for the interfaces besides mounts, the disk cache and erasure coding.
+SEPARATE = ("mirrors", "sites", "s3", "fsspec", "transfers", "disk_cache", "erasure")
 IN_ONE_CLUSTER = ",".join(name for name in FEATURES if name not in SEPARATE)
 WITH_CACHE = "disk_cache,second_mount,encryption,clones,rollback,survive"
+WITH_ERASURE = "erasure,copies,encryption,clones,rollback,backups,sites"
 SHORT_RUNS = (
     ("--features", WITH_CACHE, "--seeds", "47", "--steps", "30"),
     ("--features", IN_ONE_CLUSTER, "--seeds", "15,100", "--steps", "150"),
     ("--features", "mirrors,sites,encryption", "--seeds", "1465", "--steps", "43"),
+    ("--features", WITH_ERASURE, "--seeds", "9", "--steps", "30"),
     (
         "--features",
         "s3,fsspec,transfers,encryption,clones,rollback",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.testing.gc import scenario_collect
+from dfs.testing.gc import scenario_collect, scenario_collect_stripes
 from tests.tiers import tiered
 
 
@@ -12,6 +12,20 @@ def test_no_run_goes_wrong(seed):
     assert history.violations == []
     assert history.counts["deleted"] > 50
     assert history.counts["snapshots"] > 5
+
+
+@pytest.mark.full
+def test_stripes_are_collected_and_converted():
+    history = scenario_collect_stripes.trace(1)
+    assert history.violations == []
+    assert history.counts["deleted"] > 50
+    assert history.counts["converted"] > 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2, 12))
+def test_more_runs_with_stripes(seed):
+    assert scenario_collect_stripes.run(seed) == []
 
 
 @pytest.mark.slow

@@ -45,6 +45,7 @@ PINS = {
         "resurrect": (6, "C4:"),
         "trust-cache": (10, "C1a:"),
     },
+    "collect_stripes": {"not_expanded": (1, "C6:"), "unreferenced": (1, "C4:")},
     "collect": {
         "late_commit": (5, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),

@@ -74,7 +74,8 @@ s3:  # the S3 gateway; see docs/s3.md
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
 
 # Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs
-# metadata and chunkserver to be installed with a storageClass that is not null.
+# metadata and chunkserver to be installed with a storageClass that is not null. An erasure-coded class is
+# {name: dfs-archive, reclaimPolicy: Retain, parameters: {erasure: "4+2"}}; see docs/erasure-coding.md.
 storageClasses:
   - {name: dfs, reclaimPolicy: Delete}
   - {name: dfs-db, reclaimPolicy: Retain}

@@ -18,10 +18,12 @@ from typing import NamedTuple
 import trio
 
 from dfs.base.codec import pack, unpack
+from dfs.base.ids import redundancy_of
 from dfs.chunks.format import ChunkHeader
 from dfs.client.backup.format import Change, PartEnd, StreamChunk, StreamHead, StreamReader, effect
 from dfs.client.backup.incoming import IncomingChunks
 from dfs.client.backup.sending import chunk_of, inline_size
+from dfs.client.data.replication import admit_class
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.session import Session
 from dfs.client.settings import VolumeSettings, read_settings
@@ -153,6 +155,7 @@ class StreamReceiver:
         while True:
             frame = await self._reader.next()
             if isinstance(frame, StreamChunk):
+                await admit_class(self._session.cluster, redundancy_of(frame.chunk_id))
                 done = trio.Event()
                 puts.append(done)
                 await cap.acquire_on_behalf_of(done)

@@ -14,6 +14,7 @@ from dfs.client.backup.receiving import ReceiveResult, StreamReceiver, read_curs
 from dfs.client.backup.source import ResumeToken
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
+from dfs.client.data.replication import admit_class
 from dfs.client.registry import (
     CREATED,
     RECEIVING,
@@ -166,6 +167,8 @@ async def _fill(
             "a metadata daemon runs a version that cannot receive volumes: upgrade all metadata"
             " daemons"
         ) from e
+    if (offer := SourceSettings.of(head)) is not None:
+        await admit_class(cluster, offer.settings.copies)
     async with open_session(
         cluster, info.volume_id, mode="rwx", name=by, deadline=deadline
     ) as session:

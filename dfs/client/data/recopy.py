@@ -1,6 +1,6 @@
-"""Converting a volume's existing data to a new replication factor, after `set_copies`.
+"""Converting a volume's existing data to a new redundancy class, after `set_copies`.
 
-The factor is part of a chunk's ID. Each chunk is therefore stored again under a new ID, without
+The class is part of a chunk's ID. Each chunk is therefore stored again under a new ID, without
 decoding it, and the extents that reference it are replaced if they are unchanged. An interrupted
 run can be repeated and continues with what is left. The old chunks are collected once no restore
 point references them.
@@ -13,10 +13,9 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.base.ids import copies_of, with_copies
+from dfs.base.ids import redundancy_for, redundancy_of
 from dfs.chunks.format import ChunkHeader
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data.contents import FileContents
 from dfs.client.data.replication import read_copies
 from dfs.client.posix.namespace import Namespace
@@ -32,11 +31,11 @@ BATCH = 500  # extents that are replaced in one transaction
 BATCH_BYTES = 64 << 20  # of their chunks
 PARALLEL = 8  # chunks that are copied at a time
 ATTEMPTS = 5  # per batch, if new GC cycles keep invalidating its chunks
-PASSES = 5  # over the volume, because mounts may learn the new factor slightly late
+PASSES = 5  # over the volume, because mounts may learn the new class slightly late
 
 
 class ExtentToRecopy(NamedTuple):
-    """An extent whose chunk has another replication factor than the volume."""
+    """An extent whose chunk has another redundancy class than the volume asks for."""
 
     ino: int
     extent: extents.Extent
@@ -56,7 +55,7 @@ async def recopy(
     chunks: ChunkClient,
     progress: Callable[[int], None] = lambda _size: None,
 ) -> RecopyResult:
-    """Convert all data of the volume to its current replication factor.
+    """Convert all data of the volume to its current replication factor or scheme.
 
     `progress(bytes)` is called after each chunk. Read and write errors are raised.
     """
@@ -110,7 +109,8 @@ class _Recopier:
             if key[GROUP_SIZE - 1] == items.EXTENT:
                 (extent,) = extents.decode([(key, value)])
                 chunk_id = extent.chunk_id
-                if chunk_id and copies_of(chunk_id) != self._copies and chunk_id not in self.lost:
+                wanted = redundancy_for(self._copies, extent.chunk_length)
+                if chunk_id and redundancy_of(chunk_id) != wanted and chunk_id not in self.lost:
                     yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
 
     async def _replace(self, batch: list[ExtentToRecopy]) -> None:
@@ -155,15 +155,14 @@ class _Recopier:
                 try:
                     encoded = await self._chunks.read_encoded(chunk_id)
                     header = ChunkHeader.parse(encoded)
-                    other = with_copies(header.chunk_id, self._copies)
-                    prepared = PreparedChunk(other, (encoded,), ())
+                    prepared = await self._chunks.prepare_encoded(encoded, self._copies)
                     gc_epoch = await self._chunks.put_prepared(prepared, durable=True, least=least)
                 except NotFound:
                     self.lost.add(chunk_id)
                 except DfsError as e:
                     errors.append(e)
                 else:
-                    new[chunk_id] = other
+                    new[chunk_id] = prepared.chunk_id
                     gc_epochs.append(gc_epoch)
                     self._progress(header.length)
 

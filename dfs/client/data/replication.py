@@ -1,14 +1,15 @@
-"""The replication factor of a volume whose data differs from the cluster's default.
+"""The redundancy of a volume's data: a replication factor or an erasure coding scheme.
 
-The factor is an item of the volume, so every mount learns of a change (`dfs.client.settings`). A
-new chunk has the factor in its ID (`dfs.base.ids`), so clients and servers find its replicas
-without further agreement. `dfs.client.data.recopy` converts older data. Names, attributes and
-inline data are metadata, which always has the cluster's factor.
+Both are one setting, a redundancy class (`dfs.base.ids`), which stored data and the API call
+`copies`. It is an item of the volume, so every mount learns of a change (`dfs.client.settings`). A
+new chunk has its class in its ID, so clients and servers find its replicas or fragments without
+further agreement. `dfs.client.data.recopy` converts older data. Names, attributes and inline data
+are metadata, which always has the cluster's replication factor.
 """
 
 from collections.abc import Sequence
 
-from dfs.base.ids import MAX_COPIES
+from dfs.base.ids import MAX_COPIES, Redundancy, Scheme, scheme_in
 from dfs.client.capacity import chunkservers
 from dfs.client.connect import Cluster
 from dfs.client.session.session import Session
@@ -21,7 +22,7 @@ STATUS = "copies"  # field in the `node.status` of chunkservers that support suc
 
 
 class ReplicationFactor:
-    """A callable that returns the volume's current factor, or 0 for the cluster's default."""
+    """A callable that returns the volume's redundancy class, or 0 for the cluster's default."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -38,7 +39,7 @@ class ReplicationFactor:
         self._copies, self._known = await read_copies(self._session), True
 
     def __call__(self) -> int:
-        """Return the factor. While a tree node is missing, return the last known one."""
+        """Return the class. While a tree node is missing, return the last known one."""
         if not self._known:
             try:
                 self._copies = _decode(self._session.view.get(items.COPIES_KEY))
@@ -53,14 +54,42 @@ def _decode(value: bytes | None) -> int:
 
 
 async def read_copies(session: Session) -> int:
-    """Return the volume's replication factor, or 0 for the cluster's default."""
+    """Return the volume's redundancy class, or 0 for the cluster's default."""
     return await session.read(lambda txn: _decode(txn.get(items.COPIES_KEY)))
 
 
 async def set_copies(session: Session, copies: int) -> None:
-    """Set the factor for data written from now on. `copies` comes from `validate_copies`."""
+    """Set the class of future data; it comes from `validate_copies` or `prepare_erasure`."""
     value = items.encode_copies(copies)
     await session.transact(lambda txn: txn.put(items.COPIES_KEY, value))
+
+
+async def prepare_erasure(cluster: Cluster, scheme: Scheme) -> Redundancy:
+    """Enable a scheme in the cluster unless it is in use, and return the value to store.
+
+    The first scheme locks older releases out, so call this after all other checks. Raises
+    `ConfigError` if the cluster cannot carry the scheme; see `enable_scheme`.
+    """
+    if scheme not in cluster.get_map().schemes:
+        from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
+
+        await enable_scheme(cluster, scheme)
+    cluster.get_map().check_scheme(scheme)
+    return scheme.redundancy()
+
+
+async def admit_class(cluster: Cluster, redundancy: Redundancy) -> None:
+    """Let the cluster store a class of chunks that arrive from a backup or another cluster.
+
+    Such chunks keep their IDs, because the tree that names them is verified by its hash. Their
+    scheme is therefore enabled even if several fragments must then share a server. A health check
+    reports that.
+    """
+    scheme = scheme_in(redundancy)
+    if scheme is not None and scheme not in cluster.get_map().schemes:
+        from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
+
+        await enable_scheme(cluster, scheme, force=True)
 
 
 async def validate_copies(cluster: Cluster, copies: int) -> int:

@@ -10,9 +10,11 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import redundancy_of
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
+from dfs.client.data.replication import admit_class
 from dfs.client.geo.storage import INCOMING, ClusterTrees, FreshChunks
 from dfs.client.geo.trees import TreeDraft, TreeReader
 from dfs.errors import DfsError, DiskFull, NotFound
@@ -97,10 +99,13 @@ class TreeFetcher:
             count, size = count + 1, size + len(key) + len(value or b"")
             if value is not None and key[8] == items.EXTENT:
                 if chunk := chunk_of(value):
+                    await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))
                     chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
                     needed[chunk[0]] = chunk[1]
                 elif why := self._why_full():  # Tree nodes are accepted even by full disks.
                     raise DiskFull(why)
+            elif value is not None and key == items.COPIES_KEY:
+                await admit_class(store.volumes.cluster, items.decode_copies(value))
             many_items = count >= BATCH_ITEMS or size >= BATCH_ITEM_BYTES
             if many_items or len(needed) >= BATCH_CHUNKS or chunk_bytes >= BATCH_CHUNK_BYTES:
                 last = key

@@ -7,10 +7,11 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from dfs.base.ids import CLUSTER_SPACE
+from dfs.base.ids import CLUSTER_SPACE, scheme_in
 from dfs.client import states
 from dfs.client.backup.source import SENT_PARAMS
 from dfs.client.connect import Cluster
+from dfs.client.data.replication import admit_class
 from dfs.client.geo.control import require_site
 from dfs.client.geo.mirror import MIRRORED, has_files
 from dfs.client.geo.reports import TIMEOUT, TOO_OLD, ReportReader
@@ -24,6 +25,7 @@ from dfs.client.session.session import open_session
 from dfs.client.settings import read_settings
 from dfs.client.site_names import check_site_name
 from dfs.client.snapshots import mark_now
+from dfs.cluster.stripes import refusal
 from dfs.errors import AlreadyExists, Busy, DfsError, InvalidArgument, NotFound, UnknownMethod
 from dfs.rpc.hedging import all_answers
 from dfs.volume.entries import FOREIGN
@@ -165,7 +167,11 @@ async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> V
     state = FixedSession(volumes.cluster, info.volume_id, info.params, now.root, now.seq)
     params = {key: info.params[key] for key in ("salt", *SENT_PARAMS) if key in info.params}
     params |= {FOREIGN: True, COPY_OF: info.volume_id.hex()}
-    return await there.volumes.create(there.volume, (await read_settings(state)).in_params(params))
+    settings, cluster = await read_settings(state), there.volumes.cluster
+    await admit_class(cluster, settings.copies)
+    if (scheme := scheme_in(settings.copies)) and refusal(cluster.get_map().chunkservers(), scheme):
+        settings = settings._replace(copies=0)  # a small site's own writes are safer as replicas
+    return await there.volumes.create(there.volume, settings.in_params(params))
 
 
 async def _connect(

@@ -5,7 +5,7 @@ a chunkserver that have separate disks and lose power together.
 """
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from functools import cache
 from random import Random
 from typing import TYPE_CHECKING, Any
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from dfs.base.hashing import crc32
-from dfs.base.ids import SYSTEM_VOLUME
+from dfs.base.ids import SYSTEM_VOLUME, Scheme
 from dfs.chunkserver.segments import ChunkStoreOptions
 from dfs.chunkserver.service import ChunkNode
 from dfs.client.chunks.client import ChunkClient
@@ -166,32 +166,33 @@ class WholeCluster:
     async def create_volume(self, name: str) -> None:
         await create_volume(self.connect("operator"), name)
 
+    def make_chunk_client(self, session: Session) -> ChunkClient:
+        """A client that writes chunks of the class with which the volume was created."""
+        return self.chunk_client(
+            session.cluster.rpc,
+            session.cluster.get_map,
+            self.clock,
+            salt=session.params["salt"],
+            copies=lambda: session.params.get("copies", 0),
+            random=session.cluster.random,
+            offload=inline,
+        )
+
     @contextlib.asynccontextmanager
     async def filesystem(
         self, cluster: Cluster, volume: str, *, mode: str = "rw", **options: Any
     ) -> AsyncIterator[FileSystem]:
         """Open a `FileSystem` on a volume, without FUSE; see `open_filesystem` for `options`."""
         info = await open_volume_by_name(cluster, volume)
-
-        def chunks(session: Session) -> ChunkClient:
-            return self.chunk_client(
-                cluster.rpc,
-                cluster.get_map,
-                self.clock,
-                salt=session.params["salt"],
-                random=cluster.random,
-                offload=inline,
-            )
-
         async with open_filesystem(
-            cluster, info.volume_id, chunks, mode=mode, warm=True, **options
+            cluster, info.volume_id, self.make_chunk_client, mode=mode, warm=True, **options
         ) as fs:
             yield fs
 
 
 @contextlib.asynccontextmanager
 async def make_whole_cluster(
-    random: Random, *, machines: int = 3, **network_options: Any
+    random: Random, *, machines: int = 3, schemes: Sequence[Scheme] = (), **network_options: Any
 ) -> AsyncIterator[WholeCluster]:
     """Start a cluster that runs until the block ends."""
     async with (
@@ -199,6 +200,8 @@ async def make_whole_cluster(
         trio.open_nursery() as nursery,
     ):
         world = WholeCluster(random, network, nursery, machines)
+        for scheme in schemes:
+            world.map = world.map.with_scheme(scheme)
         await world.start()
         yield world
         nursery.cancel_scope.cancel()

@@ -19,12 +19,14 @@ from typing import Any
 
 import trio
 
-from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme, scheme_of, stored_ids, whole_id
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.client import states
 from dfs.client.chunks.dedup import DedupChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.connect import Cluster
+from dfs.client.data.recopy import recopy
+from dfs.client.data.replication import set_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.fsck import fsck
 from dfs.client.registry import create_volume, open_registry, open_volume_by_name
@@ -61,7 +63,7 @@ MUTANTS = {
 
 
 @dataclass
-class _History:
+class CollectTrace:
     """The results of one run."""
 
     violations: list[str] = field(default_factory=list)
@@ -70,7 +72,7 @@ class _History:
         default_factory=lambda: dict.fromkeys(
             (
                 *("rounds", "deleted", "writes", "failed", "states", "snapshots", "clones"),
-                *("asked_back", "rollbacks"),
+                *("asked_back", "rollbacks", "converted"),
             ),
             0,
         )
@@ -81,19 +83,21 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
     return trace(seed, mutant=mutant).violations
 
 
-def trace(seed: int, *, mutant: str | None = None) -> _History:
+def trace(seed: int, *, mutant: str | None = None, scheme: Scheme | None = None) -> CollectTrace:
     """Run one seed and return its trace."""
-    history = _History()
+    history = CollectTrace()
     with _broken(mutant):
-        run_seeded(_main, seed, history, seed=seed)
+        run_seeded(_main, seed, history, scheme, seed=seed)
     return history
 
 
-async def _main(seed: int, history: _History) -> None:
+async def _main(seed: int, history: CollectTrace, scheme: Scheme | None) -> None:
     random = Random(seed)
-    async with make_whole_cluster(random, machines=4) as world:
+    async with make_whole_cluster(random, machines=4, schemes=[scheme] if scheme else []) as world:
         policy = random.choice(("none", "10s:1m 1m:10m"))
-        await create_volume(world.connect("operator"), VOLUME, {"history": policy})
+        await create_volume(
+            world.connect("operator"), VOLUME, {"history": policy, "erasure": scheme}
+        )
         files: dict[bytes, bytes | None] = {}
         payloads = [random.randbytes(random.randrange(5000, 40_000)) for _ in range(PAYLOADS)]
         with trio.move_on_after(SECONDS):
@@ -104,6 +108,8 @@ async def _main(seed: int, history: _History) -> None:
                 nursery.start_soon(_weather, world)
                 nursery.start_soon(_keep, world, files, history)
                 nursery.start_soon(_collect, world, history)
+                if scheme:
+                    nursery.start_soon(_convert, world, scheme, history)
         world.network.heal()
         for machine in world.machines:
             if not machine.up:
@@ -134,7 +140,7 @@ async def _client(
     name: str,
     payloads: list[bytes],
     files: dict[bytes, bytes | None],
-    history: _History,
+    history: CollectTrace,
 ) -> None:
     random = Random(world.random.random())
     world.chunk_client = _SlowChunks
@@ -160,7 +166,7 @@ async def _step(
     random: Random,
     payloads: list[bytes],
     files: dict[bytes, bytes | None],
-    history: _History,
+    history: CollectTrace,
 ) -> None:
     """Write or remove one of the client's files; its content is unknown until that succeeds."""
     files.pop(path, None)
@@ -184,7 +190,23 @@ async def _step(
         files[path] = data
 
 
-async def _keep(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
+async def _convert(world: WholeCluster, scheme: Scheme, history: CollectTrace) -> None:
+    """Convert the volume to replicas and back, which reuses IDs that are being collected."""
+    random = Random(world.random.random())
+    while True:
+        await trio.sleep(random.uniform(5, 40))
+        cluster = world.connect("converter")
+        with suppress(DfsError):
+            async with world.filesystem(cluster, VOLUME) as fs:
+                await set_copies(fs.session, random.choice((0, scheme.redundancy())))
+                chunks = world.make_chunk_client(fs.session)
+                done = await recopy(fs.session, fs.namespace, chunks)
+                history.counts["converted"] += done.chunks
+
+
+async def _keep(
+    world: WholeCluster, files: dict[bytes, bytes | None], history: CollectTrace
+) -> None:
     """Create and delete snapshots, create clones, and occasionally roll back.
 
     The snapshot is deleted right after the rollback.
@@ -260,7 +282,7 @@ class _Round(GcCycle):
         """Do nothing: the scenario has no users."""
 
 
-async def _collect(world: WholeCluster, history: _History) -> None:
+async def _collect(world: WholeCluster, history: CollectTrace) -> None:
     """Run GC cycles, and occasionally fail over to the other collector."""
     random = world.random
     tables = [RefCounts(":memory:") for _ in range(2)]
@@ -285,7 +307,7 @@ async def _collect(world: WholeCluster, history: _History) -> None:
 # ------------------------------------------------------------------------------------------ checks
 
 
-async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History) -> list[str]:
+async def _below_quorum(world: WholeCluster, cluster: Cluster, history: CollectTrace) -> list[str]:
     """Check C4 for chunks. A machine that is down counts as having every chunk."""
     try:
         kept = await _kept(cluster)
@@ -299,10 +321,17 @@ async def _below_quorum(world: WholeCluster, cluster: Cluster, history: _History
         return []  # the trees are unreadable at the moment
     stores = [node.store for node in world.nodes("chunk") if hasattr(node, "store")]
     down = len(world.machines) - len(stores)  # or still recovering
+
+    def held(chunk_id: bytes) -> int:
+        return sum(store.has(name) for store in stores for name in stored_ids(chunk_id))
+
+    def needed(chunk_id: bytes) -> int:
+        return scheme.k + 1 if (scheme := scheme_of(chunk_id)) else 2
+
     return [
-        f"C4: {what} names chunk {chunk_id.hex()[:16]}, and {held} disks have it"
+        f"C4: {what} names chunk {chunk_id.hex()[:16]}, and {held(chunk_id)} disks have it"
         for chunk_id, what in named.items()
-        if what in after and (held := sum(store.has(chunk_id) for store in stores)) + down < 2
+        if what in after and held(chunk_id) + down < needed(chunk_id)
     ]
 
 
@@ -328,7 +357,9 @@ async def _chunks_of(cluster: Cluster, root: bytes) -> set[bytes]:
     return found
 
 
-async def _judge(world: WholeCluster, files: dict[bytes, bytes | None], history: _History) -> None:
+async def _judge(
+    world: WholeCluster, files: dict[bytes, bytes | None], history: CollectTrace
+) -> None:
     found, cluster = history.violations, world.connect("judge")
     try:
         for volume in (VOLUME, *history.clones):
@@ -349,7 +380,7 @@ async def _judge(world: WholeCluster, files: dict[bytes, bytes | None], history:
             f"C6: nothing names chunk {chunk_id.hex()[:16]}, and node {i} has it"
             for i, node in enumerate(world.nodes("chunk"), 1)
             for chunk_id in node.store.index
-            if chunk_id not in named
+            if whole_id(chunk_id) not in named
         ]
     except DfsError as e:
         found.append(f"liveness: after the faults the volume is not usable: {e}")

@@ -5,14 +5,20 @@ from tests.combined.features.files import volume_for_commands
 
 VALUES = (1, 2, 3)
 
+
+def flags(value):
+    """The feature `erasure` keeps its scheme in the same setting, as dfs does."""
+    return ["--copies" if value in VALUES else "--erasure", value]
+
+
 SETTINGS.append(
     Setting(
         feature="copies",
         name="copies",
         default=3,
         values=lambda model: VALUES,
-        flags=lambda copies: ["--copies", copies],
-        shown=lambda info: info["copies"],
+        flags=flags,
+        shown=lambda info: info["erasure"] or info["copies"],
     )
 )
 
@@ -24,7 +30,7 @@ class SetCopies(Action):
 
     def perform(self, rig, model):
         key = model.volumes[self.volume].settings["key"]
-        rig.dfs("volume", "set", "--copies", self.copies, self.volume, key=key)
+        rig.dfs("volume", "set", *flags(self.copies), self.volume, key=key)
 
     def update(self, model):
         model.volumes[self.volume].settings["copies"] = self.copies

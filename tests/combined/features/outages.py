@@ -43,4 +43,4 @@ def start_node(rig, model):
 @rule
 def no_single_copies(before, after, step):
     """The only copy of a chunk may be on the node that stops."""
-    return all(volume.settings["copies"] > 1 for volume in after.volumes.values())
+    return all(volume.settings["copies"] != 1 for volume in after.volumes.values())

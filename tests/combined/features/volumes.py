@@ -71,7 +71,8 @@ class Audit(Action):
 def files_stay_small(before, after, step):
     files = [file for volume in after.volumes.values() for file in volume.tree.files.values()]
     files += [handle.file for handle in after.handles.values() if handle.file]
-    return all(len(file.data) <= 1 << 20 for file in files)
+    most = 2 << 20 if "erasure" in after.features else 1 << 20
+    return all(len(file.data) <= most for file in files)
 
 
 @check

@@ -114,6 +114,8 @@ def test_parameters():
         {"size": "1"},
         {"copies": "two"},
         {"copies": "0"},
+        {"erasure": "4"},
+        {"erasure": "4+2", "copies": "2"},
         {"compress": "1"},
         {"history": "often"},
     ):

@@ -1,0 +1,198 @@
+"""Erasure coding as a setting of volumes: conversion, history, collection and backups."""
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base import ids
+from dfs.base.ids import ROOT_INO, Scheme, scheme_of
+from dfs.client.backup.format import check_items
+from dfs.client.data import recopy as conversion
+from dfs.client.data.replication import read_copies, set_copies
+from dfs.client.fsck import fsck
+from dfs.client.history.purge import purge
+from dfs.client.paths import read_path, write_path
+from dfs.client.rollback import roll_back
+from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot
+from dfs.errors import DfsError, InvalidArgument
+from dfs.metadata.gc.cycle import GcCycle
+from dfs.metadata.gc.refcounts import RefCounts
+from dfs.metadata.gc.sizes import measure
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.volume import items
+from tests.redundancy import classes_of
+from tests.unit.client.backup.streams import chunks_of, registry, send, take
+
+WIDE, NARROW = Scheme(3, 1), Scheme(2, 2)
+FILES = {
+    "noise": Random(1).randbytes(300_000),
+    "text": Random(2).randbytes(100_000).hex().encode(),
+    "small": Random(3).randbytes(30_000),
+}
+
+
+@pytest.fixture(autouse=True)
+def short_stripes(monkeypatch):
+    monkeypatch.setattr(ids, "MIN_STRIPE", 100_000)
+
+
+class CodedCluster:
+    """Four machines with the volume "v"."""
+
+    def __init__(self, world, volumes):
+        self.world, self.volumes, self.cluster = world, volumes, volumes.cluster
+        self.counts = RefCounts(":memory:")
+
+    def open(self, volume="v"):
+        return self.world.filesystem(self.cluster, volume)
+
+    async def convert(self, redundancy, progress=lambda _size: None):
+        async with self.open() as fs:
+            await set_copies(fs.session, redundancy)
+            chunks = chunks_of(self.cluster, fs.session.params)
+            return await conversion.recopy(fs.session, fs.namespace, chunks, progress)
+
+    async def classes(self, volume="v"):
+        """Check the contents of the files, and return the class of each."""
+        async with self.open(volume) as fs:
+            assert {name: await read_path(fs, name.encode()) for name in FILES} == FILES
+            return [found for name in FILES for found in await classes_of(fs, name)]
+
+    async def unconverted(self):
+        return (await fsck(self.cluster, "v")).unconverted
+
+    async def collect(self):
+        """Run GC cycles, and return the number of fragments that are left."""
+        for _ in range(5):
+            await GcCycle(self.cluster, self.counts, urgent=True).run()
+            await trio.sleep(1)
+        return self.fragments()
+
+    def fragments(self):
+        return sum(bool(scheme_of(i)) for n in self.world.nodes("chunk") for i in n.store.index)
+
+
+@contextlib.asynccontextmanager
+async def coded_cluster(**params):
+    async with (
+        make_whole_cluster(Random(1), machines=4, schemes=(WIDE, NARROW)) as world,
+        registry(world) as volumes,
+    ):
+        await volumes.create("v", {"history": "none", **params})
+        made = CodedCluster(world, volumes)
+        async with made.open() as fs:
+            for name, data in FILES.items():
+                await write_path(fs, name.encode(), data)
+        yield made
+
+
+async def test_conversion_in_both_directions_frees_the_old_fragments():
+    async with coded_cluster() as c:
+        for scheme in (WIDE, NARROW):
+            await c.convert(scheme.redundancy())
+            assert await c.collect() == 2 * scheme.width
+            assert await c.classes() == [str(scheme), str(scheme), 3]
+        assert (await c.convert(NARROW.redundancy())).chunks == 0
+        await c.convert(0)
+        assert (await c.collect(), await c.classes()) == (0, [0, 0, 0])
+
+
+async def test_an_interrupted_conversion_is_reported_and_continues(monkeypatch):
+    monkeypatch.setattr(conversion, "BATCH", 1)
+    async with coded_cluster() as c:
+        with trio.CancelScope() as scope:
+            await c.convert(WIDE.redundancy(), lambda size: size < 300_000 and scope.cancel())
+        assert (await c.classes(), await c.unconverted()) == (["3+1", 0, 0], 230_000)
+        assert (await c.convert(WIDE.redundancy())).bytes == 230_000
+        assert (await c.classes(), await c.unconverted()) == (["3+1", "3+1", 3], 0)
+
+
+@pytest.mark.full
+async def test_data_written_while_a_server_is_down_is_converted_later():
+    async with coded_cluster(erasure="3+1") as c:
+        c.world.machines[0].crash()
+        async with c.open() as fs:
+            await write_path(fs, b"late", FILES["noise"][::-1])
+            assert await classes_of(fs, "late") == {3}
+        await c.world.machines[0].start()
+        assert await c.unconverted() == 300_000
+        assert (await c.convert(WIDE.redundancy())).bytes == 300_000
+        assert await c.collect() == 3 * WIDE.width
+
+
+@pytest.mark.full
+async def test_snapshots_and_clones_keep_stripes_alive():
+    async with coded_cluster(erasure="2+2") as c:
+        await create_snapshot(c.volumes, "v", "coded")
+        await c.convert(WIDE.redundancy())
+        assert await c.collect() == 16
+        await roll_back(c.volumes, "v", "coded")
+        assert await c.unconverted() == 500_000
+        await clone_volume(c.volumes, "v", "clone")
+        await delete_snapshot(c.volumes, "v", "coded")
+        await c.volumes.delete("v", force=True)
+        assert (await c.collect(), await c.classes("clone")) == (8, ["2+2", "2+2", 3])
+        async with c.open("clone") as fs:
+            assert await read_copies(fs.session) == WIDE.redundancy()
+            await fs.unlink(ROOT_INO, b"noise")
+        assert await c.collect() == 4
+
+
+@pytest.mark.full
+async def test_a_purge_deletes_the_fragments_that_the_history_kept():
+    async with coded_cluster(erasure="2+2", history="1m:1h") as c:
+        await c.collect()
+        await trio.sleep(70)
+        async with c.open() as fs:
+            await fs.unlink(ROOT_INO, b"noise")
+        assert await c.collect() == 8
+        await purge(c.volumes, await c.volumes.find("v"), b"/noise")
+        assert await c.collect() == 4
+
+
+@pytest.mark.full
+async def test_a_stripe_that_was_never_committed_is_deleted_and_not_rebuilt():
+    async with coded_cluster(erasure="2+2") as c:
+        async with c.open() as fs:
+            await c.world.make_chunk_client(fs.session).put(FILES["noise"][::-1], durable=True)
+        assert (c.fragments(), await c.collect()) == (12, 8)
+        for node in c.world.nodes("chunk"):
+            await node.catch_up.run_once()
+        assert c.fragments() == 8
+
+
+async def test_a_stripe_is_measured_with_its_parity():
+    async with coded_cluster(erasure="2+2") as c:
+        state = await create_snapshot(c.volumes, "v", "now")
+
+        async def fetch(names):
+            return await c.cluster.blobs.get_many(names, timeout=5)
+
+        assert (await measure(c.counts, fetch, state.root, 3)).stored == 2 * 500_000 + 3 * 30_000
+
+
+@pytest.mark.full
+async def test_a_backup_of_a_degraded_volume_has_its_data_and_its_scheme():
+    async with coded_cluster(erasure="2+2") as c:
+        c.world.machines[1].crash()
+        stream = (await send(c.world, "v")).all()
+    async with coded_cluster() as other:
+        received = await take(other.world, "copy", stream)
+        assert received.settings.copies == NARROW.redundancy()
+        assert await other.classes("copy") == ["2+2", "2+2", 3]
+
+
+async def test_bad_parameters_create_nothing():
+    async with coded_cluster() as c:
+        for params in ({"erasure": "2"}, {"erasure": 4}, {"erasure": "2+2", "copies": 2}):
+            with pytest.raises(InvalidArgument, match="erasure"):
+                await c.volumes.create("bad", params)
+        assert [info.name for info in await c.volumes.list()] == ["v"]
+
+
+@pytest.mark.parametrize("value", [16, -1, WIDE.redundancy(0), Scheme(99, 1).redundancy(), "4+2"])
+def test_only_a_factor_or_a_whole_scheme_is_a_valid_setting(value):
+    with pytest.raises(DfsError):
+        check_items(((items.COPIES_KEY, items.encode_copies(value)),), b"")
