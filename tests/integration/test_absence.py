@@ -23,11 +23,16 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
     def shown(words):
         return words in c.dfs("cluster", "status", check=False).stdout
 
+    async def repair_rate(cluster):
+        address = cluster.get_map().node(1).chunk_addr
+        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=MOVED)
+        return status["repair_rate"]
+
     try:
         c.init().up()
         c.dfs("volume", "create", "v")
         c.dfs("put", "-r", files, "v:/files")
-        assert "after 15m" in c.dfs("cluster", "set").stdout
+        assert "after 15m" in c.dfs("cluster", "set", "--repair-rate", "20M").stdout
         assert "after 3s" in c.dfs("cluster", "set", "--out-after", "3s").stdout
         wait_until(whole, MOVED, "every chunk has all its copies")
         before = c.map()
@@ -41,6 +46,7 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
             "node4 is home of nothing",
         )
         wait_until(whole, MOVED, "every chunk has all its copies again")
+        wait_until(lambda: c.ask(repair_rate) == 20 << 20, MOVED, "the chunkserver has the rate")
         where = c.status()["nodes"][0]["roles"]["metadata"]["metrics"]
         with urlopen(f"http://{where}/metrics") as page:
             assert b'dfs_nodes_out{role="chunk"} 1' in page.read()
