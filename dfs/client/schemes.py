@@ -43,6 +43,6 @@ async def enable_scheme(
         except Forbidden as e:
             raise Forbidden(
                 f"erasure coding {scheme} is not enabled in this cluster yet, which only an"
-                f" operator may do: ask one to create the first volume with it ({e})"
+                f" operator may do: ask one to run `dfs cluster erasure --enable {scheme}` ({e})"
             ) from e
     raise Busy(f"the cluster map kept changing while {scheme} was being enabled: try again")

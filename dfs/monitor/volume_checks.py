@@ -62,6 +62,8 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
                 "may have the last intact replica of some chunks",
             )
     for volume in seen.volumes:
+        if volume.erasure:
+            continue  # `_stripes` knows which servers matter
         if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.copies(CHUNK) - 1):
             text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
             yield "DATA_UNAVAILABLE", volume.name, text

@@ -99,6 +99,10 @@ CASES = [
     ("RECOVERING node2", {"c2": {"uptime": 5, "backlogs": {"catch-up": (0, 5, 0, 0)}}}),
     ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
     ("", coded(2, 1)),
+    (
+        "NO_QUORUM chunkserver; DATA_UNAVAILABLE 2+1; NODE_DOWN node3 node4",
+        coded(2, 1, c3=DOWN, c4=DOWN, volume={"copies": 2, "erasure": "2+1"}),
+    ),
     ("NODE_DOWN node4; ERASURE_DEGRADED 2+1", coded(2, 1, c4=DOWN)),
     ("NODE_DOWN node4", coded(2, 1, c4=DOWN, c1={})),
     ("REDUNDANCY_REDUCED 4+1", coded(4, 1)),
