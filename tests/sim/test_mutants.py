@@ -234,6 +234,9 @@ PINS = {
         "retry-parity": (0, "F7: an idle"),
         "unsynced": (0, "F3:"),
         "await-aborted": (0, "F4:"),
+        "quorum-of-k": (4, "F1:"),
+        "quorum-of-servers": (1, "F1:"),
+        "put-unsynced": (1, "F1:"),
     },
     "succession": {
         "past_holders": (5, "an entry of another session under a delegation"),

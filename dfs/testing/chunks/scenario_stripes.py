@@ -26,9 +26,11 @@ from dfs.chunkserver.rebuild import FragmentRebuilder, StripeSurvey
 from dfs.chunkserver.stripe_catchup import StripePass
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
+from dfs.client.chunks.stripe_quorum import StripeQuorum
 from dfs.errors import DfsError
 from dfs.testing.chunks.stripe_cluster import StripeCluster, stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
+from dfs.testing.simulator.network import SimEndpoint
 from dfs.testing.simulator.seeded import run_seeded
 
 NAME = "stripes"
@@ -40,12 +42,16 @@ MUTANTS = {
     "retry-parity": "a stripe with wrong parity is read again in every pass",
     "unsynced": "a partition is complete before its fragments are durable",
     "await-aborted": "a transition waits for stripes that have fewer than k fragments",
+    "quorum-of-k": "a write is acknowledged with k fragments",
+    "quorum-of-servers": "a write is acknowledged with k+1 fragments, whatever their hosts",
+    "put-unsynced": "the client does not ask the servers to sync its fragments",
 }
 # Scheme, servers and servers per host. Each layout can spare one server.
 LAYOUTS = ((Scheme(2, 2), 5, 1), (Scheme(4, 2), 8, 2), (Scheme(2, 1), 6, 2))
 BUSY = 12.0  # virtual seconds of writing under faults
 
 _obtain, _survey = FragmentRebuilder.obtain, StripePass._survey
+_request = SimEndpoint.request
 
 
 async def _nothing(*_: Any) -> None:
@@ -69,6 +75,12 @@ async def _new_stamp(self: Any, partition: int) -> Any:
     return stripes, silent
 
 
+def _put_unsynced(self: Any, to: str, method: str, args: Any = (), *rest: Any, **more: Any) -> None:
+    if method == "chunk.put" and self.name == "client":
+        args = (args[0], False, *args[2:])
+    _request(self, to, method, args, *rest, **more)
+
+
 _PATCHES: dict[str, tuple[Any, str, Any]] = {
     "copy-only": (FragmentRebuilder, "_rebuild", _nothing),
     "rebuild-only": (FragmentRebuilder, "obtain", _rebuild_only),
@@ -77,6 +89,9 @@ _PATCHES: dict[str, tuple[Any, str, Any]] = {
     "retry-parity": (rebuild, "MAX_INCONSISTENT", 0),
     "unsynced": (StripePass, "_make_durable", _nothing),
     "await-aborted": (StripePass, "_could_supply", lambda self, *_: set(self._fenced)),
+    "quorum-of-k": (StripeQuorum, "is_met", lambda self, held: len(held) >= self.scheme.k),
+    "quorum-of-servers": (StripeQuorum, "is_met", lambda self, held: len(held) > self.scheme.k),
+    "put-unsynced": (SimEndpoint, "request", _put_unsynced),
 }
 
 
