@@ -42,7 +42,7 @@ PINS = {
         "ingest-without-verify": (1, "C1a:"),
         "fewer-acks": (0, "C1a:"),
         "no-catch-up": (0, "C1b:"),
-        "resurrect": (6, "C4:"),
+        "resurrect": (2, "C4:"),
         "trust-cache": (10, "C1a:"),
     },
     "collect_stripes": {"not_expanded": (1, "C6:"), "unreferenced": (1, "C4:")},
