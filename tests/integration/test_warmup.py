@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 MIB = 1 << 20
 TEXT = b"a recognizable sentence. "
-VOLUMES = {"plain": [], "encrypted": ["--encrypt"]}
+VOLUMES = {"plain": [], "encrypted": ["--encrypt"], "coded": ["--erasure=2+1"]}
 
 
 @pytest.fixture(scope="module")
