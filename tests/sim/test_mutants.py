@@ -43,7 +43,7 @@ PINS = {
         "fewer-acks": (0, "C1a:"),
         "no-catch-up": (0, "C1b:"),
         "resurrect": (2, "C4:"),
-        "trust-cache": (10, "C1a:"),
+        "trust-cache": (0, "C1a:"),
     },
     "collect_stripes": {"not_expanded": (1, "C6:"), "unreferenced": (1, "C4:")},
     "collect": {
@@ -86,10 +86,10 @@ PINS = {
         "told_to_the_end": (46, "a session made way although it relies on an answer"),
     },
     "growth": {
-        "unfenced": (3, "a blob is missing"),
+        "unfenced": (0, "a blob is missing"),
         "one_voter": (3, "map.propose"),
         "single_holder": (0, "a synced chunk is lost"),
-        "missed_step": (5, "must compare partition"),
+        "missed_step": (18, "must compare partition"),
     },
     "home": {
         "empty_window": (0, "not serializable: other effects"),
