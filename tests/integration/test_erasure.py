@@ -75,7 +75,6 @@ def read_without(cluster, disks):
 
 
 def test_a_large_file_takes_one_and_a_half_times_its_size(cluster):
-    print(f"{cluster.stored / len(DATA):.4f} bytes on disk per byte")
     assert 1.5 <= cluster.stored / len(DATA) <= 1.55
 
 
@@ -117,6 +116,8 @@ def test_a_storage_class_has_a_scheme(cluster, tmp_path):
         made = driver.create("claim", csidriver.GIB, parameters=coded)
         assert driver.create("claim", csidriver.GIB, parameters=coded) == made
         assert "erasure coding 4+2" in cluster.dfs("volume", "info", "claim").stdout
+        free = [driver("GetCapacity", parameters=p).available_capacity for p in (coded, {})]
+        assert free[0] > 1.5 * free[1]
         request = {"name": "wide", "volume_capabilities": [csidriver.WRITER]}
         driver.refused(
             "FAILED_PRECONDITION", "CreateVolume", **request, parameters={"erasure": "8+3"}
@@ -215,9 +216,11 @@ def test_releases_work_until_a_volume_is_erasure_coded(tmp_path, released, relea
             assert holds(c, "v", SHORT)
         c.tree = ROOT
         wait_until(lambda: c.dfs(*create, check=False).returncode == 0, WAIT, c.logs)
+        for volume in ("v", "coded"):
+            c.dfs("send", volume, "-o", tmp_path / volume)
         for c.tree in (released, released_with_survive):
-            message = c.refused("ls", "v:/")
-            print(message)
-            assert "format 4" in message
+            assert "this program knows up to 2: upgrade dfs" in c.refused("ls", "v:/")
+        c.dfs("receive", "--check", "-i", tmp_path / "v")
+        assert "a stream of version 2" in c.refused("receive", "--check", "-i", tmp_path / "coded")
     finally:
         c.destroy()

@@ -3,7 +3,8 @@
 A stream is a sequence of one or more *parts*. Each part begins with
 
     magic     8   b"\\x89DFS\\r\\n\\x1a\\n"; the line ends tell whether a terminal changed it
-    version   u16 1
+    version   u16 1, or 2 for an erasure-coded volume. The layout is the same, but releases before
+                  0.3 would take the IDs of stripes for damage
 
 and continues with frames, big endian:
 
@@ -43,7 +44,8 @@ from dfs.volume import items, validation
 from dfs.volume.effects import DELETE, PUT, Effect
 
 MAGIC = b"\x89DFS\r\n\x1a\n"
-VERSION = 1
+VERSION, CODED_VERSION = 1, 2
+CODED = "erasure_coded"  # the key in `StreamHead.params` that selects `CODED_VERSION`
 HEAD, CHUNK, ITEMS, END = range(4)
 PROOF = 16
 MAX_BODY = {  # bytes of a body
@@ -137,7 +139,7 @@ class StreamWriter:
     def head(self, head: StreamHead) -> list[Buffer]:
         """Encode the magic, the version and the header."""
         self._key = head.after
-        self._proof = _START.pack(MAGIC, VERSION)
+        self._proof = _START.pack(MAGIC, CODED_VERSION if CODED in head.params else VERSION)
         body = pack({f.name: getattr(head, f.name) for f in fields(head)})
         return [self._proof, *self._frame(HEAD, body)]
 
@@ -262,10 +264,10 @@ class StreamReader:
             raise Corrupt(f"{self._name} is not a `dfs send` stream: {why}")
         self.at += len(start)
         version = _START.unpack(start)[1]
-        if version != VERSION:
+        if version not in (VERSION, CODED_VERSION):
             raise WrongVersion(
-                f"{self._name} is a stream of version {version}, but this program reads version"
-                f" {VERSION}: receive it with the version of dfs that sent it, or a later one"
+                f"{self._name} is a stream of version {version}, but this program reads up to"
+                f" {CODED_VERSION}: receive it with the version of dfs that sent it, or a later one"
             )
         self._proof = start
 

@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import scheme_in
 from dfs.client.backup.following import settings_params
-from dfs.client.backup.format import StreamHead
+from dfs.client.backup.format import CODED, StreamHead
+from dfs.client.data.replication import read_copies
 from dfs.client.history.restore_points import RestorePoints, read_restore_points
 from dfs.client.pins import Pin, pin
 from dfs.client.registry import Registry
@@ -112,6 +114,10 @@ async def source(
         params = {key: info.params[key] for key in SENT_PARAMS if key in info.params}
         if (present := await current_settings_for(session)) is not None:
             params |= settings_params(present, info.volume_id)
+        if volumes.cluster.get_map().schemes:
+            classes = await read_copies(session), present.settings.copies if present else 0
+            if any(map(scheme_in, classes)):
+                params[CODED] = True
         head = StreamHead(
             salt=info.params["salt"],
             root=state.root,

@@ -123,8 +123,8 @@ async def test_what_follows_a_stream_is_found():
 
 async def test_a_newer_version_is_named():
     data = bytearray(two_parts())
-    data[len(MAGIC) + 1] = 2
-    with pytest.raises(WrongVersion, match="version 2, but this program reads version 1"):
+    data[len(MAGIC) + 1] = 3
+    with pytest.raises(WrongVersion, match="version 3, but this program reads up to 2"):
         await frames(data)
 
 
