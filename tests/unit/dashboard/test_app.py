@@ -178,6 +178,13 @@ def test_ten_thousand_volumes_are_searched_sorted_and_paged(site):
     assert 'href="/volumes?q=v&amp;sort=size&amp;page=2"' in site.ask("/volumes?q=v&sort=size").text
 
 
+def test_a_scheme_is_shown_in_place_of_the_replication_factor(site):
+    site.feed.report = replace(REPORT, volumes=[replace(VOLUME, copies=3, erasure="4+2")])
+    page = site.ask("/volumes/photos").text
+    assert "4+2" in page
+    assert "Replication factor" not in page
+
+
 def test_bad_parameters_are_refused(site):
     for path in ("/volumes?page=-1", "/volumes?page=²", "/volumes?sort=x", "/?span=2"):
         assert site.ask(path).status_code == 400
