@@ -266,8 +266,8 @@ PINS = {
         "nodigest": (0, "equal copies have different digests"),
     },
     "volume": {
-        "no_barrier": (3, "C1:"),
-        "fold_drops": (19, "C3:"),
+        "no_barrier": (11, "C1:"),
+        "fold_drops": (32, "C3:"),
         "wrong_nlink": (4, "has nlink"),
         "newest_first": (3, "liveness: after the faults the volume is not usable"),
         "early_sync": (2, "V4:"),
