@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from dfs.base.clock import Clock
+from dfs.base.codec import Buffer
 from dfs.base.ids import scheme_of
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
 from dfs.errors import DfsError
@@ -24,20 +25,28 @@ async def renew_chunks(
     """
     if not chunks:
         return 0
+
+    async def read(chunk_id: bytes) -> Buffer | None:
+        try:
+            return await store.read(chunk_id, 0, chunks[chunk_id])
+        except DfsError as e:
+            if lost is None:
+                raise
+            lost[chunk_id] = e
+            return None
+
     began = clock.elapsed_ns()
     gc_epochs = await store.renew(chunks, least=least)
-    for i, (chunk_id, length) in enumerate(chunks.items()):
-        if gc_epochs[i] < least or gc_epochs[i] < 0:
+    for i, chunk_id in enumerate(chunks):
+        if gc_epochs[i] >= max(least, 0):
+            continue
+        if scheme_of(chunk_id):
             try:
-                if scheme_of(chunk_id):
-                    gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
-                    continue
-                data = await store.read(chunk_id, 0, length)
-            except DfsError as e:
-                if lost is None:
-                    raise
-                lost[chunk_id] = e
-                continue
+                gc_epochs[i] = await store.keep_stripe(chunk_id, least=least)
+            except DfsError:
+                if lost is None or await read(chunk_id) is not None:
+                    raise  # A stripe that only cannot be written is not lost.
+        elif (data := await read(chunk_id)) is not None:
             prepared = await store.prepare(data)
             if prepared.chunk_id != chunk_id:  # the volume's redundancy class has changed
                 prepared = PreparedChunk(chunk_id, prepared.buffers, prepared.pieces)
