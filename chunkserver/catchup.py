@@ -104,7 +104,7 @@ class CatchUp(TransferWorker):
         before = self.pulled
         problems: list[str] = []
         parts = [self._pull_replicas]
-        if self._peers.map().schemes:
+        if self._peers.map().schemes or self._stripe_passes:  # an empty pass resets the counts
             parts.append(self._pull_fragments)
         await for_each(parts, lambda part: part(problems))
         if problems or self.last_error:

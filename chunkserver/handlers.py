@@ -94,7 +94,7 @@ class ChunkHandlers:
         """Store a chunk, or renew its stamp if it exists. Sync it if the caller asks for that."""
         chunk_id, durable, stamp, *more = args
         self._check_write(ctx, chunk_id)
-        self._check_storable(chunk_id)
+        self._check_storable(chunk_id, ctx.epoch)
         store = self.store
         copy, cycle = bool(more and more[0]), self.cycles.now
         # A client's stamp is ignored: a wrong clock could make the chunk seem old enough for GC.
@@ -253,7 +253,7 @@ class ChunkHandlers:
     def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return self.catch_up.complete(), b""
 
-    def _check_storable(self, chunk_id: bytes) -> None:
+    def _check_storable(self, chunk_id: bytes, epoch: int = 0) -> None:
         """Refuse an ID that no worker would repair or move."""
         if (scheme := scheme_of(chunk_id)) is None:
             return
@@ -261,7 +261,9 @@ class ChunkHandlers:
             raise InvalidArgument(
                 f"chunk {chunk_id.hex()[:16]} is erasure-coded: name one of its fragments"
             )
-        if not replicas_of(self.keeper(), chunk_id):
+        if not replicas_of(node_map := self.keeper(), chunk_id):
+            if 0 < epoch < node_map.epoch:  # the writer does not know that the scheme was disabled
+                raise stale_epoch_error(node_map, epoch, node_map.epoch)
             raise InvalidArgument(f"erasure coding {scheme} is not enabled in this cluster")
 
     def _check_write(self, ctx: RequestContext, chunk_id: Any) -> None:

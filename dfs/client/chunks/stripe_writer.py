@@ -71,6 +71,7 @@ class StripeWriter:
             retries += 1
             if not outdated:
                 await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
+            await require_homes(get_map, stripe.chunk_id)
 
     async def _check_homes(self, client: PutSender, quorum: StripeQuorum) -> None:
         """Raise `NoQuorum` unless the homes that work can keep the stripe safe."""

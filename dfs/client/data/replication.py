@@ -70,11 +70,9 @@ async def prepare_erasure(cluster: Cluster, scheme: Scheme) -> Redundancy:
     The first scheme locks older releases out, so call this after all other checks. Raises
     `ConfigError` if the cluster cannot carry the scheme; see `enable_scheme`.
     """
-    if scheme not in cluster.get_map().schemes:
-        from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
+    from dfs.client.schemes import enable_scheme  # slow to import, and rarely needed
 
-        await enable_scheme(cluster, scheme)
-    cluster.get_map().check_scheme(scheme)
+    await enable_scheme(cluster, scheme)  # Our map may still have a scheme that was disabled.
     return scheme.redundancy()
 
 

@@ -230,6 +230,25 @@ async def test_fragments_far_from_home_are_found_and_renewed():
         assert [args[0] for args in client.rpc.take("chunk.put")] == stored_ids(stripe.chunk_id)
 
 
+async def test_only_an_unreadable_stripe_counts_as_lost_in_a_renewal():
+    async with written() as (cluster, client, stripe_id, homes):
+        lost, sizes = {}, {stripe_id: SIZE}
+        with pytest.raises(NoQuorum, match="not written"):
+            await renew_chunks(client, cluster.clock, sizes, least=gc_epoch_of(5), lost=lost)
+        assert not lost
+        for number in homes[:3]:
+            cluster.crash(number)
+        await renew_chunks(client, cluster.clock, sizes, lost=lost)
+        assert list(lost) == [stripe_id]
+
+
+async def test_a_writer_learns_that_its_scheme_was_disabled():
+    async with written() as (cluster, client, _, _):
+        cluster.publish(cluster.map.without_scheme(SCHEME))
+        assert copies_of(await client.put(other(0))) == 3
+        assert not client.get_map().schemes
+
+
 async def test_the_gc_epoch_is_that_of_a_quorum():
     async with written(per_host=1) as (cluster, client, stripe_id, _):
         quorum = StripeQuorum(cluster.map, stripe_id)
