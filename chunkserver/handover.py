@@ -75,6 +75,12 @@ class HandOver(TransferWorker):
                 if not mine[partition]:
                     yield partition, redundancy, count
 
+    def foreign_fragments(self) -> int:
+        """Count the fragments whose home is another server, also while this one is marked out."""
+        if not self._peers.map().schemes:
+            return 0
+        return sum(n for _, redundancy, n in self._foreign_groups() if scheme_in(redundancy))
+
     def foreign_single_copies(self) -> int:
         """Count the chunks with replication factor 1 that are in partitions of other servers.
 

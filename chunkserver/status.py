@@ -103,6 +103,7 @@ class ChunkserverStatus:
                 i not in self.repair.lost and not store.has(i) for i in store.quarantine.ids
             ),
             "unavailable": (number, tuple(unresponsive)),
+            "fragments_foreign": self.hand_over.foreign_fragments(),
             "fragments_waiting": self.catch_up.fragments_waiting,
             "fragments_unobtainable": self.catch_up.unobtainable,
             "repair_queue": len(self.repair.queue),

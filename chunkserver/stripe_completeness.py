@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 
 from dfs.base.clock import Clock
 from dfs.base.ids import Scheme
+from dfs.chunkserver.completeness import is_draining
 from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, ClusterMap
 
@@ -31,18 +32,24 @@ class StripeCompleteness:
         self._settled: dict[tuple[Scheme, int], tuple[int, Collection[int]]] = {}
 
     def incoming(self, m: ClusterMap) -> list[tuple[Scheme, int]]:
-        """Return each (scheme, partition) in which a fragment moves to this server."""
+        """Return each (scheme, partition) in which a fragment moves to this server.
+
+        A partition in which another home is being emptied counts too, because the transition may
+        give up that fragment and rely on ours.
+        """
         if self._incoming[0] != m.epoch:
             found = [
-                (s, p) for s in m.schemes for p in m.changed_stripes(s) if self._gains(m, s, p)
+                (s, p) for s in m.schemes for p in m.changed_stripes(s) if self._is_needed(m, s, p)
             ]
             self._incoming = m.epoch, found
             self._settled = {key: self._settled[key] for key in found if key in self._settled}
         return self._incoming[1]
 
-    def _gains(self, m: ClusterMap, scheme: Scheme, partition: int) -> bool:
+    def _is_needed(self, m: ClusterMap, scheme: Scheme, partition: int) -> bool:
         old, new = m.old_fragment_homes(scheme, partition), m.fragment_homes(scheme, partition)
-        return any(a != b == self._number for a, b in zip(old, new, strict=True))
+        return self._number in new and any(
+            a != b == self._number or is_draining(m, a) for a, b in zip(old, new, strict=True)
+        )
 
     def incomplete(self, m: ClusterMap) -> set[int]:
         """Return the incoming partitions that are not complete in every scheme."""

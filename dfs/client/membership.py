@@ -200,7 +200,8 @@ class Membership:
     async def _check_single(self, present: ClusterMap, new: ClusterMap) -> None:
         """Raise `ConfigError` if a leaving node has the only replica of a chunk that will not move.
 
-        That happens if it stood in for others or was out. An unresponsive node counts as dead.
+        That happens if it stood in for others or was out, and to fragments if a transition ended
+        while it or their new home was down. An unresponsive node counts as dead.
         """
         staying = {node.number for node in new.nodes}
         if new.transition is not None:
@@ -212,12 +213,33 @@ class Membership:
                 status = await self._status(node.chunk_addr)
             except DfsError:
                 continue
-            if status.get("number") == node.number and (single := status.get("single", 0)):
+            if status.get("number") != node.number:
+                continue
+            if single := status.get("single", 0):
                 raise ConfigError(
                     f"{node.name} may hold the only replica of {count(single, 'chunk')} that must"
                     " move to other nodes: drain it, and remove it once `dfs cluster status` shows"
                     " no chunks to move; to discard these chunks, stop its chunkserver first"
                 )
+            foreign = status.get("fragments_foreign", 0)
+            if foreign and (lacking := await self._lacking_fragments(present)):
+                raise ConfigError(
+                    f"{node.name} has yet to hand over {count(foreign, 'fragment')}, which"
+                    f" {', '.join(lacking)} may lack: start or replace the chunkservers that are"
+                    f" down, drain {node.name}, and remove it once `dfs cluster status` shows no"
+                    " chunks to move; to discard these fragments, stop its chunkserver first"
+                )
+
+    async def _lacking_fragments(self, present: ClusterMap) -> list[str]:
+        """The names of the homes that do not answer, or that report missing fragments."""
+        names = {node.chunk_addr: node.name for node in present.chunkservers()}
+        return sorted(
+            names[address]
+            for address, status in (await all_answers(names, self._status)).items()
+            if isinstance(status, DfsError)
+            or status.get("fragments_waiting")
+            or status.get("fragments_unobtainable")
+        )
 
     async def _at(self, epoch: int) -> ClusterMap:
         """The newest map, if `epoch` is the next; raises `StaleEpoch`."""

@@ -27,7 +27,8 @@ once W nodes have the partition, because later transitions rely on that many cop
 
 A fragment has one home, and readers know its old home only during the transition. The chunk side
 therefore always waits for new homes that are up. It does not wait for one that is down, unless the
-old home is being emptied and the stripe cannot spare that fragment.
+old home is being emptied and the stripe cannot spare that fragment. A stripe that can spare it
+depends on its other homes, which may be refilling a new disk, so those must then be complete too.
 
 Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
 one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
@@ -337,12 +338,14 @@ def _chunks(
 def _awaited_homes(
     m: ClusterMap, scheme: Scheme, p: int, rules: TransitionRules, away: Collection[int]
 ) -> list[int]:
-    """The new homes of a partition's fragments that must be complete."""
+    """The homes of a partition's fragments that must be complete."""
     old, new = m.old_fragment_homes(scheme, p), m.fragment_homes(scheme, p)
     moves = [(a, b) for a, b in zip(old, new, strict=True) if a != b]
     emptied = [a for a, b in moves if b in away and not rules.kept(m, [a])]
     spared = rules.spared(m, scheme.m, sum(b in away for b in new), emptied)
-    return [b for a, b in moves if b not in away or (a in emptied and not spared)]
+    if emptied and spared:
+        return [b for b in new if b not in away]
+    return [b for a, b in moves if b not in away or a in emptied]
 
 
 def _fenced(

@@ -110,7 +110,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "...).\n"
             "Fields for health checks: time_ns, problems ((code, text), ...), exit_reason, unreachable ((number, role, "
             "gossip status, seconds), ...), and those of `dfs.daemon.trends`. Metadata nodes add gc_held_up (seconds, "
-            "reason), old_clients ((name, host, volumes), ...) and checks_since ({code: Unix time}). Chunkservers add run (the ID of the process), repair_rate, fragments_waiting, fragments_unobtainable, lost_ids, corrupt (replicas that await "
+            "reason), old_clients ((name, host, volumes), ...) and checks_since ({code: Unix time}). Chunkservers add run (the ID of the process), repair_rate, fragments_foreign, fragments_waiting, fragments_unobtainable, lost_ids, corrupt (replicas that await "
             "repair) and unavailable (chunks, the unresponsive servers that may have them).\n"
             'Disk fields: disk_total, disk_free, disk_room and used (bytes), disk_path, and disk_level ("ok", "near", '
             '"backfill" or "full"; see `dfs.base.disk_limits`).\n'

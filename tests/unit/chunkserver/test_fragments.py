@@ -10,6 +10,7 @@ from dfs.chunks import fragments
 from dfs.chunkserver.stripe_catchup import StripePass
 from dfs.cluster import lost_nodes
 from dfs.cluster.chunk_replicas import replicas_of
+from dfs.cluster.map import CHUNK
 from dfs.cluster.settings import ClusterSettings
 from dfs.errors import Corrupt, InvalidArgument
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
@@ -159,9 +160,60 @@ async def test_a_move_copies_a_fragment_unless_its_old_home_is_dead(dead):
 async def test_fragments_of_a_scheme_that_left_the_map_are_kept():
     async with stripe_cluster(NARROW, 5) as cluster:
         stripe_id = await cluster.plant()
+        await cluster.plant([0])
+        await cluster.catch_up()
+        assert any(node.catch_up.unobtainable for node in cluster.nodes.values())
         cluster.publish(cluster.map.with_stripes(()))
         await cluster.catch_up()
+        assert not any(node.catch_up.unobtainable for node in cluster.nodes.values())
         assert all(map(cluster.stamp, stored_ids(stripe_id)))
+
+
+async def stall(*_):
+    await trio.sleep_forever()
+
+
+def remove(cluster, number):
+    staying = (node for node in cluster.map.nodes if node.number != number)
+    return cluster.map.begin(staying, leaving=[number], bend=False)
+
+
+@pytest.mark.full
+async def test_a_removal_skips_a_dead_new_home_only_when_the_other_homes_are_whole(monkeypatch):
+    async with stripe_cluster(Scheme(2, 1), 4) as cluster:
+        await trio.sleep(5)
+        stripe_id = await cluster.plant([0, 1])
+        leaving, _, refilling = replicas_of(cluster.map, stripe_id)
+        new = remove(cluster, leaving)
+        cluster.crash(replicas_of(new, stripe_id)[0])
+        with monkeypatch.context() as patch:  # the leaving server does not supply its fragment yet
+            patch.setattr(cluster.nodes[leaving].store, "read", stall)
+            cluster.publish(new)
+            await trio.sleep(40)
+            assert not len(cluster.nodes[refilling].store.index)
+            assert cluster.blockers()
+        await trio.sleep(40)
+        assert not cluster.blockers()
+        assert await cluster.holders(fragment_id(stripe_id, 2)) == [refilling]
+
+
+@pytest.mark.full
+async def test_a_drained_server_reports_the_fragments_that_it_could_not_hand_over():
+    async with stripe_cluster(NARROW, 5) as cluster:
+        await trio.sleep(5)
+        stripe_id = await cluster.plant([0, 1])
+        drained = cluster.home(stripe_id)
+        cluster.crash(drained)
+        cluster.reweigh(drained, 0.0)
+        await trio.sleep(40)
+        assert not cluster.blockers()
+        cluster.publish(cluster.map.finish_chunks())
+        await cluster.start(drained)
+        assert remove(cluster, drained).phase(CHUNK) == 0  # no transition would save them
+        assert cluster.nodes[cluster.home(stripe_id)].status()["fragments_unobtainable"] == 1
+        assert cluster.nodes[drained].status()["fragments_foreign"] == 1
+        await cluster.catch_up()
+        assert cluster.nodes[drained].status()["fragments_foreign"] == 0
 
 
 def stripes_complete(cluster, number):

@@ -5,10 +5,12 @@ from fakecluster import FakeCluster
 
 from dfs.admin import schemes
 from dfs.base.ids import Scheme
+from dfs.client.data.replication import prepare_erasure
 from dfs.client.membership import Membership
 from dfs.client.schemes import enable_scheme
-from dfs.cluster.edits import Drain
+from dfs.cluster.edits import Drain, Remove
 from dfs.errors import Busy, ConfigError, Forbidden, InUse, StaleEpoch, Unreachable
+from dfs.rpc.mapkeeper import MapKeeper
 
 SCHEME = Scheme(2, 1)
 CURRENT = {"commit": ""}
@@ -98,3 +100,30 @@ async def test_only_an_unused_scheme_is_disabled(cluster):
     cluster.users.clear()
     await schemes.disable_scheme(cluster.client(), SCHEME)
     assert not cluster.map.schemes
+
+
+async def test_a_client_with_an_old_map_enables_a_disabled_scheme_again(cluster):
+    await enable_scheme(cluster.client(), SCHEME)
+    client = cluster.client()
+    client.get_map = MapKeeper(cluster.map)
+    await schemes.disable_scheme(cluster.client(), SCHEME)
+    await prepare_erasure(client, SCHEME)
+    assert cluster.map.schemes == (SCHEME,)
+
+
+@pytest.mark.full
+async def test_a_server_does_not_leave_with_fragments_that_their_homes_may_lack(cluster):
+    members, home = Membership(cluster.client()), cluster.map.node(1).chunk_addr
+    answers = {cluster.map.node(4).chunk_addr: ({"number": 4, "fragments_foreign": 2},)}
+    cluster.answers["node.status"] = lambda address, _: answers.get(address, (CURRENT,))
+    for answer in (
+        Unreachable("down"),
+        ({"fragments_waiting": 1},),
+        ({"fragments_unobtainable": 1},),
+    ):
+        answers[home] = answer
+        with pytest.raises(ConfigError, match=r"node4 has yet to hand over 2 fragments.*node1"):
+            await members.change(cluster.map, [Remove("node4")])
+    del answers[home]
+    await members.change(cluster.map, [Remove("node4")])
+    assert len(cluster.map.nodes) == 3

@@ -200,6 +200,7 @@ def end_with_random_progress(m, rules):
             if lost := {m.host_of(a) for a in behind if a in m.transition.leaving}:
                 assert len(lost) == 1, "given up"
                 assert len(set(new).difference(away)) >= SCHEME.k, "given up"
+                assert set(new).difference(away) <= done, "left behind"
 
 
 @pytest.mark.full
