@@ -43,6 +43,20 @@ FILES = (
     MetricSpec("open", GAUGE, "mount_open_files", "Open files"),
     MetricSpec("uncommitted", GAUGE, "mount_dirty_bytes", "Bytes written but not yet committed"),
 )
+CHUNKS = (
+    MetricSpec(
+        "erasure_fallbacks",
+        COUNTER,
+        "mount_erasure_fallbacks",
+        "Chunks that fell back to replication, because too few servers could store their fragments",
+    ),
+    MetricSpec(
+        "degraded_reads",
+        COUNTER,
+        "mount_degraded_reads",
+        "Reads that were decoded from parity, because a fragment was missing, corrupt or slow",
+    ),
+)
 NOTICES = (
     MetricSpec("sent", COUNTER, "mount_invalidations", "Cache invalidations sent to the kernel"),
 )
@@ -104,6 +118,7 @@ def measure(
     )
     page.table(SESSION, session)
     page.table(FILES, fs.files.statistics())
+    page.table(CHUNKS, fs.chunk_store.statistics())
     page.table(NOTICES, cache.invalidator.statistics())
     page.table(INODES, cache.inodes.statistics())
     if disk_cache is not None:

@@ -128,3 +128,6 @@ class ChunkStore(Protocol):
 
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """Return verified bytes if that needs no wait, otherwise None."""
+
+    def statistics(self) -> dict[str, int]:
+        """Return counters for metrics and tests."""

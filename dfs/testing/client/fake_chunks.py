@@ -92,6 +92,10 @@ class FakeChunks:
         self.store.durable |= self._mine
         self._mine.clear()
 
+    def statistics(self) -> dict[str, int]:
+        """Return the counters that a mount exports. The fake stores no stripes."""
+        return {"erasure_fallbacks": 0, "degraded_reads": 0}
+
     def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
         """Read only from chunks that are prepared but not yet stored."""
         prepared = self._prepared.get(chunk_id)
