@@ -5,11 +5,12 @@ import os
 import shutil
 from itertools import combinations
 from random import Random
+from urllib.request import urlopen
 
 import csidriver
 import pytest
 import trio
-from localcluster import LocalCluster, wait_until
+from localcluster import LocalCluster, free_ports, wait_until
 from mixedversions import ROOT, Versions
 
 from dfs.errors import AlreadyExists, InvalidArgument
@@ -142,6 +143,32 @@ def test_a_mounted_volume_is_converted_in_both_directions(cluster, tmp_path):
     assert classes(cluster, "v") == classes(cluster, "v", "new") == {0}
     assert holds(cluster, "v", SHORT)
     cluster.umount(mount)
+
+
+@pytest.mark.mount
+def test_a_backup_is_received_and_mounted_while_a_disk_is_down(cluster, tmp_path):
+    port = free_ports(1)
+
+    def counters():
+        with urlopen(f"http://127.0.0.1:{port}/metrics") as response:
+            page = dict(line.rsplit(" ", 1) for line in response.read().decode().splitlines())
+        return [
+            float(page[f"dfs_mount_{n}_total"]) for n in ("degraded_reads", "erasure_fallbacks")
+        ]
+
+    cluster.dfs("send", "archive", "-o", tmp_path / "backup")
+    cluster.kill("node2-disk1")
+    try:
+        cluster.dfs("receive", "received", "-i", tmp_path / "backup")
+        mount = cluster.mount("received", tmp_path / "mount", f"--metrics={port}")
+        assert counters() == [0, 0]
+        assert (mount / "file").read_bytes() == DATA
+        assert counters()[0] > counters()[1] == 0
+        (mount / "new").write_bytes(SHORT[::-1])
+        wait_until(lambda: counters()[1] > 0, WAIT, "a fallback")
+        cluster.umount(mount)
+    finally:
+        cluster.up("node2-disk1")
 
 
 def test_an_encrypted_volume_is_converted_and_copied(cluster, tmp_path, monkeypatch):

@@ -237,9 +237,10 @@ class ChunkClient:
     ) -> int:
         """Like `put`, for a prepared chunk. Returns its GC epoch; see `ChunkStore.put_prepared`."""
         if scheme_of(prepared.chunk_id):
+            received = not isinstance(prepared, PreparedStripe)
             stripe = await self._as_stripe(prepared)
             try:
-                return await self._put_stripe(stripe, self.stripe_quorum, least)
+                return await self._put_stripe(stripe, self.stripe_quorum, least, stand_ins=received)
             except (NoQuorum, DiskFull) as e:
                 # `DiskFull` with a delay means that this user must wait, also to write replicas.
                 if not stripe.fallback_id or (isinstance(e, DiskFull) and e.details):
@@ -272,10 +273,17 @@ class ChunkClient:
         return stripe
 
     async def _put_stripe(
-        self, stripe: PreparedStripe, rule: type[StripeQuorum], least: int
+        self,
+        stripe: PreparedStripe,
+        rule: type[StripeQuorum],
+        least: int,
+        *,
+        stand_ins: bool = False,
     ) -> int:
         await self._wait_for_slow_servers()
-        gc_epoch = await self._stripe_writer.put(self, stripe, rule, gc_cycle_of(least))
+        gc_epoch = await self._stripe_writer.put(
+            self, stripe, rule, gc_cycle_of(least), stand_ins=stand_ins
+        )
         self._puts += 1
         self._put_bytes += stripe.size
         return gc_epoch

@@ -1,8 +1,13 @@
 """Sending the fragments of a stripe to their homes.
 
-No server stands in for a home, and every put is durable, so stripes need no barrier. A put returns
-once its `StripeQuorum` is met. The remaining requests complete in the background, and the servers
-rebuild what does not arrive. The garbage collector deletes the fragments of a failed put.
+Every put is durable, so stripes need no barrier. A put returns once its `StripeQuorum` is met. The
+remaining requests complete in the background, and the servers rebuild what does not arrive. The
+garbage collector deletes the fragments of a failed put.
+
+A stripe from a backup, a mirror or a site must keep its ID, so it cannot fall back to replicas. If
+k of its homes work, other servers *stand in* for the rest, and hand the fragments over later. Such
+a fragment counts towards the quorum once it is on its home's host or on two others. Before and
+after the hand-over, it then survives every loss of a host that it would survive at home.
 """
 
 from collections.abc import Collection
@@ -16,6 +21,7 @@ from dfs.client.chunks.put import TIMEOUT, PutSender, write_error
 from dfs.client.chunks.reader import learn_map
 from dfs.client.chunks.store import PreparedStripe
 from dfs.client.chunks.stripe_quorum import StripeQuorum, require_homes
+from dfs.cluster import chunk_replicas
 from dfs.cluster.map import CHUNK
 from dfs.env import Buffer, Priority
 from dfs.errors import (
@@ -48,7 +54,13 @@ class StripeWriter:
         self._probes: dict[int, tuple[float, trio.Event]] = {}  # node -> end of the wait, reply
 
     async def put(
-        self, client: PutSender, stripe: PreparedStripe, rule: type[StripeQuorum], least: int
+        self,
+        client: PutSender,
+        stripe: PreparedStripe,
+        rule: type[StripeQuorum],
+        least: int,
+        *,
+        stand_ins: bool = False,
     ) -> int:
         """Store a quorum of fragments in GC cycle `least` or later, and return their GC epoch.
 
@@ -61,7 +73,11 @@ class StripeWriter:
         retries = 0
         while True:
             attempt = _Attempt(client, stripe, rule, least, self._failed)
-            if await attempt.run(PATIENCE if stripe.fallback_id else TIMEOUT):
+            if stand_ins:
+                stored = await attempt.run_with_stand_ins(await self._down(client, attempt.quorum))
+            else:
+                stored = await attempt.run(PATIENCE if stripe.fallback_id else TIMEOUT)
+            if stored:
                 return attempt.quorum.gc_epoch(attempt.gc_cycles)
             errors = attempt.errors.values()
             stale = [e for e in errors if isinstance(e, StaleEpoch)]
@@ -92,6 +108,14 @@ class StripeWriter:
                 f"a {quorum.scheme} stripe would not survive the loss of a host"
                 + (f" without {names}" if names else " in this cluster")
             )
+
+    async def _down(self, client: PutSender, quorum: StripeQuorum) -> list[int]:
+        """Return the indexes whose homes are still down, if they rule out a quorum."""
+        try:
+            await self._check_homes(client, quorum)
+        except NoQuorum:
+            return [i for i, node in enumerate(quorum.homes) if node in self._failed]
+        return []
 
     def _probe(self, client: PutSender, node: int) -> tuple[float, trio.Event]:
         """Ask whether a server and its disk work again. Concurrent puts share the request."""
@@ -135,8 +159,9 @@ class _Attempt:
         """Return whether the quorum was met before `patience` seconds passed without a reply."""
         homes = self.quorum.homes
         # A server with a large backlog gets its fragment only if the quorum needs it.
-        backlogged = [i for i, node in enumerate(homes) if not self._client.has_room(node)]
-        for index in range(len(homes)):
+        wanted = [i for i in range(len(homes)) if i not in self.errors]
+        backlogged = [i for i in wanted if not self._client.has_room(homes[i])]
+        for index in wanted:
             if index not in backlogged:
                 self._send(index)
         while not self.quorum.is_met(self.gc_cycles):
@@ -154,6 +179,53 @@ class _Attempt:
                     self._fail(index, DeadlineExceeded("no answer"))
                 self._pending.clear()
         return True
+
+    async def run_with_stand_ins(self, down: Collection[int]) -> bool:
+        """Like `run`, but other servers take the fragments in `down` and those whose homes fail."""
+        scheme = self.quorum.scheme
+        if len(down) <= scheme.m:  # otherwise the put fails unless some of them are back
+            self.errors = {i: Unreachable("it has not recovered from a failure") for i in down}
+        if await self.run(TIMEOUT):
+            return True
+        while self._pending and len(self.errors) <= scheme.m:
+            await self._replied.wait()  # each request has a timeout
+            self._replied = trio.Event()
+        if len(self.gc_cycles) < scheme.k:
+            return False
+        async with trio.open_nursery() as nursery:
+            for index, error in sorted(self.errors.items()):
+                if not isinstance(error, StaleEpoch | DiskFull):
+                    nursery.start_soon(self._store_elsewhere, index)
+        return self.quorum.is_met(self.gc_cycles)
+
+    async def _store_elsewhere(self, index: int) -> None:
+        """Put a fragment on stand-ins, and count it if they keep it as safe as its home would."""
+        chunk_id, host_of = fragment_id(self._stripe.chunk_id, index), self.map.host_of
+        (home,), others = chunk_replicas.preference(self.map, chunk_id)
+        cycles: dict[str, int] = {}  # by host
+        for node in sorted(others, key=lambda n: (n in self._failed, host_of(n) != host_of(home))):
+            if host_of(node) in cycles:
+                continue
+            try:
+                (_, _, cycle, *_), _ = await self._client.rpc.call(
+                    self.map.address(CHUNK, node),
+                    "chunk.put",
+                    (chunk_id, True, self._client.clock.time_ns()),
+                    self._stripe.fragments[index],
+                    timeout=TIMEOUT,
+                    priority=Priority.BULK,
+                    epoch=self.map.epoch,
+                )
+            except (StaleEpoch, DiskFull) as e:
+                learn_map(self._client.get_map, e)
+            except DfsError:
+                self._failed.add(node)
+            else:
+                if cycle >= self._least:
+                    cycles[host_of(node)] = cycle
+            if host_of(home) in cycles or len(cycles) > 1:
+                self.gc_cycles[index] = min(cycles.values())
+                return
 
     def _is_met_with(self, more: Collection[int]) -> bool:
         return self.quorum.is_met({*self.gc_cycles, *more})

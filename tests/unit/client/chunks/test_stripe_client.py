@@ -192,6 +192,10 @@ async def test_a_stripe_from_a_backup_keeps_its_id_or_fails():
         assert (await client.prepare_encoded(whole, 0)).chunk_id == chunks.encode(DATA, SALT)[0]
         cluster.crash(1)
         with pytest.raises(NoQuorum, match="survive the loss of a host; n1"):
+            await client.put_prepared(await client.prepare_encoded(whole, SCHEME.redundancy()))
+        cluster.crash(2)
+        cluster.crash(3)
+        with pytest.raises(NoQuorum, match="survive the loss of a host"):
             await client.put_prepared(PreparedChunk(stripe_id, (whole,), ()))
     async with stripe_cluster(SCHEME, 3, per_host=3) as cluster:
         client = connect(cluster)
@@ -199,6 +203,41 @@ async def test_a_stripe_from_a_backup_keeps_its_id_or_fails():
         assert await client.read(stripe_id, 0, SIZE) == DATA
         with pytest.raises(Corrupt):
             await client.put_prepared(PreparedChunk(stripe_id, chunks.encode(b"x", SALT)[1], ()))
+
+
+async def receive(client, data):
+    """Store a stripe as the receiver of a backup does, and return its ID."""
+    stripe = await client.prepare(data)
+    await client.put_prepared(PreparedChunk(stripe.chunk_id, stripe.buffers, ()))
+    return stripe.chunk_id
+
+
+@pytest.mark.parametrize("down", [(1,), (1, 2), (1, 3)], ids=["disk", "host", "two-disks"])
+async def test_a_stripe_received_during_an_outage_survives_the_loss_of_any_host(down):
+    async with written() as (cluster, client, _, _):
+        for number in down:
+            cluster.crash(number)
+        stripe_id = await receive(client, other(0))
+        host_of = cluster.map.host_of
+        hosts = [set(map(host_of, await cluster.holders(i))) for i in stored_ids(stripe_id)]
+        for lost in map(host_of, (1, 3, 5)):
+            assert sum(bool(found - {lost}) for found in hosts) >= SCHEME.k
+        await cluster.replace_disks((5, 6))
+        await cluster.start_missing()
+        await cluster.catch_up()
+        assert await client.read(stripe_id, 0, len(other(0))) == other(0)
+        assert not await cluster.misplaced([stripe_id])
+
+
+async def test_a_silent_server_delays_only_the_first_received_stripe():
+    async with written() as (cluster, client, _, _):
+        cluster.network.isolate("n1")
+        await receive(client, other(0))
+        with trio.fail_after(2):
+            await receive(client, other(1))
+        cluster.network.heal()
+        await trio.sleep(60)
+        assert not await cluster.misplaced([await receive(client, other(2))])
 
 
 async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments():
