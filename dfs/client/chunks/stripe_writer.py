@@ -202,7 +202,7 @@ class _Attempt:
         """Put a fragment on stand-ins, and count it if they keep it as safe as its home would."""
         chunk_id, host_of = fragment_id(self._stripe.chunk_id, index), self.map.host_of
         (home,), others = chunk_replicas.preference(self.map, chunk_id)
-        cycles: dict[str, int] = {}  # by host
+        cycles: dict[str | None, int] = {}  # by host
         for node in sorted(others, key=lambda n: (n in self._failed, host_of(n) != host_of(home))):
             if host_of(node) in cycles:
                 continue
