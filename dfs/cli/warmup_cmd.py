@@ -1,5 +1,6 @@
 """`dfs warmup`, which loads files into the disk cache of this machine."""
 
+import time
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -21,8 +22,6 @@ if TYPE_CHECKING:
     from dfs.cli.problems import ErrorReporter
     from dfs.client.chunks.client import ChunkClient
     from dfs.client.filesystem import FileSystem
-
-FITS = 0.9  # of the capacity; eviction is approximate, and frees more than it must
 
 
 @click.command()
@@ -95,9 +94,11 @@ def warmup(
                 on_progress=problems.note_progress,
             )
 
+    began = time.time_ns()
     problems = on_each(cluster_path, places, work, at=at)
     loaded = totals.fetched_bytes + totals.already_cached_bytes
-    fits = not directory.evictions or loaded <= FITS * directory.capacity
+    # Sizes cannot tell this: files may share chunks, and the disk may run out of inodes first.
+    fits = directory.newest_evicted < began
     if as_json:
         usage = {"used_bytes": directory.used, "capacity_bytes": directory.capacity}
         echo_json({**asdict(totals), **usage, "fits": fits})
@@ -106,6 +107,6 @@ def warmup(
     if not fits:
         warn(
             f"a cache of {human_size(directory.capacity)} is too small to keep all of"
-            f" {human_size(loaded)}: raise --cache-size, or free space on its disk"
+            f" {human_size(loaded)}: raise --cache-size, or free space or inodes on its disk"
         )
     problems.finish()

@@ -4,6 +4,7 @@ import json
 import random
 import re
 import shutil
+import subprocess
 import urllib.request
 
 import pytest
@@ -114,6 +115,29 @@ def test_problems_are_explained(cluster, tmp_path):
     with (where / "file").open("rb") as file:
         assert file.read(3) == b"\1\1\1"
     cluster.umount(where)
+
+
+def test_whether_a_tree_fits_does_not_follow_from_its_size(cluster, tmp_path):
+    rng, local, disk = random.Random(3), tmp_path / "local", tmp_path / "disk"
+    shared = rng.randbytes(4 * MIB)
+    trees = {"old": [rng.randbytes(12 * MIB)], "copies": [shared] * 6}
+    for tree, contents in trees.items():
+        (local / tree).mkdir(parents=True)
+        for number, data in enumerate(contents):
+            (local / tree / str(number)).write_bytes(data)
+    cluster.dfs("volume", "create", "fit")
+    cluster.dfs("sync", local, "fit:/")
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-osize=16m,nr_inodes=1000", "x", disk], check=True)
+    try:
+        assert warmup(cluster, f"--cache-dir={disk}", "fit:/old")["fits"]
+        copies = warmup(cluster, f"--cache-dir={disk}", "fit:/copies")
+        assert (copies["fits"], copies["fetched_bytes"]) == (True, len(shared))
+        for number in range(960):
+            (disk / str(number)).touch()
+        assert not warmup(cluster, f"--cache-dir={disk}", "fit:/old")["fits"]
+    finally:
+        subprocess.run(["umount", disk], check=True)
 
 
 def test_only_the_operator_chooses_the_cache_of_the_mount_service(cluster, tmp_path_factory):

@@ -9,6 +9,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -61,6 +62,7 @@ class DiskCache:
         self._allowance = allowance
         self._readers = trio.CapacityLimiter(READERS)
         self._writer = trio.CapacityLimiter(1)
+        self._loading: WeakValueDictionary[tuple[bytes, int], trio.Lock] = WeakValueDictionary()
         self._fills: list[_Fill] = []
         self._backlog = 0  # bytes in `_fills` or being written
         self._changed = trio.lowlevel.ParkingLot()
@@ -105,10 +107,12 @@ class DiskCache:
 
         Unlike `read`, this waits for the disk, and raises `ConfigError` if the write fails.
         """
-        if await self._look_up(chunk_id, offset, length) is not None:
-            return False
-        await self._write([_Fill(chunk_id, offset, await self._fetch(chunk_id, offset, length))])
-        return True
+        async with self._loading.setdefault((chunk_id, offset), trio.Lock()):  # files share chunks
+            if await self._look_up(chunk_id, offset, length) is not None:
+                return False
+            data = await self._fetch(chunk_id, offset, length)
+            await self._write([_Fill(chunk_id, offset, data)])
+            return True
 
     def _is_bypassed(self) -> bool:
         """Whether a lookup has timed out lately, or its thread still hangs."""

@@ -37,12 +37,13 @@ class CacheDirectory:
     """This Unix user's cache below `parent`. Files are named by 32 random hexadecimal digits.
 
     `used` and `capacity` are in bytes, as of this object's last `prepare` or `write`.
+    `newest_evicted` is the last use of any file that this object has evicted, in Unix nanoseconds.
     """
 
     def __init__(self, parent: Path, limit: int | None = None) -> None:
         """`limit` replaces the size that the directory remembers, for all its processes."""
         self.path = parent / f"dfs-cache-{os.geteuid()}"
-        self.used = self.capacity = self.evictions = 0
+        self.used = self.capacity = self.evictions = self.newest_evicted = 0
         self._new_limit = limit
         self._last_limit = limit or DEFAULT_LIMIT  # for a ledger that has to be rebuilt
         self._boot = boot_id()
@@ -143,6 +144,7 @@ class CacheDirectory:
                 os.unlink(f"{file.shard:02x}/{file.name}", dir_fd=root)
             ledger.shards[file.shard] -= file.size
             self.evictions += 1
+            self.newest_evicted = max(self.newest_evicted, file.used_at)
             wanted -= file.size
             if wanted <= 0:
                 return

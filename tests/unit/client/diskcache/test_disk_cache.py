@@ -52,6 +52,21 @@ def test_a_read_fills_the_cache_and_repairs_damage(cache):
     assert read(cache, b"a")["hit_bytes"] == 2 * BLOCK
 
 
+def test_concurrent_loads_of_a_shared_chunk_fetch_it_once(cache):
+    fetched = []
+
+    async def load():
+        fetched.append(await cache.load(b"a", 0, BLOCK))
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(load)
+
+    trio.run(main)
+    assert fetched == [True] + [False] * 7
+
+
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_a_failing_disk_is_logged_once_and_fails_only_a_warmup(code, cache, monkeypatch, caplog):
     def fail(*_):
