@@ -5,20 +5,24 @@ a disk, that is a symbolic link to its mount point. The link is the only record 
 the disk is not mounted, the link leads to no marker file, and the chunkserver refuses to start.
 """
 
+import contextlib
 import itertools
 import logging
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+import trio
+
 from dfs.cluster.map import CHUNK, ClusterNode
-from dfs.daemon.datadir import DIRECTORIES, MARKER, has_data, read_marker
+from dfs.daemon.datadir import DIRECTORIES, MARKER, DirectoryMarker, has_data, read_marker
 from dfs.errors import ConfigError
 from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
 
 log = logging.getLogger(__name__)
 
 CHUNKS = DIRECTORIES[CHUNK]
+MARKER_TIMEOUT = 5.0  # seconds; a failed disk may hang
 
 
 def linked_paths(base: Path) -> dict[str, Path]:
@@ -53,12 +57,35 @@ def check_mounted(paths: Sequence[Path], in_use: Mapping[str, Path]) -> None:
             )
 
 
-def check_contents(path: Path, member: ClusterNode | None = None) -> bool:
-    """Return whether a directory has `member`'s data. Raises `ConfigError` if it has other data."""
+async def member_at(path: Path, members: Iterable[ClusterNode]) -> str:
+    """Return the name of the member whose data is at `path`; "" if that cannot be read in time."""
+    with trio.move_on_after(MARKER_TIMEOUT), contextlib.suppress(ConfigError):
+        marker = await trio.to_thread.run_sync(read_marker, path, CHUNK, abandon_on_cancel=True)
+        return _name_in(marker, members)
+    return ""
+
+
+def _name_in(marker: DirectoryMarker, members: Iterable[ClusterNode]) -> str:
+    return next((x.name for x in members if x.node_id.hex() == marker.node_id), "")
+
+
+def check_contents(
+    path: Path, member: ClusterNode | None = None, members: Iterable[ClusterNode] = ()
+) -> bool:
+    """Return whether a directory has `member`'s data.
+
+    Raises `ConfigError` if it has other data, and names the owner if that is one of `members`.
+    """
     try:
         if (path / MARKER).exists():
             marker = read_marker(path, CHUNK)
             if member is None or marker.node_id != member.node_id.hex():
+                if owner := _name_in(marker, members):
+                    raise ConfigError(
+                        f"{path} holds the data of {owner}, which is a member of this cluster: "
+                        f"use another disk, or empty this one only if {owner} has been replaced "
+                        "and `dfs fsck --lost` finds nothing"
+                    )
                 raise ConfigError(
                     f"{path} holds the data of node number {marker.number} of cluster "
                     f"{marker.cluster_id[:8]}: empty it if that data is no longer needed"
@@ -88,7 +115,7 @@ def link_disk(member_directory: Path, path: Path) -> None:
             raise ConfigError(f"the old disk is still mounted at {link}: unmount it")
         names = (link.with_suffix(f".old{i}") for i in itertools.count(1))
         aside = link.rename(next(name for name in names if not name.exists()))
-        log.info(f"moved the old data to {aside}: delete it when the new disk is filled")
+        log.info(f"moved the old data to {aside}")
     temporary = link.with_suffix(".tmp")
     temporary.unlink(missing_ok=True)
     temporary.symlink_to(path)

@@ -21,7 +21,7 @@ import trio
 from dfs.admin import node_credentials
 from dfs.admin.changes import report_lost_chunks
 from dfs.admin.disk_hosts import DirectoryHost, DiskHost, SystemdHost, host_of
-from dfs.admin.disk_paths import CHUNKS, check_contents
+from dfs.admin.disk_paths import CHUNKS, check_contents, member_at
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, check_name, locked
 from dfs.admin.members import change_blockers, describe_transition, membership
@@ -34,7 +34,7 @@ from dfs.client.connect import Cluster
 from dfs.client.membership import Membership
 from dfs.cluster.address import is_local
 from dfs.cluster.change_plan import plan
-from dfs.cluster.disks import disk_name, disks_of, owner_of, position_of, size_warning
+from dfs.cluster.disks import disk_name, disks_of, misplacement, owner_of, position_of, size_warning
 from dfs.cluster.edits import NewNode, Remove, Undrain, admit_node, replacement_weights
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, StaleEpoch
@@ -125,13 +125,14 @@ class LocalDisks:
         with self._locked():
             newest = await self._members.newest()
             sibling = self._member_of(newest, node)
+            await self._check_places(newest)
             await self._check(sibling, paths, allow_directory)
             attached = self._host.paths()
             known = {attached[x.name]: x for x in newest.nodes if x.name in attached}
             for path in paths:
                 if path in known and owner_of(known[path]) != node:
                     raise ConfigError(f"{path} is already the disk of {known[path].name}")
-                check_contents(path, known.get(path))
+                check_contents(path, known.get(path), newest.nodes)
             # These come from the cluster's initial node list, or from an interrupted command.
             vacant = (x for x in disks_of(newest.nodes, node) if x.name not in attached)
             added = []
@@ -151,14 +152,16 @@ class LocalDisks:
         It stays the same member with the same partitions, so no other data moves.
         """
         with self._locked():
-            member = self._disk(await self._members.newest(), name)
+            newest = await self._members.newest()
+            member = self._disk(newest, name)
+            await self._check_places(newest)
             old = canonical(self._host.base / name / CHUNKS)
             path = old if path is None else canonical(path)
             for other, used in self._host.paths().items():
                 if used == path and other != name:
                     raise ConfigError(f"{path} is already the disk of {other}")
             await self._check(member, [path], allow_directory)
-            has_data = check_contents(path, member)
+            has_data = check_contents(path, member, newest.nodes)
             status = (await self._statuses()).get(member.number)
             if status is None or "DISK_FAILED" in dict(status.get("problems", ())):
                 await self._host.stop(name)
@@ -171,11 +174,20 @@ class LocalDisks:
         await self._mark_in([name])
         if has_data:
             log.info(f"{path} already belongs to {name}, so its data was kept")
+        else:
+            log.info(
+                "keep the old disk until `dfs fsck --lost` finds nothing, because it may have the "
+                "only replica of some data"
+            )
         return disk
 
-    async def remove(self, name: str) -> Path:
-        """Move the data off a disk, remove it from the cluster, and return its path."""
+    async def remove(self, name: str, *, lost: bool) -> Path:
+        """Move the data off a disk, remove it from the cluster, and return its path.
+
+        Unless the disk is `lost`, its chunkserver must run.
+        """
         newest = await self._members.newest()
+        await self._check_places(newest)
         left_over = position_of(check_name(name)) and self._host.has(name)
         if _named(newest, name) or not left_over:
             member = self._disk(newest, name)
@@ -185,7 +197,7 @@ class LocalDisks:
                     f"node weight --role chunk {name} 0`, or use `dfs cluster node remove {name}`"
                 )
             while _named(newest := await self._stable_map(), name):
-                await self._check_removal(newest, name)
+                await self._check_removal(newest, name, lost)
                 with contextlib.suppress(StaleEpoch):  # another change came first
                     await self._members.change(newest, [Remove(name)])
             await report_lost_chunks(self._cluster, newest)
@@ -218,6 +230,19 @@ class LocalDisks:
                 f"there is no disk {name} on this machine; its disks: {', '.join(local) or 'none'}"
             )
         return local[name]
+
+    async def _check_places(self, newest: ClusterMap) -> None:
+        """Refuse to work with swapped disks, because a name would select the wrong one."""
+        problems = [
+            f"{problem} ({path})"
+            for name, path in sorted(self._host.paths().items())
+            if (problem := misplacement(await member_at(path, newest.nodes), name))
+        ]
+        if problems:
+            raise ConfigError(
+                f"{'; '.join(problems)}: stop these chunkservers, and mount each disk at its own "
+                "path"
+            )
 
     async def _check(
         self, member: ClusterNode, paths: Sequence[Path], allow_directory: bool
@@ -288,9 +313,15 @@ class LocalDisks:
                 await self._members.change(newest, [Undrain(name) for name in out])
                 return
 
-    async def _check_removal(self, newest: ClusterMap, name: str) -> None:
+    async def _check_removal(self, newest: ClusterMap, name: str, lost: bool) -> None:
         """Refuse what `dfs cluster plan` would warn of, because no operator reviews this change."""
         answers = await self._statuses()
+        if not lost and name not in map(newest.name_of, answers):
+            raise ConfigError(
+                f"{name} is down, so data that has no other replica cannot be moved off it, and a "
+                "removed disk can never rejoin: start its chunkserver, or pass --lost if the disk "
+                "cannot be read any more"
+            )
         used = {(CHUNK, number): status["used"] for number, status in answers.items()}
         planned = plan(newest, [Remove(name)], used)
         hosts = planned.map.count_hosts(CHUNK)

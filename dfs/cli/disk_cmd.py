@@ -108,12 +108,18 @@ def replace(
 @disk.command()
 @cluster_option
 @json_result
+@click.option(
+    "--lost",
+    is_flag=True,
+    help="Remove the disk although its chunkserver is down. Data that has no other replica is "
+    "lost permanently.",
+)
 @click.argument("name", metavar="DISK", shell_complete=node_names)
-def remove(cluster_path: str | None, name: str) -> JsonObject:
+def remove(cluster_path: str | None, lost: bool, name: str) -> JsonObject:
     """Move the data off DISK, and remove it permanently.
 
-    The disk may be working or failed. The command waits until the other disks have the data, and
-    then stops the chunkserver. It does not erase the disk.
+    The command waits until the other disks have the data, and then stops the chunkserver. It
+    does not erase the disk.
 
     \b
     Example:
@@ -122,7 +128,7 @@ def remove(cluster_path: str | None, name: str) -> JsonObject:
     from dfs.admin.disks import release_credential
 
     release_credential(cluster_file(cluster_path), name)
-    path = _run(cluster_path, f"removing {name}", lambda disks: disks.remove(name))
+    path = _run(cluster_path, f"removing {name}", lambda disks: disks.remove(name, lost=lost))
     click.echo(printable(f"removed {name}: {path} is no longer used"))
     return {"name": name, "path": str(path)}
 

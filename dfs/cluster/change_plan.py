@@ -1,13 +1,13 @@
 """Predicts the effect of membership edits: data movement, balance and warnings."""
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme
-from dfs.cluster.edits import Edit, apply_edits
+from dfs.cluster.edits import Edit, Remove, Replace, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import StripeTable
 from dfs.cluster.placement import TOLERANCE, achievable, balance
@@ -136,6 +136,8 @@ def plan(
         warnings += _without_quorum(m, after, role)
     warnings += _widening(m, after)
     warnings += _without_room(shares, disks or {})
+    if disks:
+        warnings += _leaving_while_down(m, edits, disks)
     warnings += _conflicting_labels(after.nodes)
     moves = []
     for former, table in zip(m.stripes, after.stripes, strict=True):
@@ -246,6 +248,20 @@ def _widening(m: ClusterMap, after: ClusterMap) -> Iterable[str]:
         )
     if m.copies(METADATA) < after.copies(METADATA) == 2:
         yield "with two replicas, a write needs both: only three replicas tolerate a failed node"
+
+
+def _leaving_while_down(
+    m: ClusterMap, edits: Sequence[Edit], answering: Container[tuple[str, int]]
+) -> Iterable[str]:
+    """Warn about chunkservers that would be banned before their data can be read."""
+    leaving = {edit.name for edit in edits if isinstance(edit, Remove)}
+    leaving |= {edit.old for edit in edits if isinstance(edit, Replace)}
+    down = [x.name for x in m.nodes if x.chunk_addr and (CHUNK, x.number) not in answering]
+    if names := ", ".join(name for name in down if name in leaving):
+        yield (
+            f"no chunkserver answers on {names}, so file data that has no other replica, as with"
+            " `--copies 1`, would be lost permanently: first start those whose disk still works"
+        )
 
 
 def _without_room(

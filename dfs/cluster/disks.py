@@ -47,6 +47,16 @@ def machine_of(members: Sequence[ClusterNode], name: str) -> list[ClusterNode]:
     return found
 
 
+def misplacement(found: str, place: str) -> str:
+    """Describe the disk of member `found` in the directory called `place`; "" if it belongs there.
+
+    Other members may have their data in a directory of any name.
+    """
+    if found == place or not (position_of(found) and position_of(place)):
+        return ""
+    return f"the disk of {found} is mounted at the path of {place}"
+
+
 def size_warning(members: Iterable[ClusterNode]) -> str:
     """Describe a cluster that has more disks than dfs is designed for, or return ""."""
     disks = sum(bool(member.chunk_addr) for member in members)

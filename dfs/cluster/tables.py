@@ -57,8 +57,7 @@ def place(
             names = ", ".join(node.name for node in able if node.number in away)
             raise ConfigError(
                 f"{needed} replicas need {needed} {role} nodes of weight > 0, but there are"
-                f" {len(usable)}{names and f' besides {names}, which is down'}: add nodes or lower"
-                " the replication factor"
+                f" {len(usable)}{names and f' besides {names}, which is down'}: add nodes first"
             )
         weights = {node.number: node.weight(role) for node in able} | dict(start)
         seen = candidates(usable, role, tuple(weights.items()))

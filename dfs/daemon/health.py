@@ -38,6 +38,7 @@ class Health:
         self._since: dict[HealthCheck, float] = {}
         self.starting = "starting: loading data from disk"
         self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
+        self.warnings: list[tuple[str, str]] = []  # (code, text); nor do these
         self.trends = Trends()
 
     def add(self, check: HealthCheck, *, after: float = 0.0, code: str = "DAEMON_FAILING") -> None:
@@ -71,7 +72,7 @@ class Health:
         return {
             "time_ns": self._clock.time_ns(),
             "unhealthy": str(self),
-            "problems": tuple(self.problems()),
+            "problems": (*self.problems(), *self.warnings),
             "exit_reason": self.exit_reason,
             "awake": self.trends.awake(self._clock.monotonic()),
             **self.trends.fields(),

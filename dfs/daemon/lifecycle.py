@@ -28,6 +28,7 @@ from dfs.auth.credentials import VARIABLE as CREDENTIAL
 from dfs.auth.local_trust import EVERYBODY, VARIABLE, LocalTrust
 from dfs.base.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
+from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon import trends
@@ -159,6 +160,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
             choose_trust(args, credential),
             credential,
             AuditLog(args.audit, SystemClock(), opens=args.audit_opens) if args.audit else None,
+            misplacement(node.name, args.data.parent.name),
         )
         try:
             trio.run(service.run, disk, cluster)
@@ -184,6 +186,7 @@ class _Daemon:
     trust: LocalTrust
     credential: Credential | None
     audit: AuditLog | None
+    misplaced: str  # only a warning, because a reboot can reorder the disks of all machines at once
 
     async def run(self, disk: RealDisk, cluster: ClusterMap) -> None:
         await current_poller().enable()
@@ -284,6 +287,9 @@ class _Daemon:
         service: DaemonService,
     ) -> None:
         service.health.exit_reason = read_exit_reason(disk, env.clock)
+        if self.misplaced:
+            log.warning("%s", self.misplaced)
+            service.health.warnings.append(("DISK_MISPLACED", self.misplaced))
         serving = False
 
         def measure(page: MetricsPage) -> None:

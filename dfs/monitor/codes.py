@@ -182,6 +182,16 @@ _TYPES = (
         "operations.md#replacing-a-failed-disk",
     ),
     CheckType(
+        "DISK_MISPLACED",
+        WARNING,
+        "A disk is mounted at the path of another disk",
+        "Its data is served, but by the unit of the other disk, so you could stop or pull the"
+        " wrong one. `dfs node disk` refuses to run on that machine.",
+        "Stop the chunkservers of these disks, mount each disk at its own path, and start them"
+        " again. Name the disks by UUID in `/etc/fstab`.",
+        "disks.md#correcting-mistakes",
+    ),
+    CheckType(
         "SCRUB_OVERDUE",
         WARNING,
         "A disk has not been verified for too long",

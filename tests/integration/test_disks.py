@@ -139,3 +139,39 @@ def test_interrupted_commands_resume_and_single_copies_survive(start, tmp_path, 
     assert "holds the data of" in c.refused("node", "disk", "add", "node1", new)
     assert_readable(c, tmp_path / "out")
     assert "weight of node3" in c.dfs("cluster", "node", "staged").stdout
+
+
+def test_mistakes_with_healthy_disks_lose_no_single_copy(start, tmp_path):
+    c = start(2, "--copies", 1)
+    names = ("node1-disk1", "node1-disk2")
+    one, two = (c.dir / name / "chunks" for name in names)
+    new = tmp_path / "new"
+
+    def swap():
+        c.dfs("cluster", "down", *names)
+        aside = one.rename(tmp_path / "aside")
+        two.rename(one)
+        aside.rename(two)
+
+    swap()
+    c.up("--timeout", PATIENCE)
+    wait_until(lambda: "DISK_MISPLACED" in c.dfs("health", check=False).stdout, PATIENCE)
+    assert_readable(c, tmp_path / "swapped")
+    for words in ("remove", names[1]), ("replace", names[1]), ("add", "node1", new):
+        refusal = c.refused("node", "disk", *words)
+        assert "the disk of node1-disk1 is mounted at the path of node1-disk2" in refusal
+    swap()
+
+    assert "pass --lost" in c.refused("node", "disk", "remove", names[1])
+    c.dfs("node", "disk", "replace", names[1], new)
+    old = two.with_suffix(".old1")
+    assert "holds the data of node1-disk2" in c.refused("node", "disk", "replace", names[0], old)
+    c.dfs("cluster", "down", names[1])
+    c.dfs("node", "disk", "replace", names[1], old)
+    c.up("--timeout", PATIENCE)
+    assert "DISK_MISPLACED" not in c.dfs("health", check=False).stdout
+    assert_readable(c, tmp_path / "restored")
+
+    c.kill(names[1])
+    c.dfs("node", "disk", "remove", "--lost", names[1], timeout=PATIENCE)
+    assert names[1] not in [node.name for node in c.map().nodes]

@@ -312,3 +312,10 @@ def test_addresses_that_cannot_be_changed():
     ):
         with pytest.raises(ConfigError, match=words):
             apply_edits(MAP, edits)
+
+
+def test_the_plan_warns_if_a_chunkserver_leaves_while_it_is_down():
+    disks = {(CHUNK, x.number): (1 << 40, 1 << 40) for x in MAP.nodes if x.name != "node2"}
+    edits = Remove("node2"), Replace("node2", new(7)), Drain("node2"), Remove("node3")
+    warned = ["lost permanently" in "".join(plan(MAP, [x], {}, disks).warnings) for x in edits]
+    assert warned == [True, True, False, False]
