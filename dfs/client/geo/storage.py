@@ -13,6 +13,7 @@ from typing import TypeVar
 import trio
 
 from dfs.base.codec import Buffer
+from dfs.base.ids import scheme_of
 from dfs.client import states
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
@@ -21,7 +22,7 @@ from dfs.client.geo.trees import TreeReader, TreeStore
 from dfs.client.registry import Registry, VolumeInfo, links_in
 from dfs.client.snapshots import list_found
 from dfs.client.states import State
-from dfs.errors import Fenced, Outdated
+from dfs.errors import Fenced, NoQuorum, NotFound, Outdated
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.tree import EMPTY
 from dfs.volume.treeedit import Nodes
@@ -75,8 +76,24 @@ class FreshChunks:
         if self._epochs:
             await self._client.sync()
             least = self._system.min_gc_epoch
-            if await self.lacking([c for c, epoch in self._epochs.items() if epoch < least]):
-                raise Outdated("garbage collection deleted new chunks, which will be stored again")
+            old = [c for c, epoch in self._epochs.items() if epoch < least]
+            for chunk_id in await self.lacking(old):
+                if not (scheme_of(chunk_id) and await self._put_again(chunk_id)):
+                    raise Outdated(
+                        "garbage collection deleted new chunks, which will be stored again"
+                    )
+
+    async def _put_again(self, stripe_id: bytes) -> bool:
+        """Store a stripe again from this cluster's fragments. Returns whether enough were left.
+
+        A renewal asks only the homes, so it misses the fragments on servers that stand in for them.
+        """
+        try:
+            encoded = await self._client.read_encoded(stripe_id)
+        except (NotFound, NoQuorum):
+            return False
+        await self.put(PreparedChunk(stripe_id, (encoded,), ()))
+        return True
 
     def clear(self) -> None:
         """Forget the chunks, because a saved tree references all that are needed."""

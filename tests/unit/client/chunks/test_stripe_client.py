@@ -18,8 +18,9 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.replica_check import check_replicas, find_missing, wait_repaired
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.chunks.stripe_quorum import StripeQuorum
+from dfs.client.geo.storage import FreshChunks
 from dfs.cluster.chunk_replicas import old_replicas_of, replicas_of
-from dfs.errors import Corrupt, DiskFull, InvalidArgument, NoQuorum, NotFound
+from dfs.errors import Corrupt, DiskFull, InvalidArgument, NoQuorum, NotFound, Outdated
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT, cluster_map, inline
@@ -227,6 +228,26 @@ async def test_a_stripe_received_during_an_outage_survives_the_loss_of_any_host(
         await cluster.catch_up()
         assert await client.read(stripe_id, 0, len(other(0))) == other(0)
         assert not await cluster.misplaced([stripe_id])
+
+
+async def test_a_mirror_keeps_the_fragments_on_stand_ins_through_a_new_gc_cycle():
+    async with written() as (cluster, client, _, _):
+        cluster.crash(1)
+        session = SimpleNamespace(min_gc_epoch=0)
+        fresh = FreshChunks(SimpleNamespace(session=session), client)
+        stripe = await client.prepare(other(0))
+        await fresh.put(PreparedChunk(stripe.chunk_id, stripe.buffers, ()))
+        for node in cluster.nodes.values():
+            await node.cycles.hear(5)
+        session.min_gc_epoch = gc_epoch_of(5)
+        await fresh.secure()
+        for chunk_id in stored_ids(stripe.chunk_id):
+            entries = [node.store.index.get(chunk_id) for node in cluster.nodes.values()]
+            assert {entry.stamp for entry in entries if entry} == {gc_epoch_of(5)}
+        await cluster.replace_disks((2, 3, 4))
+        session.min_gc_epoch = gc_epoch_of(6)
+        with pytest.raises(Outdated):
+            await fresh.secure()
 
 
 async def test_a_silent_server_delays_only_the_first_received_stripe():
