@@ -278,6 +278,14 @@ class ClusterDir:
             unique=True,
         )
 
+    def recorded_daemons(self) -> list[ManagedProcess]:
+        """The daemons that have a pid file, including those of removed members."""
+        return [
+            self.process_named(file.stem.removesuffix(f"-{program}"), role)
+            for role, program in PROGRAMS.items()
+            for file in sorted(self.run.glob(f"*-{program}.pid"))
+        ]
+
     def mounts(self) -> list[tuple[ManagedProcess, str]]:
         """Mounts started from this directory, with their mount points."""
         found = []

@@ -172,6 +172,9 @@ def stop_nodes(path: Path, names: tuple[str, ...]) -> list[str]:
     processes = [
         directory.process(node, role) for node in nodes for role in ROLES if node.address(role)
     ]
+    if not names:  # a removed member runs until another daemon tells it of its removal
+        members = {process.name for process in processes}
+        processes += [x for x in directory.recorded_daemons() if x.name not in members]
     running = [process for process in processes if process.pid() is not None]
     for name in stop(processes):
         log.warning(f"{name} did not stop by itself and was killed")

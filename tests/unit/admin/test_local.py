@@ -20,7 +20,7 @@ from dfs.admin.local import (
     spawn,
     stop,
 )
-from dfs.admin.processes import replacement_advice
+from dfs.admin.processes import replacement_advice, stop_nodes
 from dfs.admin.spec import local_nodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon.datadir import MARKER, DirectoryMarker, read_marker
@@ -318,3 +318,18 @@ def test_programs_that_move_megabytes_do_it_in_huge_pages(monkeypatch):
         assert ("GLIBC_TUNABLES" in given) is huge
     monkeypatch.setenv("GLIBC_TUNABLES", "glibc.malloc.hugetlb=0")
     assert environment("fuse")["GLIBC_TUNABLES"] == "glibc.malloc.hugetlb=0"
+
+
+def test_stopping_the_whole_cluster_includes_removed_members(tmp_path, cluster):
+    directory = ClusterDir(tmp_path / "c")
+    directory.create(cluster, cluster.nodes)
+    directory.run.mkdir(exist_ok=True)
+    words = ["-m", "chunkserver", "--data", directory.path / "gone-disk1/chunks"]
+    command = [sys.executable, "-c", "print(flush=True); input()", *words]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as removed:
+        removed.stdout.readline()
+        (directory.run / "gone-disk1-chunkserver.pid").write_text(f"{removed.pid}\n")
+        stop_nodes(directory.path, ("node1",))
+        assert removed.poll() is None
+        stop_nodes(directory.path, ())
+        assert removed.wait(60) == -signal.SIGTERM
