@@ -55,9 +55,7 @@ log = logging.getLogger(__name__)
 
 INLINE = 64 << 10  # bytes that are encoded or verified in the event loop instead of on a thread
 SHORT = 64 << 10  # the pieces of a chunk are joined if their average size is below this
-THREADS = (
-    2  # for hashing and compression, at least; more if there are cores beside the event loop's
-)
+THREADS = 2  # for hashing and compression; more if there are spare cores
 MAX_THREADS = 6  # each adds an upload, and all uploads together must stay well below `PER_SERVER`
 IN_FLIGHT = 256 << 20  # bytes of puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
