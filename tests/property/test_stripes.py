@@ -113,7 +113,7 @@ def life_of_a_cluster(hosts, disks, scheme):
     check(out, servers[1:], balanced=False)
     assert moved_positions(table.rows, out.rows) == held(table)[0], "needless moves"
     back = next_table(out, servers[1:], servers, ())
-    assert (back.rows, back.claims) == (table.rows, ()), "not restored"
+    assert moved_positions(table.rows, back.rows) == len(back.claims) == 0, "not restored"
     more = (*servers, server(0, disks))
     grown = next_table(table, servers, more, ())
     check(grown, more)
