@@ -32,10 +32,18 @@ from dfs.auth.credentials import FILE as CREDENTIAL
 from dfs.base.formatting import count, human_size
 from dfs.client.connect import Cluster
 from dfs.client.membership import Membership
-from dfs.cluster.address import is_local
+from dfs.cluster.address import is_local, nowhere
 from dfs.cluster.change_plan import plan
 from dfs.cluster.disks import disk_name, disks_of, misplacement, owner_of, position_of, size_warning
-from dfs.cluster.edits import NewNode, Remove, Undrain, admit_node, replacement_weights
+from dfs.cluster.edits import (
+    Edit,
+    NewNode,
+    Remove,
+    SetAddress,
+    Undrain,
+    admit_node,
+    replacement_weights,
+)
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, StaleEpoch
 from dfs.system.mountinfo import canonical
@@ -198,8 +206,12 @@ class LocalDisks:
                 )
             while _named(newest := await self._stable_map(), name):
                 await self._check_removal(newest, name, lost)
+                edits: list[Edit] = [Remove(name)]
+                if lost and member.number not in await self._statuses():
+                    # With an address, it could be awaited for an hour (`dfs.cluster.lost_nodes`).
+                    edits.insert(0, SetAddress(name, "", nowhere(member.number)))
                 with contextlib.suppress(StaleEpoch):  # another change came first
-                    await self._members.change(newest, [Remove(name)])
+                    await self._members.change(newest, edits)
             await report_lost_chunks(self._cluster, newest)
         path = canonical(self._host.base / name / CHUNKS)
         with self._locked():

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass, replace
 from typing import Any, NoReturn
 
-from dfs.cluster.address import nowhere
+from dfs.cluster.address import is_nowhere, nowhere
 from dfs.cluster.growth import check_hosts, raised
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError, RemoteProtocolError
@@ -167,7 +167,8 @@ def describe(edit: Edit) -> str:
         case Replace(old, node):
             return f"replace {old} by {node.name}"
         case SetAddress(name, metadata, chunk):
-            return f"move {name} to {' and '.join(filter(None, (metadata, chunk)))}"
+            addresses = " and ".join(filter(None, (metadata, chunk)))
+            return f"declare {name} lost" if is_nowhere(chunk) else f"move {name} to {addresses}"
         case SetWeight(name, role, weight):
             return f"set the {role} weight of {name} to {weight:g}"
         case SetDomains(name):

@@ -1,7 +1,7 @@
 """Decides when a transition stops waiting for an unresponsive node that is being removed.
 
 The node may be only temporarily down and hold the last replica of some data, so it gets an hour to
-return. A node whose address was given to its replacement is lost at once.
+return. A node is lost at once if its replacement has its address, or the operator has said so.
 """
 
 from collections.abc import Iterable

@@ -174,4 +174,6 @@ def test_mistakes_with_healthy_disks_lose_no_single_copy(start, tmp_path):
 
     c.kill(names[1])
     c.dfs("node", "disk", "remove", "--lost", names[1], timeout=PATIENCE)
+    # Without this, the removal takes an hour whenever it begins before gossip has seen the death.
+    assert f"declare {names[1]} lost" in c.dfs("cluster", "map", "--history").stdout
     assert names[1] not in [node.name for node in c.map().nodes]
