@@ -1,9 +1,10 @@
 """`dfs cluster erasure`, which lists, enables and disables erasure coding schemes."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from dfs.base.ids import Scheme
 from dfs.cli.context import (
     cluster_file,
     cluster_option,
@@ -12,27 +13,20 @@ from dfs.cli.context import (
     quorum_timeout,
     run_async,
 )
-
-if TYPE_CHECKING:
-    from dfs.base.ids import Scheme
-
-
-def _scheme(text: str) -> "Scheme":
-    from dfs.base.ids import Scheme
-
-    try:
-        return Scheme.parse(text)
-    except ValueError as e:
-        raise click.BadParameter(str(e)) from e
+from dfs.cli.volumeoptions import check_scheme
 
 
 @click.command()
 @cluster_option
 @json_option
-@click.option("--enable", type=_scheme, metavar="K+M", help="Enable a scheme, such as 4+2.")
-@click.option("--disable", type=_scheme, metavar="K+M", help="Disable a scheme that has no data.")
+@click.option(
+    "--enable", callback=check_scheme, metavar="K+M", help="Enable a scheme, such as 4+2."
+)
+@click.option(
+    "--disable", callback=check_scheme, metavar="K+M", help="Disable a scheme that has no data."
+)
 def erasure(
-    cluster_path: str | None, as_json: bool, enable: "Scheme | None", disable: "Scheme | None"
+    cluster_path: str | None, as_json: bool, enable: Scheme | None, disable: Scheme | None
 ) -> None:
     """Show the erasure coding schemes and what they survive.
 

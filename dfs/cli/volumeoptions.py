@@ -53,7 +53,8 @@ copies_option = click.option(
 )
 
 
-def _scheme(_ctx: click.Context, _option: click.Parameter, text: str | None) -> Scheme | None:
+def check_scheme(_ctx: click.Context, _option: click.Parameter, text: str | None) -> Scheme | None:
+    """Parse the value of an option that names an erasure coding scheme."""
     from dfs.volume.redundancy import parse_scheme
 
     return None if text is None else parse_value(parse_scheme, text)
@@ -61,7 +62,7 @@ def _scheme(_ctx: click.Context, _option: click.Parameter, text: str | None) -> 
 
 erasure_option = click.option(
     "--erasure",
-    callback=_scheme,
+    callback=check_scheme,
     metavar="K+M",
     help="Erasure-code file data instead of replicating it: store each large chunk as K data and "
     "M parity fragments, of which any M may be lost. 4+2 needs six chunkservers on at least three "
