@@ -82,13 +82,19 @@ cluster map --json
 cluster map --json --history
 cluster plan --json --nodes 4
 cluster status --json
+sync --json v:/ synced
+backup add v --to synced
+backup run --json
+backup list --json
+backup check --json v
+backup restore --json v from-backup
 """
 # What these fields contain depends on what the background workers have done so far.
 TRANSIENT = re.compile(
     r"gc status: \.round\.|history purge: \.given_up\[|cluster status: .*\.(errors|workers)\["
 )
 # These may be null.
-NULLABLE = (".next_in", ".owner")
+NULLABLE = (".commit", ".next_in", ".owner")
 
 
 def command_lines():
@@ -199,7 +205,8 @@ def _defined(file, module):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
             names.add(node.name)
         elif isinstance(node, ast.Assign | ast.AnnAssign):
-            names.update(n.id for n in ast.walk(node) if _is_stored(n, ast.Name))
+            stored = {n.id for n in ast.walk(node) if _is_stored(n, ast.Name)}
+            names.update(stored & vars(module).keys())  # without the variables of comprehensions
     return sorted(name for name in names if len(name) > 1 and name[0] != "_" and name != "log")
 
 

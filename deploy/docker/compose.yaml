@@ -5,7 +5,7 @@
 name: dfs
 
 x-daemon: &daemon
-  image: dfs:0.3
+  image: dfs:0.4
   restart: unless-stopped  # `docker compose ps` shows each daemon's health: the image checks /healthz
   stop_grace_period: 30s
   networks: [storage]
@@ -19,7 +19,7 @@ x-daemon: &daemon
 
 services:
   init:
-    image: dfs:0.3
+    image: dfs:0.4
     build: {context: ../.., dockerfile: deploy/docker/Dockerfile}
     user: "0:0"  # root is needed to chown the new volumes to user dfs
     network_mode: none

@@ -36,6 +36,12 @@ def released_with_survive(tmp_path_factory):
     return unpack("7bc1a43", tmp_path_factory)
 
 
+@pytest.fixture(scope="session")
+def released_with_sites(tmp_path_factory):
+    """The programs of release 0.3, the first with sites, erasure coding and subtree leases."""
+    return unpack("c120a5b", tmp_path_factory)
+
+
 @pytest.fixture(scope="module")
 def seoul(tmp_path_factory):
     """A cluster of one node, for the mirrors and sites of a module."""

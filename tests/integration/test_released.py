@@ -16,7 +16,7 @@ import dfs
 from dfs.cli import runner
 
 ROOT = Path(__file__).resolve().parents[2]
-RELEASES = ("eacc23f", "7bc1a43")
+RELEASES = ("eacc23f", "7bc1a43", "c120a5b")
 
 # Hooks through which the parts of the library called each other.  docs/reference/python-api.md names them.
 WITHDRAWN = {

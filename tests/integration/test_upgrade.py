@@ -269,10 +269,14 @@ def used(where):
 
 
 @pytest.mark.parametrize("how", ["upgrade", "kill"])
-def test_a_surviving_mount_of_a_release_is_taken_over(released_with_survive, tmp_path, how):
+@pytest.mark.parametrize(
+    "release",
+    [pytest.param("released_with_survive", marks=pytest.mark.full), "released_with_sites"],
+)
+def test_a_surviving_mount_of_a_release_is_taken_over(release, request, tmp_path, how):
     """`--upgrade` commits first; after a kill, the old handoff log also has uncommitted changes."""
     installed = tmp_path / "installed"
-    installed.symlink_to(released_with_survive)
+    installed.symlink_to(request.getfixturevalue(release))
     cluster = Versions(tmp_path, nodes=1)
     try:
         cluster.init().up()

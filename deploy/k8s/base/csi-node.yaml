@@ -23,7 +23,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mounts
-          image: dfs:0.3
+          image: dfs:0.4
           args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready]
           env:
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
@@ -74,7 +74,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: driver
-          image: dfs:0.3
+          image: dfs:0.4
           args: [dfs, --cluster, /etc/dfs/cluster.json, csi, --endpoint, unix:///csi/csi.sock]
           env:
             - name: NODE_NAME

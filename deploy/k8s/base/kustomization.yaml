@@ -24,7 +24,7 @@ generatorOptions:
 images:
   - name: dfs
     newName: dfs  # the image's name in your registry
-    newTag: "0.3"
+    newTag: "0.4"
 replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}

@@ -24,7 +24,7 @@ spec:
         - {operator: Exists}
       containers:
         - name: mount
-          image: dfs:0.3
+          image: dfs:0.4
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
           # killed, for example by the OOM killer, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. Mode 0 keeps pods from writing to the unmounted directory.
