@@ -4,7 +4,7 @@
 - A session ID is `node number (13 bits) | counter (26 bits)`. Each node stores its counter durably,
   so the ID is unique without coordination.
 - An inode number is `session ID (39 bits) | counter (24 bits)`, so a session allocates 2**24 inodes
-  without a round trip.
+  without a round trip. It then continues with another ID (`dfs.client.session.inode_allocator`).
 - A chunk ID is the digest of the data (`dfs.chunks.format`), and alone determines the placement. A
   volume's own replication factor is therefore part of the ID:
   `24 bytes of BLAKE3(digest | factor) | "\\0copies" | factor`.
@@ -57,6 +57,11 @@ def session_id(node: NodeNumber, counter: int) -> SessionId:
 def first_ino(session: SessionId) -> Ino:
     """First inode number that the session may mint; the last is `first_ino + 2**24 - 1`."""
     return session << COUNTER_BITS
+
+
+def prefix_of(ino: Ino) -> SessionId:
+    """The session ID with which an inode number begins."""
+    return ino >> COUNTER_BITS
 
 
 def copies_of(chunk_id: bytes) -> int:

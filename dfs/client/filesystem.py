@@ -21,7 +21,7 @@ import trio
 
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
-from dfs.base.ids import COUNTER_BITS, HISTORY_INO, ROOT_INO
+from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.data.cache import BUDGET
 from dfs.client.data.contents import find_data, find_hole
@@ -335,7 +335,7 @@ class FileSystem:
     def _just_created_elsewhere(self, attr: Attr) -> bool:
         """Whether another client has just created the file, as far as the clocks agree."""
         recent = abs(self._time_ns() - attr.btime) < NEWS
-        return recent and attr.ino >> COUNTER_BITS != self.session.sid
+        return recent and not self.session.allocated_recently(attr.ino)
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """`find`, and open a regular file so that it outlives an unlink; see `Files.close`."""
@@ -366,7 +366,8 @@ class FileSystem:
         umask: int = 0,
     ) -> Attr:
         self._require_writable(parent)
-        new = parent, name, kind, mode, ino or self.session.mint_ino(), caller, self._time_ns()
+        ino = ino or await self.session.allocate_ino()
+        new = parent, name, kind, mode, ino, caller, self._time_ns()
 
         def op(txn: Txn) -> Attr:
             return self.namespace.create(txn, *new, rdev=rdev, target=target, umask=umask)
@@ -527,7 +528,7 @@ class FileSystem:
         Without `exclusive`, an existing regular file is opened instead, and truncated on request.
         """
         self._require_data_writable(parent)
-        ino = self.session.mint_ino()
+        ino = await self.session.allocate_ino()
         file = self.files.open(ino)  # first, because an unlink may arrive before the commit's reply
         try:
             attr = await self._create_inode(parent, name, REG, mode, caller, ino=ino, umask=umask)
@@ -554,7 +555,7 @@ class FileSystem:
         The file inherits its group and ACL from `parent`, and counts towards the quota.
         """
         self._require_data_writable(parent)
-        ino, now = self.session.mint_ino(), self._time_ns()
+        ino, now = await self.session.allocate_ino(), self._time_ns()
         file = self.files.open_orphan(ino, unnamed=True)
 
         def op(txn: Txn) -> Attr:

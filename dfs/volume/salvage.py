@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from dfs.base.hashing import digest_parts
-from dfs.base.ids import COUNTER_BITS, SessionId
+from dfs.base.ids import SessionId, prefix_of
 from dfs.errors import Corrupt
 from dfs.volume import effects, items
 from dfs.volume.check import Findings, check
@@ -326,7 +326,7 @@ class Salvage:
                     continue  # it is proven
                 end = len(inos) if span.high is None else bisect_right(inos, _ino(span.high))
                 for ino in inos[bisect_left(inos, _ino(span.low)) : end]:
-                    if ino >> COUNTER_BITS not in self._sessions:
+                    if prefix_of(ino) not in self._sessions:
                         done += self._mark(ino, span, fill.size(ino), sizes[ino], data.get(ino, []))
         return done
 

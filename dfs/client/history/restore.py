@@ -228,7 +228,7 @@ class Restore:
             batch.links.append((ino, parent, name, path))
         else:
             inode, below = await self._past.session.read(lambda txn: _inode(txn, old))
-            ino = self._fs.session.mint_ino()
+            ino = await self._fs.session.allocate_ino()
             if inode.nlink > 1 and inode.kind != DIR:
                 self._linked[old] = ino
             if inode.kind == DIR:  # it is made empty, and a file with a single name

@@ -22,6 +22,7 @@ from dfs.client.session.flushing import FlushResponder
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.hooks import BeforeCommit, OnChange, OnClosed, OnFenced, OnRecall, Renew
+from dfs.client.session.inode_allocator import InodeAllocator, InodeNumbersPending
 from dfs.client.session.lease_guard import LeaseGuard
 from dfs.client.session.lease_holder import LeaseHolder
 from dfs.client.session.lock_client import LockClient
@@ -74,6 +75,7 @@ class Session(OldSessionNames):
         """
         state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery())
         self._state = state
+        self._inodes = InodeAllocator(state)
         self._follower = JournalFollower(state, NodeCache() if nodes is None else nodes)
         self._holder = LeaseHolder(state, self._follower, delegate=delegate)
         self._watcher = Watcher(state, self._follower, self._holder, name, force=force)
@@ -108,7 +110,7 @@ class Session(OldSessionNames):
         """
         await self._watcher.open()
         task_status.started()
-        async with trio.open_nursery() as nursery:
+        async with self._inodes.open_nursery() as nursery:
             nursery.start_soon(self._watcher.watch)
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self._committer.stall.run)
@@ -127,6 +129,7 @@ class Session(OldSessionNames):
             await closing.close(self._state.router, self.volume, self.sid)
         else:
             await self._watcher.withdraw()
+        await self._inodes.close()
 
     def check(self) -> None:
         """Raise `FsError` EIO if the session has ended for good; a `VolumeDeleted` is its cause."""
@@ -432,7 +435,11 @@ class Session(OldSessionNames):
         Raises `FsError` (EIO at the deadline, ENOSPC if the metadata disks are full), `TooLarge` if
         the changes exceed one commit, and `Outdated` if the chunks must be stored again.
         """
-        return await self._transactions.run(op, oldest, sent, turn, kept=kept)
+        while True:
+            try:
+                return await self._transactions.run(op, oldest, sent, turn, kept=kept)
+            except InodeNumbersPending:
+                await self._inodes.wait()
 
     def transact_nowait(
         self, op: Callable[[Txn], T], *, oldest: int = 0, settling: bool = False
@@ -450,19 +457,27 @@ class Session(OldSessionNames):
         """
         return await self._committer.outcome(sent, self.deadline)
 
+    async def allocate_ino(self) -> ids.Ino:
+        """Allocate an inode number that is never used again; raises `FsError` EIO.
+
+        The call yields only if the leader has been unable to grant more numbers in advance.
+        """
+        if self._inodes.exhausted:
+            await self._inodes.wait()
+        return self.mint_ino()
+
     def mint_ino(self) -> ids.Ino:
-        """Allocate an inode number that is never used again."""
-        state = self._state
-        if state.inodes_allocated >= (1 << ids.COUNTER_BITS) - 1:
-            if self.exclusive:
-                raise FsError(
-                    "all inode numbers of the session are used: mount again", errno.ENOSPC
-                )
-            state.lose("the session has used up its inode numbers")  # The next one has new ones.
-        state.inodes_allocated += 1
-        ino = ids.first_ino(state.sid) + state.inodes_allocated
+        """`allocate_ino` for the operations of `transact`, which runs them again if it must wait.
+
+        Other callers get `FsError` EAGAIN in that case.
+        """
+        ino = self._inodes.allocate()
         self._lease.recorder.inode_allocated(ino)
         return ino
+
+    def allocated_recently(self, ino: ids.Ino) -> bool:
+        """Whether the number is among the last millions that this session has allocated."""
+        return self._inodes.is_recent(ino)
 
     @property
     def min_gc_epoch(self) -> int:

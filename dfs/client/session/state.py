@@ -85,7 +85,7 @@ class SessionState:
         self.leases_known = False  # False while the view has skipped entries that change `leases`
         # Written by `LockClient`: it may have granted locks in subtree leases without the leader.
         self.locks_on_loan = False
-        # Reset when a session opens. `Session.mint_ino` writes the first, `Committer` the second.
+        # Reset when a session opens. `InodeAllocator` writes the first, `Committer` the second.
         self.inodes_allocated = 0
         self.traced_nonce = b""  # `nonce` if the last commit request has a `CommitTrace`
 
@@ -107,7 +107,7 @@ class SessionState:
         self.leases.restore(0, {}, 0, 0)
         self.leases_known = False
         self.generation += 1
-        self.sid, self.inodes_allocated = sid, 0
+        self.sid = sid
         closed = self.phase is SessionPhase.CLOSED
         self._enter(SessionPhase.CLOSING if closed else SessionPhase.OPEN)
         if rolled_back:

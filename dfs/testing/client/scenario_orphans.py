@@ -121,7 +121,7 @@ async def _change(fs: FileSystem, random: Random) -> None:
     if random.random() < 0.4:
         await fs.unlink(ROOT_INO, name)
         return
-    new = b"new-%d" % fs.session.mint_ino()
+    new = b"new-%d" % await fs.session.allocate_ino()
     _, handle = await fs.create(ROOT_INO, new, 0o644)
     await fs.write(handle, 0, new * random.randint(1, 100))
     await fs.flush(handle)

@@ -118,11 +118,10 @@ async def test_who_waits_for_news_of_a_session_that_ends_is_answered(monkeypatch
                 home.fence(VOLUME, fs.session.sid)
 
 
-async def test_a_session_that_has_used_its_inode_numbers_keeps_what_it_has():
+async def test_a_session_that_has_used_its_inode_numbers_gets_more():
     home = new_home()
     async with filesystem(home, seed=1, mode="rwx") as fs:
         fs.session._state.inodes_allocated = (1 << COUNTER_BITS) - 1
-        with pytest.raises(FsError) as e:
-            await fs.mkdir(ROOT_INO, b"d", 0o755)
-        assert e.value.errno == errno.ENOSPC
+        created = await fs.mkdir(ROOT_INO, b"d", 0o755)
+        assert created.ino >> COUNTER_BITS != fs.session.sid
         assert not fs.session.over
