@@ -541,6 +541,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Names what this node could continue as a volume's leader. A leader grants subtree leases only if all "
             "replicas name `subtree-leases`. Older nodes reply with UnknownMethod.",
         ),
+        "vol.relay": RpcMethod(
+            NODE,
+            (_VOLUME, ("user", text(256)), ("writes", FLAG), ("method", text(256)), ("arguments", many("arguments"))),
+            "as `method`",
+            "Forwards a restricted user's request that names a session. `writes` says whether the user has a write "
+            "grant, and `arguments` are those after the volume. Errors: Forbidden (the session belongs to another "
+            "user). Older nodes reply with UnknownMethod.",
+        ),
         "vol.lead": RpcMethod(
             PROGRAM,
             (_VOLUME,),

@@ -5,7 +5,7 @@ The handlers that store an intent and seal a generation never await, so they can
 
 import logging
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
@@ -18,6 +18,7 @@ from dfs.metadata.intents.ring import IntentRing
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.leader.replay import Intent
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.metadata.leader.session_owners import RestrictedUser, user_of
 
 log = logging.getLogger(__name__)
 
@@ -25,6 +26,13 @@ POLL = 1.0  # seconds between checks; intents that survive two checks are replay
 ASK = 1.0  # seconds for a member to show that it supports intents
 MAX_PERMITS = 256  # of one volume; a holder whose permit was dropped asks again
 ROOM = 8  # times the size of a ring that must be free for one to be made
+
+
+class _Permit(NamedTuple):
+    """The leader's permission to store the intents of one generation."""
+
+    epoch: int  # of the write lease
+    user: RestrictedUser | None  # who asked for it; no other user may log with it
 
 
 class _Asking:
@@ -59,7 +67,7 @@ class Witness:
         self._ring: IntentRing | None = None
         self._making = trio.Lock()
         self._nursery: trio.Nursery
-        self._permits: dict[bytes, dict[int, int]] = {}  # volume -> generation -> commit epoch
+        self._permits: dict[bytes, dict[int, _Permit]] = {}  # by volume and generation
         self._asking: list[_Asking] = []
         self._replaying = {number}  # nodes that are known to support intents
         self._intent_stored = trio.Event()
@@ -89,13 +97,14 @@ class Witness:
 
     # -------------------------------------------------------------------------------- handlers
 
-    async def _open(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, epoch = args
+        user = user_of(ctx, volume)
         await self._have_ring()
         asking = _Asking(volume)
         self._asking.append(asking)
         try:
-            generation, members, collector_round = await self._volumes.permit(volume, epoch)
+            generation, members, collector_round = await self._volumes.permit(volume, epoch, user)
             if self._number not in members:
                 raise NotHome(
                     f"node {self._number} is not a replica of volume {volume.hex()}", *members
@@ -108,7 +117,7 @@ class Witness:
         ended = self._journals.deleted
         self._permits = {v: permit for v, permit in self._permits.items() if v not in ended}
         permits = self._permits.setdefault(volume, {})
-        permits[generation] = epoch
+        permits[generation] = _Permit(epoch, user)
         if len(permits) > MAX_PERMITS:
             del permits[min(permits)]
         return (generation, members, collector_round), b""
@@ -147,12 +156,17 @@ class Witness:
     ) -> Reply | Deferred:
         volume, node, generation, after, upto, journaled, effects = args
         permits, ring = self._permits.get(volume), self._ring
-        epoch = permits and permits.get(generation)
-        if not epoch or ring is None or node != self._number:
+        permit = permits and permits.get(generation)
+        if not permit or ring is None or node != self._number:
             raise Busy(f"generation {generation} of volume {volume.hex()} is not open at {node}")
         self._journals.check()
         if ctx.grants is not None:
             self._volumes.check_user(volume, (((), (), unpack(effects)),))
+            if user_of(ctx, volume) != permit.user:
+                raise Busy(
+                    f"generation {generation} of volume {volume.hex()} is not open for this user"
+                )
+        epoch = permit.epoch
         held = ring.intents.get((volume, epoch))
         if held is None:
             self._intent_stored.set()
@@ -164,7 +178,7 @@ class Witness:
     def _seal(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         volume, generation = args
         permits = self._permits.pop(volume, {})
-        if later := {number: epoch for number, epoch in permits.items() if number > generation}:
+        if later := {number: permit for number, permit in permits.items() if number > generation}:
             self._permits[volume] = later
         for asking in self._asking:
             if asking.volume == volume:

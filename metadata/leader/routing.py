@@ -42,6 +42,7 @@ from dfs.errors import (
 )
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
+from dfs.metadata.leader import session_owners
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.deletion import answer_for_deleted
@@ -51,6 +52,7 @@ from dfs.metadata.leader.replay import rpc_sealer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import VolumeService
+from dfs.metadata.leader.session_owners import RelayedContext, RestrictedUser, label_for, user_of
 from dfs.metadata.leader.sessionids import SessionIds
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.leader.support import FEATURES, ReplicaSupport
@@ -63,6 +65,7 @@ from dfs.rpc.blobs import BlobClient
 from dfs.rpc.latency import MARGIN, Latency, latencies_of
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.volume.leases import LeaseStep
+from dfs.wire.catalogue import CHECKS
 
 log = logging.getLogger(__name__)
 
@@ -168,7 +171,7 @@ class VolumeDispatcher:
 
     def handlers(self) -> dict[str, Handler]:
         """The methods `vol.*`."""
-        return {
+        handlers: dict[str, Handler] = {
             "vol.open": self._open,
             "vol.succeed": self._succeed,
             "vol.commit": self._commit,
@@ -203,6 +206,7 @@ class VolumeDispatcher:
             "vol.closed": self._close_to_users,
             **VolumeInspector(self.find, self._usage_reader, self._env.clock).handlers(),
         }
+        return handlers | {"vol.relay": partial(_relayed, handlers)}
 
     def status(self) -> list[tuple[bytes, int, int]]:
         """Return (volume, last chosen seq, leader's node number or -1) for each local journal."""
@@ -227,24 +231,27 @@ class VolumeDispatcher:
     # -------------------------------------------------------------------------------- handlers
 
     async def _open(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, own, hops = _parse(args, 3)
-        mode, nonce, name = own
+        volume, (mode, nonce, name), hops = _parse(args, 3)
+        own = mode, nonce, label_for(ctx, volume, name, hops)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
             sid = await self._free_ids.mint(service.replica)
-            return await service.open(Open(sid, mode, nonce, name))
+            return await service.open(Open(sid, *own))
 
         return await self._serve(ctx, "vol.open", volume, own, hops, local)
 
     async def _succeed(
         self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
     ) -> Reply:
-        volume, own, hops = _parse(args, 4)
+        volume, (mode, nonce, name, before), hops = _parse(args, 4)
+        own = mode, nonce, label_for(ctx, volume, name, hops), before
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
-            return await service.recover_session(
-                Open(await self._free_ids.mint(service.replica), *own)
-            )
+            request = Open(await self._free_ids.mint(service.replica), *own)
+            if (user := user_of(ctx, volume)) is not None:
+                core = service.replica.current_term().core
+                request.before = session_owners.own_predecessors(user, core, before)
+            return await service.recover_session(request)
 
         return await self._serve(ctx, "vol.succeed", volume, own, hops, local)
 
@@ -269,7 +276,9 @@ class VolumeDispatcher:
                 else:
                     later.answer(answer)
 
-            if service.commit_with_callback(own, decided):
+            user, core = user_of(ctx, volume), service.replica.current_term().core
+            admitted = user is None or session_owners.owns_open_session(user, core, own[0])
+            if admitted and service.commit_with_callback(own, decided):
                 return later
         return self._serve(ctx, "vol.commit", volume, own, hops, lambda s: s.commit(own))
 
@@ -473,12 +482,12 @@ class VolumeDispatcher:
         return await self._serve(ctx, "vol.flushed", volume, own, hops, lambda s: s.flushed(*own))
 
     async def _take(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        volume, own, hops = _parse(args, 2)
-        nonce, name = own
+        volume, (nonce, name), hops = _parse(args, 2)
+        own = nonce, label_for(ctx, volume, name, hops)
 
         async def local(service: VolumeService) -> tuple[Any, ...]:
             sid = await self._free_ids.mint(service.replica)
-            return await service.open(Open(sid, EXCLUSIVE, nonce, name), force=True)
+            return await service.open(Open(sid, EXCLUSIVE, *own), force=True)
 
         return await self._serve(ctx, "vol.take", volume, own, hops, local)
 
@@ -536,9 +545,11 @@ class VolumeDispatcher:
         if replica is not None and self._number in replica.journal.members:
             await self._sync(self._own_context(), (volume,), memoryview(b""))
 
-    async def permit(self, volume: bytes, epoch: int) -> tuple[int, tuple[int, ...], int]:
-        """Call `vol.permit` for this node's witness."""
-        ctx = self._own_context(PERMIT)
+    async def permit(
+        self, volume: bytes, epoch: int, user: RestrictedUser | None = None
+    ) -> tuple[int, tuple[int, ...], int]:
+        """Call `vol.permit` for this node's witness. A `user` must own the lease holder."""
+        ctx = self._own_context(PERMIT, user)
         answer: tuple[int, tuple[int, ...], int]
         answer, _ = await self._permit(ctx, (volume, epoch), memoryview(b""))
         return answer
@@ -547,9 +558,11 @@ class VolumeDispatcher:
         """Call `vol.replay` for this node's witness."""
         await self._replay(self._own_context(), (volume, epoch, upto), memoryview(b""))
 
-    def _own_context(self, timeout: float = MAX_HANDLING) -> RequestContext:
+    def _own_context(
+        self, timeout: float = MAX_HANDLING, user: RestrictedUser | None = None
+    ) -> RequestContext:
         deadline = self._env.clock.monotonic() + timeout
-        return RequestContext(f"node {self._number}", 0, deadline, Priority.BACKGROUND)
+        return RelayedContext(f"node {self._number}", 0, deadline, Priority.BACKGROUND, user=user)
 
     def check_user(self, volume: bytes, txns: tuple[Any, ...]) -> None:
         """Raise `InvalidArgument` if the transactions contain changes that users may not make."""
@@ -613,17 +626,23 @@ class VolumeDispatcher:
         clock, random = self._env.clock, self._env.random
         deadline = min(ctx.deadline, clock.monotonic() + MAX_HANDLING)
         hint: NodeNumber | None = None
+        user = user_of(ctx, volume) if method in session_owners.SESSION_ARGUMENTS else None
         while True:
             service = self._find(volume)
             if service is None:
                 if volume in self._journals.deleted:
                     return answer_for_deleted(method, volume, own), b""
-                return await self._serve_without_journal(method, volume, own, hops, deadline, waits)
+                return await self._serve_without_journal(
+                    method, volume, own, hops, deadline, waits, user
+                )
             replica, route, started = service.replica, self._routes[volume], clock.monotonic()
             leader = replica.journal.leader
             try:
                 if replica.is_leader():
-                    return await local(service), b""
+                    runs = user is None or await session_owners.admit(
+                        user, replica.current_term(), method, own
+                    )
+                    return await local(service) if runs else (), b""
                 target = self._target(replica, hops, hint, started)
                 if target is None:
                     await replica.take_over()
@@ -638,7 +657,7 @@ class VolumeDispatcher:
                     )
                 hint = None
                 self._probe(replica.journal.members)
-                reply = await self._forward(target, method, volume, own, deadline, waits)
+                reply = await self._forward(target, method, volume, own, deadline, waits, user)
             except OwnershipLost as e:
                 error: DfsError = e
             except _UNDECIDED as e:
@@ -750,6 +769,7 @@ class VolumeDispatcher:
         own: tuple[Any, ...],
         deadline: float,
         waits: float,
+        user: RestrictedUser | None,
     ) -> Reply:
         # Time out before the caller does, or it would consider this node unresponsive.
         left = LEAVE * (deadline - self._env.clock.monotonic())
@@ -765,7 +785,8 @@ class VolumeDispatcher:
                         timeout=min(left, latency.stretch(SUSPECT_TIMEOUT)),
                         priority=Priority.HIGH,
                     )
-            reply = await self._env.rpc.call(
+            reply = await self._call_for(
+                user,
                 address,
                 method,
                 (volume, *own, 1),
@@ -780,6 +801,23 @@ class VolumeDispatcher:
         self._silence.answered(METADATA, target)
         return reply
 
+    async def _call_for(
+        self,
+        user: RestrictedUser | None,
+        address: str,
+        method: str,
+        args: tuple[Any, ...],
+        *,
+        timeout: float,
+    ) -> Reply:
+        call = self._env.rpc.call
+        if user is not None:
+            with contextlib.suppress(UnknownMethod):  # COMPAT(0.3): its leaders check no owners
+                return await call(
+                    address, "vol.relay", (args[0], *user, method, args[1:]), timeout=timeout
+                )
+        return await call(address, method, args, timeout=timeout)
+
     async def _serve_without_journal(
         self,
         method: str,
@@ -788,6 +826,7 @@ class VolumeDispatcher:
         hops: int,
         deadline: float,
         waits: float,
+        user: RestrictedUser | None,
     ) -> Reply:
         """Serve a request for a volume that has no journal here: it is moving here, or absent."""
         new = self._get_map().volume_replicas(volume)
@@ -810,7 +849,7 @@ class VolumeDispatcher:
             target = others.pop(0)
             asked.add(target)
             try:
-                return await self._forward(target, method, volume, own, deadline, waits)
+                return await self._forward(target, method, volume, own, deadline, waits, user)
             except VolumeNotFound:
                 missing.add(target)
             except _UNDECIDED as e:
@@ -822,6 +861,19 @@ class VolumeDispatcher:
         if len(missing.intersection(deciding)) > len(deciding) // 2 or error is None:
             raise absent
         raise error
+
+
+def _relayed(
+    handlers: dict[str, Handler], ctx: RequestContext, args: tuple[Any, ...], data: memoryview
+) -> Reply | Deferred | Awaitable[Reply]:
+    """Handle `vol.relay`: run the request that another replica has forwarded for a user."""
+    volume, name, writes, method, rest = args
+    if method not in session_owners.SESSION_ARGUMENTS:
+        raise UnknownMethod(f"{method} is no request for a session that this node knows")
+    CHECKS[method]((volume, *rest))
+    user = RestrictedUser(name, writes)
+    relayed = RelayedContext(ctx.peer, ctx.epoch, ctx.deadline, ctx.priority, user=user)
+    return handlers[method](relayed, (volume, *rest), data)
 
 
 def _parse(args: tuple[Any, ...], count: int) -> tuple[bytes, tuple[Any, ...], int]:

@@ -17,8 +17,18 @@ EXCLUSIVE = "rwx"  # the only writer; see `exclusion.py`
 DELETED = "del"  # the marker of a deleted volume; see `deletion.py`
 CONTROL_VERSION = 1
 REMEMBERED = 8  # predecessors of a session whose last outcome is kept
+MAX_LABEL = 256  # characters, as in `vol.open`
+_OWNER = "\x1f"  # separates name and owner in a label
 
 Outcome = tuple[int, int, tuple[bool, ...]] | tuple[()]  # no, seq, results; () if unknown
+
+
+def owned_label(name: str, owner: str) -> str:
+    """Join a session's name and owner into the *label* that the journal stores.
+
+    Older releases take the label for the name, so their checkpoints preserve the owner.
+    """
+    return f"{name.partition(_OWNER)[0][: MAX_LABEL - 1 - len(owner)]}{_OWNER}{owner}"
 
 
 @dataclass(slots=True, eq=False)
@@ -31,12 +41,17 @@ class SessionRecord:
     sid: SessionId
     mode: str
     nonce: bytes
-    name: str
+    name: str  # The constructor takes a label, and splits off the owner.
     no: int = 0  # number of the last request
     seq: int = 0  # the entry that contains it
     results: tuple[bool, ...] = ()  # its commit results
     predecessors: dict[bytes, Outcome] = field(default_factory=dict)  # by nonce, oldest first
     commits: int = 0  # transactions that this leader has seen; only for monitoring
+    owner: str | None = None  # a user's name, "" for an operator, or None if it was not recorded
+
+    def __post_init__(self) -> None:
+        if _OWNER in self.name:
+            self.name, _, self.owner = self.name.partition(_OWNER)
 
     @property
     def writes(self) -> bool:
@@ -70,7 +85,8 @@ class SessionRecord:
 
     def encode(self) -> tuple[Any, ...]:
         """As a codec value, in the order of the constructor."""
-        return (self.sid, self.mode, self.nonce, self.name, self.no, self.seq, self.results)
+        label = self.name if self.owner is None else f"{self.name}{_OWNER}{self.owner}"
+        return (self.sid, self.mode, self.nonce, label, self.no, self.seq, self.results)
 
 
 class ControlState:

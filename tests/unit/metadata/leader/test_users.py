@@ -9,6 +9,8 @@ import trio
 from dfs.auth.grants import Grants
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.quota import read_limits, set_limits
+from dfs.client.lifetime import open_filesystem
+from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, InvalidArgument
 from dfs.metadata.leader import users
@@ -131,8 +133,9 @@ async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         alice = world.connect("alice")
-        async with world.filesystem(alice, "v") as fs:
-            alice.rpc.grants = Grants(b"k1", volumes={fs.session.volume: ("v", True)})
+        volume = (await open_volume_by_name(alice, "v")).volume_id
+        alice.rpc.grants = Grants(b"k1", volumes={volume: ("v", True)})
+        async with open_filesystem(alice, volume, world.make_chunk_client, warm=True) as fs:
             for n in range(5):  # under the delegation values are put, not changed
                 _, handle = await fs.create(ROOT_INO, b"%d" % n, 0o644)
                 await fs.write(handle, 0, b"words")
