@@ -7,8 +7,8 @@ bytes, times are nanoseconds, and errors are `FsError`.
 An operation on names or attributes is committed before it returns. Under the write lease that
 commit is local, and `fsync` makes it durable (`dfs.client.session.write_lease`). File data is
 buffered, and committed by `flush`, `fsync` or `release`, or after one second (`dfs.client.data`).
-`lookup`, `getattr` and `readdir` use the session's view, which is at most 1.5 s old. `open` first
-updates the view, so it sees every file that was closed before, on any client.
+`lookup`, `open` and `opendir` see everything that any client had completed before the call
+(`dfs.client.lookups`). Other reads use the session's view, which is at most 1.5 s old.
 """
 
 import builtins
@@ -32,6 +32,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
+from dfs.client.lookups import CurrentNames
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
@@ -48,7 +49,6 @@ T = TypeVar("T")
 
 ROOT = Caller(0, 0)
 ROOM_INTERVAL = 0.5  # seconds between the attempts of an unmount that waits for free space
-NEWS = 1_500_000_000  # nanoseconds by which a view may lag (`dfs.client.session.freshness`)
 HELD = 4096  # open orphans that are listed to the leader; with more, it must assume any
 SCAN = 256  # directory entries per read
 
@@ -113,6 +113,7 @@ class FileSystem:
         self._commits = self.files.commits
         self._errors = self.files.errors
         self._removals = PendingRemovals(session, self.files.table)
+        self._names = CurrentNames(session, self.namespace)
         self._capacity = capacity
         self._chunks = chunks
         self._encrypted = False  # set by `run`, unless the volume is read-only
@@ -310,32 +311,9 @@ class FileSystem:
         return attr
 
     async def find(self, parent: int, name: bytes) -> Attr | None:
-        """Like `lookup`, but return None if the directory has no such name.
-
-        If other clients can write, a missing name is confirmed against the newest state, because a
-        program may have learned of the file in another way. A file that another client has just
-        created is confirmed too. Its mode or owner may have changed since, as when a program is
-        copied on one host and run on another.
-        """
-        session, lookup = self.session, self.namespace.lookup
-        try:
-            attr = await session.read(lambda txn: lookup(txn, parent, name))
-        except FsError as e:
-            if e.errno != errno.ENOENT or session.is_current(parent):
-                raise
-            attr = None
-        doubted = (parent,) if attr is None else (parent, attr.ino)
-        if (attr is None or self._just_created_elsewhere(attr)) and not session.is_current(
-            *doubted
-        ):
-            await session.refresh(*doubted)
-            attr = await session.read(lambda txn: lookup(txn, parent, name))
+        """Like `lookup`, but return None if the directory has no such name."""
+        attr = await self._names.find(parent, name)
         return self.files.overlay(attr) if attr is not None else None
-
-    def _just_created_elsewhere(self, attr: Attr) -> bool:
-        """Whether another client has just created the file, as far as the clocks agree."""
-        recent = abs(self._time_ns() - attr.btime) < NEWS
-        return recent and not self.session.allocated_recently(attr.ino)
 
     async def find_held(self, parent: int, name: bytes) -> tuple[Attr | None, OpenFile | None]:
         """`find`, and open a regular file so that it outlives an unlink; see `Files.close`."""
@@ -829,9 +807,8 @@ class FileSystem:
     # ------------------------------------------------------------------ directories
 
     async def opendir(self, ino: int) -> int:
-        """Open a directory; raises ENOENT, ENOTDIR."""
-        await self.session.read(lambda txn: self.namespace.directory(txn, ino))
-        return self.handles.add(DirHandle(ino))
+        """Update the view, then open a directory. Raises ENOENT or ENOTDIR."""
+        return self.handles.add(DirHandle(ino, await self._names.open_directory(ino)))
 
     async def releasedir(self, handle: int) -> None:
         """Close a directory."""
@@ -862,7 +839,7 @@ class FileSystem:
         resume between names with the same cookie.
         """
         h = self.handles.directory(handle)
-        return await self.list(h.ino, cookie, limit, h.taken(cookie))
+        return await self._entries(h, cookie, limit, h.taken(cookie))
 
     async def readdir_names(
         self, handle: int, cookie: int = 0, limit: int = SCAN
@@ -885,12 +862,13 @@ class FileSystem:
         self, ino: int, cookie: int = 0, limit: int = SCAN, taken: Collection[bytes] = ()
     ) -> builtins.list[Entry]:
         """Return the entries after `cookie`. With `taken`, also the other names at `cookie`."""
+        h = DirHandle(ino, await self._names.open_directory(ino))
+        return await self._entries(h, cookie, limit, taken)
 
-        def op(txn: Txn) -> list[Entry]:
-            self.namespace.directory(txn, ino)
-            return listing.entries(txn, ino, cookie, limit, taken)
-
-        entries = await self.session.read(op)
+    async def _entries(
+        self, h: DirHandle, cookie: int, limit: int, taken: Collection[bytes]
+    ) -> builtins.list[Entry]:
+        entries = await self._names.entries(h.ino, cookie, limit, taken, h.confirmed)
         overlay = self.files.overlay
         for entry in entries:
             overlay(entry[2])

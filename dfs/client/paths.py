@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import ROOT, FileSystem
+from dfs.client.lookups import PathWalk
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.errors import FsError
@@ -49,13 +50,15 @@ async def resolve(
 
     `follow=False` does not follow a symbolic link at the end of the path.
     """
-    attr, _ = await _resolve(fs, path, follow=follow, start=start)
-    return attr
+    with PathWalk():
+        attr, names = await _resolve(fs, path, follow=follow, start=start)
+        return attr if names or not attr.is_dir else await fs.lookup(attr.ino, b".")
 
 
 async def real_path(fs: Tree, path: bytes) -> bytes:
     """Return the path without symbolic links and `..`. Raises as `resolve` does."""
-    _, names = await _resolve(fs, path, follow=True, start=ROOT_INO)
+    with PathWalk():
+        _, names = await _resolve(fs, path, follow=True, start=ROOT_INO)
     return b"/" + b"/".join(names)
 
 
@@ -94,7 +97,8 @@ async def resolve_parent(fs: FileSystem, path: bytes) -> tuple[int, bytes]:
     names = split(path)
     if not names or names[-1] in (b".", b".."):
         raise FsError(f"{path!r}: the path does not name a directory entry", errno.EINVAL)
-    above = await resolve(fs, b"/" + b"/".join(names[:-1]))
+    with PathWalk():
+        above, _ = await _resolve(fs, b"/".join(names[:-1]), follow=True, start=ROOT_INO)
     if not above.is_dir:
         raise fs_error(errno.ENOTDIR, repr(path))
     return above.ino, names[-1]

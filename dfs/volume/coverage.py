@@ -12,6 +12,7 @@ lease sets that field to the lease's root (`TrackedTxn.detach`).
 from collections.abc import Iterable
 
 from dfs.base.ids import ROOT_INO, Ino
+from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.leases import LeaseTable
 from dfs.volume.view import View
@@ -40,6 +41,28 @@ def ancestry(view: View, ino: Ino) -> tuple[Ino, ...]:
         found[ino] = None
         ino = parent or ROOT_INO
     return (*found, ROOT_INO)
+
+
+def displaced_directories(view: View, effects: Iterable[fx.Effect]) -> set[Ino]:
+    """The directories whose name or permissions these effects may change. Raises `Missing`."""
+    found = set()
+    for op, key, *operand in effects:
+        if key[8] == items.INODE and op == fx.PATCH:
+            # Within one directory, a rename changes nothing of the inode but its ctime.
+            renames = [field for field, _, _ in operand[0]] == [items.F_CTIME]
+            if not (renames or any(how == fx.SET for _, how, _ in operand[0])):
+                continue
+        elif key[8] not in (items.INODE, items.XATTR):
+            continue
+        if is_directory(view, ino := int.from_bytes(key[:8])):
+            found.add(ino)
+    return found
+
+
+def is_directory(view: View, ino: Ino) -> bool:
+    """Whether the inode exists and is a directory. Raises `Missing`."""
+    value = view.get(items.inode_key(ino))
+    return value is not None and items.decode(value, items.INODE_FIELDS)[items.F_KIND] == items.DIR
 
 
 def _parent(view: View, ino: Ino) -> tuple[Ino | None, bool]:

@@ -28,6 +28,7 @@ from dfs.fuse.cache.removed import RemovedInodes
 from dfs.fuse.cache.replaced import ReplacedDirectories
 from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.cache.validity import SHORT, CacheValidity
+from dfs.fuse.cache.walks import KernelWalks
 from dfs.fuse.handles import OpenInodes
 from dfs.volume import items
 
@@ -77,6 +78,7 @@ class KernelCache:
         )
         self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
         self.validity = CacheValidity(fs.session, invalidator.expire, can_expire, brief=brief)
+        self.walks = KernelWalks(fs.session, self.validity)
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self.sizes = StaleSizes(hooks.on_retry)
@@ -205,6 +207,7 @@ class KernelCache:
     def inherit(self) -> None:
         """Note that the kernel still has replies from a previous process of this mount."""
         self.inodes.partial = True
+        self.validity.assume_cached()
         self._inherited_until = trio.current_time() + 2 * SHORT
 
     def inherit_handle(self, handle: int, ino: int, flags: int) -> None:

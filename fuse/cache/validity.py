@@ -1,20 +1,15 @@
 """The time for which the kernel may cache names and attributes.
 
-The default is one second, about as long as the session's view is valid. Replies about what the
-mount's leases cover are valid until the leases end, which is safe even if this process is stopped.
-Before the mount returns a lease earlier, it expires every name with a long validity. It keeps
-serving meanwhile, because the kernel accepts such a notification only when all requests that change
-the directory are answered.
+The kernel may cache a name, or the attributes of a directory, only while a lease of the mount
+protects them. The validity never outlasts the lease, so it is safe even if this process is stopped.
+The mount remembers these names, and expires them when it returns a lease early
+(`dfs.fuse.cache.expiry`).
 
-For the same reason, a subtree lease that blocks such a request is returned before the names have
-expired. Names that exist are then invalidated like those without a lease. Absent names are not
-tracked, so a writable mount does not let the kernel cache them under a subtree lease.
-
-One FUSE_NOTIFY_INC_EPOCH for all names would be cheaper, but it detaches submounts and makes open
-files appear deleted.
+The attributes of other files are valid for a second without a lease. They then serve only programs
+that have the file open, because each lookup of its name replaces them.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
 from math import inf
@@ -25,13 +20,14 @@ from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr
 from dfs.client.session.session import Session
 from dfs.client.session.write_lease import LEASE_SECONDS
+from dfs.fuse.cache.expiry import LATE, Expire, NameExpiry, Names
+from dfs.volume import items
 
 SHORT = 1.0  # seconds
+TICK = 0.02  # seconds by which the kernel may round a validity up
 LONGEST = 3600.0  # for what never changes
-MAX_NAMES = 10_000  # the most names with a long validity, which bounds a recall
+MAX_NAMES = 10_000  # the most names that are remembered in a period, which bounds a recall
 MARGIN = 1.0  # seconds that a listing and the use of its entries may take
-LATE = 0.5  # seconds after which no thread can still apply an old reply
-Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Entries = Sequence[tuple[bytes, int, Attr]]  # of a directory, as `FileSystem.readdir` has them
 
 
@@ -43,15 +39,15 @@ class ListingCache(Enum):
     OLD = auto()  # also a listing that is already cached
 
 
-class _LongLived:
-    """The names that received a long validity during one lease period."""
+class _CachedNames:
+    """The names that the kernel was allowed to cache during one period."""
 
     __slots__ = ("count", "listed", "names", "pages")
 
     def __init__(self) -> None:
         self.names: Names = {}
-        # Pages of listings by parent, first name and length: most are read again and again.
-        self.pages: dict[tuple[int, bytes, int], list[tuple[bytes, int]]] = {}
+        # Pages of listings by parent and hash: most are read again and again.
+        self.pages: dict[tuple[int, int], list[tuple[bytes, int]]] = {}
         self.count = 0  # of names in those
         self.listed: set[int] = set()  # their parents
 
@@ -61,7 +57,7 @@ class _LongLived:
 
     def all(self) -> Names:
         found = {
-            (parent, name): ino for (parent, _, _), page in self.pages.items() for name, ino in page
+            (parent, name): ino for (parent, _), page in self.pages.items() for name, ino in page
         }
         return found | self.names
 
@@ -72,7 +68,7 @@ class CacheValidity:
     def __init__(
         self,
         session: Session,
-        expire: Callable[[Mapping[tuple[int, bytes], int]], None],
+        expire: Expire,
         can_expire: Callable[[], bool] | None = None,
         *,
         brief: bool = False,
@@ -90,17 +86,20 @@ class CacheValidity:
         )  # no other writer can appear
         self._can_expire = can_expire
         self._lasting = False  # `can_expire()`, sampled once per lease period
-        self._current, self._previous = _LongLived(), _LongLived()
-        self._expiring: Names = {}  # names that are being expired
+        self._current, self._previous = _CachedNames(), _CachedNames()
+        self._valid_until = -inf  # when all of these time out
+        self._untracked_until = -inf  # the same for names that are not remembered
+        self._expiries: list[NameExpiry] = []
+        self._nursery: trio.Nursery | None = None
         self._listed: dict[int, float] = {}  # directory -> until when all its names are valid
         self._period_end = -inf  # when the names of the previous period have expired
         self._pages = 0  # of listings that are being filled
         self._idle = trio.Event()
         self._recalls: list[Callable[[], None]] = []  # each lets a lease be returned
-        self._serving: list[Callable[[], None]] = []  # those that the running expiry covers
         self._recalled = trio.Event()
-        self._now = session.cluster.clock.monotonic
+        self._now = trio.current_time
         session.on_fenced(lambda _held, _inos: self._recalled.set())
+        session.on_change(self._changed_elsewhere)
 
     def can_expire(self) -> bool:
         """Return whether names can be expired early without harm; long validity depends on that."""
@@ -111,39 +110,64 @@ class CacheValidity:
 
         For attributes without a name, `parent` is the inode and `name` is empty.
         """
-        valid = self._seconds(parent, ino) if ino else self._seconds(parent)
-        if valid > SHORT and not self._only_writer:
-            current, session = self._current, self._session
-            if not (ino or session.mode == "ro" or session.lease_remaining):
-                return SHORT
-            if (
-                ino >= HISTORY_INO
-                or parent >= HISTORY_INO
-                or current.count + len(current.names) >= MAX_NAMES
-            ):
-                return SHORT
-            current.names[parent, name] = ino
+        if ino >= HISTORY_INO or parent >= HISTORY_INO:
+            return self._seconds(parent) if self._only_writer else SHORT
+        # A name cannot move or disappear without a change of its inode.
+        valid = self._seconds(ino or parent)
+        if self._only_writer:
+            return valid
+        if not valid and ino and self._is_on_path(ino):
+            valid = SHORT  # Other clients may still change the directory's times and size.
+        if not valid or (not ino and valid <= SHORT):
+            return 0.0
+        if not self._remember(1, valid):
+            return SHORT
+        self._current.names[parent, name] = ino
         return valid
+
+    def for_open_file(self, ino: int) -> float:
+        """Return the seconds of validity for the attributes of a file that no lease protects."""
+        session = self._session
+        if self.expiring or (session.others_write_behind and session.is_leased_elsewhere(ino)):
+            return 0.0
+        # A slow reply is valid for its own request, but too old for later ones.
+        return SHORT if session.fresh else 0.0
+
+    def caches_entries(self, directory: int) -> bool:
+        """Return whether the kernel could keep the attributes that a listing gives it."""
+        return directory >= HISTORY_INO or self._seconds(directory) > 0
 
     def for_listing(self, parent: int, entries: Entries) -> float:
         """Return the seconds of validity for a page of entries; call it inside `filling`."""
+        if parent >= HISTORY_INO and not self._only_writer:
+            return SHORT
         if self._session.lease_remaining:
             valid = self._seconds(parent)
-        else:  # An entry may be the root of another lease, or a hard link from one.
-            leased = self._session.is_current(parent)
-            valid = self._seconds(
-                parent, *(a.ino for _, _, a in entries if a.nlink > 1 or not leased)
-            )
-        if valid > SHORT and not self._only_writer and entries:
-            current, count = self._current, len(entries)
-            page = parent, entries[0][0], count
-            if page not in current.pages:
-                if parent >= HISTORY_INO or current.count + len(current.names) + count > MAX_NAMES:
-                    return SHORT
-                current.count += count
+        else:  # A hard link may belong to a directory outside the lease.
+            valid = self._seconds(parent, *(a.ino for _, _, a in entries if a.nlink > 1))
+        if valid and not self._only_writer and entries:
+            current = self._current
+            page = parent, hash(tuple([(name, attr.ino) for name, _, attr in entries]))
+            added = 0 if page in current.pages else len(entries)
+            if not self._remember(added, valid):
+                return SHORT
+            if added:
+                current.count += added
                 current.listed.add(parent)
-            current.pages[page] = [(name, attr.ino) for name, _, attr in entries]
+                current.pages[page] = [(name, attr.ino) for name, _, attr in entries]
         return valid
+
+    def _remember(self, count: int, valid: float) -> bool:
+        """Return whether there is room for more names. Otherwise their validity must be `SHORT`."""
+        if self._current.count + len(self._current.names) + count > MAX_NAMES:
+            self.assume_cached()
+            return False
+        self._valid_until = max(self._valid_until, self._now() + valid)
+        return True
+
+    def assume_cached(self) -> None:
+        """Return no lease until names time out that the kernel may have for `SHORT` from now."""
+        self._untracked_until = self._now() + SHORT + TICK
 
     def listing_started(self, ino: int, valid: float) -> None:
         """Note the start of a listing whose names are valid for `valid` seconds."""
@@ -163,26 +187,46 @@ class CacheValidity:
 
     def renamed(self, old: tuple[int, bytes], new: tuple[int, bytes], ino: int) -> None:
         """Track a new (parent, name), to which the kernel carries over the old name's validity."""
-        if old in self._current or old in self._previous or old in self._expiring:
+        if old in self._current or old in self._previous:
             self._current.names[new] = ino
+        if unprotected := [each.valid_until for each in self._expiries if old in each.names]:
+            self._start(self._new_expiry({new: ino}, max(unprotected)))
 
     def _seconds(self, *inos: int) -> float:
-        session = self._session
-        left = 0.0 if self._brief else session.lease_remaining_for(*inos)
-        if left < SHORT + 1:
-            # A slow reply is valid for its own request, but too old for later ones. So is a reply
-            # from before another session got the lease.
-            if session.others_write_behind and any(map(session.is_leased_elsewhere, inos)):
-                return 0.0
-            return SHORT if session.fresh or session.is_current(*inos) else 0.0
+        left = self._session.lease_remaining_for(*inos)
+        if left < SHORT + LATE or self.expiring:
+            return 0.0
         if self._only_writer:
-            return min(left, LONGEST) // 1
-        now = self._now()
-        if now >= self._period_end:
-            self._period_end = now + LEASE_SECONDS
-            self._previous, self._current = self._current, _LongLived()
-            self._lasting = self.can_expire()
+            return SHORT if self._brief else min(left, LONGEST) // 1
+        self._start_period()
         return left // 1 if self._lasting else SHORT
+
+    def _is_on_path(self, ino: int) -> bool:
+        self._start_period()
+        return not self.expiring and self._session.place_remaining(ino) >= SHORT + LATE
+
+    def _start_period(self) -> None:
+        """Forget the names that have timed out, if it is time for that."""
+        if (now := self._now()) >= self._period_end:
+            self._lasting = not self._brief and self.can_expire()
+            self._period_end = now + (LEASE_SECONDS if self._lasting else SHORT + LATE)
+            self._previous, self._current = self._current, _CachedNames()
+
+    # ------------------------------------------------------------------ the end of a lease
+
+    @property
+    def expiring(self) -> bool:
+        """Whether the kernel may have names that no lease protects. It may then cache nothing."""
+        return bool(self._expiries) and any(each.pending for each in self._expiries)
+
+    async def expire_outdated(self, directory: int) -> None:
+        """See `NameExpiry.expire_outdated`."""
+        for expiry in self._expiries.copy():
+            await expiry.expire_outdated(directory)
+
+    def _changed_elsewhere(self, keys: Sequence[bytes] | None) -> None:
+        for expiry in self._expiries:
+            expiry.changed(keys)
 
     @contextmanager
     def filling(self) -> Iterator[None]:
@@ -196,42 +240,55 @@ class CacheValidity:
                 self._idle.set()
 
     async def run(self) -> None:
-        """Expire the long-lived names whenever a lease is recalled or lost, until cancelled."""
+        """Expire the cached names whenever a lease is recalled or lost, until cancelled."""
         self._session.on_lease_recall(self._on_recall)
         try:
-            while True:
-                await self._recalled.wait()
-                self._recalled = trio.Event()
-                self._serving, self._recalls = self._recalls, []
-                with trio.move_on_after(LEASE_SECONDS):  # then nothing is valid any more
-                    await self._expire_all()
-                self._expiring = {}
-                self._finish_recall()
+            async with trio.open_nursery() as self._nursery:
+                while True:
+                    await self._recalled.wait()
+                    self._recalled, served = trio.Event(), len(self._recalls)
+                    await self._stop_caching()
+                    self._finish_recalls(served)
         finally:
+            self._nursery = None
             self._session.on_lease_recall(None)
-            self._serving += self._recalls
-            self._finish_recall()
+            self._finish_recalls(len(self._recalls))
 
     def _on_recall(self, return_lease: Callable[[], None]) -> None:
         self._recalls.append(return_lease)
         self._recalled.set()
 
-    def _finish_recall(self) -> None:
-        while self._serving:
-            self._serving.pop()()
+    def _finish_recalls(self, count: int) -> None:
+        for _ in range(count):
+            self._recalls.pop(0)()
 
-    async def _expire_all(self) -> None:
-        while self._pages:
-            self._idle = trio.Event()
-            await self._idle.wait()
-        names = self._expiring = self._previous.all() | self._current.all()
-        self._previous, self._current = _LongLived(), _LongLived()
+    async def _stop_caching(self) -> None:
+        """Return when the kernel can use nothing that it has cached without asking the mount."""
+        untracked_until = self._untracked_until
+        with trio.move_on_after(LEASE_SECONDS):
+            while self._pages:
+                self._idle = trio.Event()
+                await self._idle.wait()
+        names = self._previous.all() | self._current.all()
+        self._previous, self._current = _CachedNames(), _CachedNames()
         self._listed.clear()
-        if names:
-            await trio.to_thread.run_sync(self._expire, names, abandon_on_cancel=True)
-            self._finish_recall()
-            await trio.sleep(LATE)
-            # Expire the names again in case a thread applied its reply late. The kernel itself
-            # ignores late attributes.
-            late = dict.fromkeys((key for key in names | self._current.names if key[1]), 0)
-            await trio.to_thread.run_sync(self._expire, late, abandon_on_cancel=True)
+        if names and self._now() < self._valid_until + LATE:
+            expiry = self._new_expiry(names, self._valid_until + TICK)
+            await expiry.expire_attributes()
+            self._start(expiry)
+        await trio.sleep_until(untracked_until)
+
+    def _new_expiry(self, names: Names, valid_until: float) -> NameExpiry:
+        self._expiries.append(NameExpiry(names, valid_until, self._expire, self._entry_key))
+        return self._expiries[-1]
+
+    def _entry_key(self, parent: int, name: bytes) -> bytes:
+        return items.entry_key(parent, items.name_hash(self._session.params["salt"], name))
+
+    def _start(self, expiry: NameExpiry) -> None:
+        async def finish() -> None:
+            await expiry.expire_names(notify=self.can_expire())
+            self._expiries.remove(expiry)
+
+        if self._nursery is not None:
+            self._nursery.start_soon(finish)

@@ -96,6 +96,10 @@ class Operations(binding.Operations):
         )
         self._time_ns = fs.session.cluster.clock.time_ns
 
+    def awaits_peer(self) -> bool:
+        """Return whether a request waits for another mount."""
+        return self._fs.session.awaits_holder
+
     @property
     def reports_targets(self) -> bool:
         """Whether every request that removes a name first calls `on_target`."""
@@ -124,8 +128,10 @@ class Operations(binding.Operations):
         entry = self._blank()
         valid = self.cache.validity.for_entry(parent, name, attr.ino)
         if attr.holes and self._fs.files.is_dirty(attr.ino):
-            valid = SHORT  # the block count is final only after the commit
+            valid = min(valid, SHORT)  # the block count is final only after the commit
         entry.entry_timeout = entry.attr_timeout = valid
+        if not (valid or attr.is_dir):
+            entry.attr_timeout = self.cache.validity.for_open_file(attr.ino)
         return self._fill(entry, attr)
 
     def _fill(self, entry: EntryAttributes, attr: Attr) -> EntryAttributes:
@@ -182,17 +188,7 @@ class Operations(binding.Operations):
         find = self.cache.pins.look_up if pin else self._fs.find
         change = self._sizes.last_change if pin else 0
         try:
-            attr = await self._inside(find(parent, name), parent)
-            if (
-                pin
-                and attr is not None
-                and attr.is_file
-                and self._sizes.names_uncached
-                and not ctx.pid
-            ):
-                await self._fs.session.refresh(
-                    parent, attr.ino
-                )  # its OPEN will be accepted without a retry
+            with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
         except FsError as e:
             self._note_estale(e, ctx)
@@ -205,13 +201,10 @@ class Operations(binding.Operations):
             self._directories.listings.looked_up(parent, name)
         if self._sizes:
             self._sizes.looked_up(ctx.pid, attr.ino, change)
-        entry = self._entry(parent, name, attr)
-        session = self._fs.session
-        if self._fs.files.is_open(attr.ino) and session.locks and not session.is_current(parent):
-            # The caller's thread may apply this reply late, after the name was invalidated. The
-            # next owner of a lock would then find a lock file that has been removed.
-            entry.entry_timeout = 0.0
-        return entry
+        if attr.ino in self._sizes and not self.cache.invalidator.is_current(attr.ino):
+            # The kernel ignores this reply if another thread applies an older one first.
+            self.cache.invalidator.expire_attributes(attr.ino)
+        return self._entry(parent, name, attr)
 
     async def forget(self, forgotten: Sequence[tuple[int, int]]) -> None:
         """FORGET and BATCH_FORGET; must not fail."""
@@ -363,6 +356,8 @@ class Operations(binding.Operations):
     async def getattr(self, ino: int, ctx: Any, opened: bool = False) -> EntryAttributes:
         """GETATTR; `opened` means that it came through a handle, so the kernel will not retry."""
         try:
+            if not opened:
+                await self.cache.walks.before_attributes(ino)
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
             if not opened:
@@ -373,6 +368,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def statx(self, ino: int, _ctx: Any) -> tuple[Any, int]:
         """STATX: the attributes and the birth time."""
+        await self.cache.walks.before_attributes(ino)
         attr = await self.cache.replaced.attributes(ino)
         return self._attributes(attr), attr.btime
 
@@ -698,7 +694,8 @@ class Operations(binding.Operations):
     async def opendir(self, ino: int, ctx: Any) -> int:
         """OPENDIR."""
         try:
-            handle = await self._inside(self._fs.opendir(ino), ino)
+            with self.cache.walks.through(ino):
+                handle = await self._inside(self._fs.opendir(ino), ino)
         except FsError as e:
             self._note_estale(e, ctx)
             if e.errno != errno.ENOENT or ino not in self.cache.removed:
@@ -715,8 +712,7 @@ class Operations(binding.Operations):
     @fuse_handler
     async def readdir(self, fh: int, start: int, token: Any) -> None:
         """READDIRPLUS, from the cookie `start` until the kernel's buffer is full."""
-        with self.cache.validity.filling():
-            await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
+        await self._directories.read(fh, self.cache.open_inodes.inode(fh), start, token)
 
     @fuse_handler
     async def fsyncdir(self, fh: int, _datasync: bool) -> None:

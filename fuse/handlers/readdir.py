@@ -1,14 +1,17 @@
 """READDIRPLUS: filling the kernel's buffer with directory entries.
 
-`dfs.fuse.handlers.listing` decides whether the entries carry attributes. Each entry with attributes
-that fits into the reply counts as a lookup, except `.` and `..`.
+Entries carry attributes only if the kernel may cache them, and in a large directory only if
+`dfs.fuse.handlers.listing` expects them to be used. Each entry with attributes that fits into the
+reply counts as a lookup, except `.` and `..`.
 """
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from dfs.base.ids import HISTORY_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, FileSystem
+from dfs.client.lookups import PathWalk
 from dfs.fuse.binding import EntryAttributes
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.validity import SHORT
@@ -49,10 +52,13 @@ class DirectoryReader:
 
     async def read(self, fh: int, ino: int, start: int, token: Any) -> None:
         """Fill the buffer behind `token` from the cookie `start` on."""
+        if not start and ino < HISTORY_INO:
+            await self._fs.session.refresh(ino)  # The handle may be old, or have been rewound.
         for cookie, name in ((1, b"."), (2, b"..")):
             if start < cookie:
-                # `..` of the mount's root is the root itself.
-                attr = await self._fs.lookup(ino, b"." if ino == self._inodes.root else name)
+                with PathWalk(ino, defers_directories=True):
+                    # `..` of the mount's root is the root itself.
+                    attr = await self._fs.lookup(ino, b"." if ino == self._inodes.root else name)
                 if cookie == 1:
                     if self._atimes is not None:
                         self._atimes.record_access(attr)
@@ -60,6 +66,15 @@ class DirectoryReader:
                 if not self._add_entry(token, name, self._fill(self._blank, attr), cookie):
                     return
                 start = cookie
+        if self._validity.caches_entries(ino):
+            with self._validity.filling():
+                await self._cacheable(fh, ino, start, token)
+        elif self._add_name is None:
+            await self._entries(fh, ino, start, token, None, cacheable=False)
+        else:
+            await self._names(fh, start, token, self._add_name)
+
+    async def _cacheable(self, fh: int, ino: int, start: int, token: Any) -> None:
         listing = self.listings.get(fh)
         if listing is None or self._add_name is None:
             await self._entries(fh, ino, start, token, None)
@@ -69,7 +84,14 @@ class DirectoryReader:
             listing.shown(1, await self._entries(fh, ino, start, token, self._add_name))
 
     async def _entries(
-        self, fh: int, ino: int, start: int, token: Any, add_first: AddName | None
+        self,
+        fh: int,
+        ino: int,
+        start: int,
+        token: Any,
+        add_first: AddName | None,
+        *,
+        cacheable: bool = True,
     ) -> bytes:
         """Add entries with attributes; with `add_first`, add a probe first and return its name."""
         fs, looked_up, fill, blank = self._fs, self._inodes.looked_up, self._fill, self._blank
@@ -78,7 +100,7 @@ class DirectoryReader:
         while True:
             entries = await fs.readdir(fh, start, limit)
             taken = len(entries)
-            valid = self._validity.for_listing(ino, entries)
+            valid = self._validity.for_listing(ino, entries) if cacheable else 0.0
             blank.entry_timeout = blank.attr_timeout = valid
             if self._sizes.names_uncached:
                 blank.entry_timeout = 0.0

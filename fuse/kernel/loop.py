@@ -8,7 +8,8 @@ finish without blocking, and the listener then reads the next request without a 
 handler that is about to block calls `hand_over_listener` through `handlers.wrapper.first_wait`. An
 idle or new worker then listens, up to `WORKERS`. When all workers are blocked no request is read,
 which gives backpressure. Handlers that can wait for other requests (`NESTING`) are exempt from the
-limit, to avoid deadlock.
+limit, to avoid deadlock. The limit is also lifted while requests wait for another mount, because
+they could otherwise keep the workers from all other directories.
 
 Nothing else runs between a read and the handler's first wait, so all workers share one buffer.
 While the listener waits for a request, it also receives the cluster's replies (`current_poller`).
@@ -46,6 +47,7 @@ from dfs.system.poller import current_poller
 log = logging.getLogger(__name__)
 
 WORKERS = 64  # requests that are being handled at once
+RELIEF = 0.05  # seconds between the checks why all workers are blocked
 STREAK = 16  # requests taken in a row before other tasks get a turn
 REPLAY_WAIT = 2.0  # seconds that new requests wait for those that another process had read
 _JOIN = 4096  # replies up to this size are copied behind their header, which is cheaper
@@ -66,12 +68,15 @@ class RequestLoop:
         callback_handlers: Mapping[int, CallbackHandler] | None = None,
         buffer: RequestBuffer | None = None,
         after_reply: Callable[[], None] | None = None,
+        awaits_peer: Callable[[], bool] = lambda: False,
     ) -> None:
         """Serve the open `device` with `handlers`, indexed by opcode; INIT asks for `wanted`."""
         os.set_blocking(device, False)
         self.device = device
         self.agreement = wire.InitAgreement(0, InitFeature(0))  # set by `serve`
         self._after_reply = after_reply
+        self._awaits_peer = awaits_peer
+        self._relieving = False
         self._handlers = handlers
         self._wanted = wanted
         self._limit = workers
@@ -233,10 +238,21 @@ class RequestLoop:
     # ------------------------------------------------------------------ workers
 
     def _start_worker(self, *, beyond_limit: bool = False) -> None:
-        allowed = beyond_limit or self._workers < self._limit
-        if allowed and not self._stopped and self._nursery is not None:
+        if self._stopped or self._nursery is None:
+            return
+        if beyond_limit or self._workers < self._limit or self._awaits_peer():
             self._workers += 1
             self._nursery.start_soon(self._work)
+        elif not self._relieving:
+            self._relieving = True
+            self._nursery.start_soon(self._relieve)
+
+    async def _relieve(self) -> None:
+        """Try again to start a listener, since the workers may wait for another mount by now."""
+        await trio.sleep(RELIEF)
+        self._relieving = False
+        if self._listener is None:
+            self._start_worker()
 
     def _read(self) -> int:
         """Read a request; returns its length, or 0 if there is none now."""
@@ -267,6 +283,8 @@ class RequestLoop:
             if self._listener is not me:
                 if self._listener is None:  # all were busy
                     self._listener = me
+                elif self._workers > self._limit:
+                    break
                 elif not self._stopped:
                     await self._wait_for_turn(me)
             if self._stopped:

@@ -41,6 +41,7 @@ class KernelTransport(FuseTransport):
             callback_handlers=requests.callback_handlers(),
             buffer=self._buffer,
             after_reply=operations.after_reply,
+            awaits_peer=operations.awaits_peer,
         )
 
     async def serve(self) -> None:

@@ -17,7 +17,9 @@ from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.pyfuse.alarm import read_alarm
 from dfs.fuse.transport import FuseTransport
 
-MIN_TASKS, MAX_TASKS = 4, 64  # idle and total workers; each has a 1 MiB buffer
+# Idle and total workers; each has a 1 MiB buffer. pyfuse3 cannot lift the limit for requests that
+# wait for another mount, so it is high.
+MIN_TASKS, MAX_TASKS = 4, 4096
 IDLE_POLL = 0.001  # seconds between the checks of `wait_idle`
 FORMS = ReplyForms(pyfuse3.EntryAttributes, pyfuse3.readdir_reply, add_name=None)
 

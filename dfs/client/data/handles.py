@@ -71,10 +71,11 @@ class DirHandle:
     were already returned, so that a listing can resume inside a bucket.
     """
 
-    __slots__ = ("cookie", "ino", "loss_unreported", "names")
+    __slots__ = ("confirmed", "cookie", "ino", "loss_unreported", "names")
 
-    def __init__(self, ino: int) -> None:
+    def __init__(self, ino: int, confirmed: set[int] | None = None) -> None:
         self.ino = ino
+        self.confirmed = confirmed or set()  # see `dfs.client.lookups`
         self.cookie = 0
         self.names: set[bytes] = set()
         self.loss_unreported = False  # see `dfs.client.data.write_errors`

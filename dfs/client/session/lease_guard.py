@@ -12,6 +12,9 @@ An operation runs first, on the view. The inodes that it touched then decide wha
 
 A change that crosses the border of an own write lease first returns that lease too. No validated
 commit therefore writes anything that a lease covers.
+
+A lease also protects its *path*: a change of a directory's name or permissions first ends all
+leases below that directory. A holder can therefore resolve the path to its lease without a request.
 """
 
 import errno
@@ -27,7 +30,7 @@ from dfs.client.session.subtree_leases import LeasePhase, OwnLease, SubtreeLease
 from dfs.client.session.watcher import Need, Watcher
 from dfs.errors import DfsError, FsError
 from dfs.volume import items
-from dfs.volume.coverage import LeaseCoverage, ancestry, inodes_in
+from dfs.volume.coverage import LeaseCoverage, ancestry, displaced_directories, inodes_in
 from dfs.volume.effects import PATCH
 from dfs.volume.leases import LeaseNeed
 from dfs.volume.localtxn import LocalTxn, TrackedTxn
@@ -88,6 +91,11 @@ class LeaseGuard:
         held = found and all(own.phase is LeasePhase.HELD for own in found)
         return self._subtrees.valid_until - self._now() if held else 0.0
 
+    def seconds_on_path(self, ino: Ino) -> float:
+        """Like `seconds_protected`, for the name and permissions of a directory above a lease."""
+        held = any(own.phase is LeasePhase.HELD for own in self._subtrees.below(ino))
+        return self._subtrees.valid_until - self._now() if held else 0.0
+
     def foreign_writers(self, inos: Iterable[Ino]) -> dict[Ino, Ino]:
         """The roots of other sessions' write leases on these inodes, each with one such inode."""
         table, sid = self._table, self._state.sid
@@ -123,7 +131,7 @@ class LeaseGuard:
         inos = inodes_in(txn.read)
         if not (self._subtrees.own and self._protectors(inos)):
             if state.active and (stale := self._unflushed(inos, began)):
-                await self._flush(stale, LeaseNeed.FLUSH)
+                await self._flush(stale)
                 return None
             if not state.freshness.covers(began):
                 await state.wait_fresh(began + state.deadline, began)
@@ -138,18 +146,34 @@ class LeaseGuard:
         The first request may reveal leases that the view did not know. Leases that appear after it
         were granted after the call began, so they hide nothing that the caller could know of.
         """
-        state, subtrees = self._state, self._subtrees
-        if inos:
-            subtrees.note_demand(inos, wrote=False)
-        busy = bool(inos) and state.planner.reads_busily(self._now(), subtrees.busy_window)
-        need = LeaseNeed.SHARE if busy else LeaseNeed.FLUSH
         if first := await self._find_writers(inos):
-            await self._flush(first, need)
+            await self._flush(first, self._wanted_path() if inos else ())
         else:
             await refresh()  # It also makes a holder of `/` flush.
         later = await self._find_writers(inos)
         if later := {r: ino for r, ino in later.items() if r not in first and r != ROOT_INO}:
-            await self._flush(later, need)
+            await self._flush(later, self._wanted_path() if inos else ())
+
+    async def confirm(
+        self, inos: Collection[Ino], confirmed: set[Ino], refresh: Callable[[], Awaitable[None]]
+    ) -> bool:
+        """See `Session.confirm`."""
+        if confirmed:
+            # A lease on a confirmed inode was either flushed, or granted after the call began.
+            needed = await self._find_writers(inos)
+            flushed = await self._find_writers(confirmed) if needed else {}
+            inos = [ino for root, ino in needed.items() if root not in flushed]
+            if not inos:
+                return False
+        await self.refresh(inos, refresh)
+        confirmed.update(inos)
+        return True
+
+    def _wanted_path(self) -> tuple[Ino, ...]:
+        """Where this session reads so much that it asks the holder to share; () if nowhere."""
+        planner = self._state.planner
+        busy = planner.reads_busily(self._now(), self._subtrees.busy_window)
+        return planner.last_path if busy else ()
 
     async def _find_writers(self, inos: Collection[Ino]) -> dict[Ino, Ino]:
         table, state = self._table, self._state
@@ -163,9 +187,12 @@ class LeaseGuard:
             except Missing as e:
                 await self._watcher.follower.fetch(e.hashes)
 
-    async def _flush(self, roots: dict[Ino, Ino], need: LeaseNeed) -> None:
+    async def _flush(self, roots: dict[Ino, Ino], wanted: tuple[Ino, ...] = ()) -> None:
         asked_at = self._now()
-        await self._watcher.look([(root, want, int(need)) for root, want in roots.items()])
+        share, flush = int(LeaseNeed.SHARE), int(LeaseNeed.FLUSH)
+        await self._watcher.look(
+            [(r, wanted[0], share) if r in wanted else (r, ino, flush) for r, ino in roots.items()]
+        )
         known = {root: at for root, at in self._flushed.items() if root in self._table.by_root}
         self._flushed = known | {root: max(asked_at, known.get(root, asked_at)) for root in roots}
 
@@ -227,6 +254,7 @@ class LeaseGuard:
                 for root in self.roots(ino) or ():
                     if ino in written or table.writer_at(root):
                         found[root] = ino
+            found |= self._below_displaced(txn)
             if keys and self._state.exclusive:  # It may replace any item, without reading.
                 found = dict.fromkeys(table.by_root, 0)
             elif any(_is_setting(effect[0], effect[1]) for effect in txn.effects):
@@ -234,6 +262,13 @@ class LeaseGuard:
         if not found:
             self._subtrees.note_demand(written or touched, wrote=bool(keys))
         return found
+
+    def _below_displaced(self, txn: Txn) -> dict[Ino, Ino]:
+        """The roots of the leases whose path the transaction changes."""
+        view = self._state.view
+        displaced = displaced_directories(view, txn.effects)
+        roots = self._table.by_root if displaced else ()
+        return {root: ino for root in roots for ino in ancestry(view, root) if ino in displaced}
 
     async def clear(
         self, obstacles: dict[Ino, Ino], give_up: float, check: Callable[[], None]
@@ -254,18 +289,16 @@ class LeaseGuard:
             await self._watcher.look(needs)
             return
         rows = [subtrees.own[root] for root in own]
-        subtrees.operation_blocked(own)
-        try:
-            if needs:
-                await self._watcher.look(needs)
-            with trio.move_on_at(give_up):
-                while any(subtrees.own.get(each.row.root) is each for each in rows):
-                    check()
-                    await state.lease.wait_change()
-                return
-            raise state.router.no_quorum(state.deadline)
-        finally:
-            subtrees.operation_resumed()
+        for each in rows:
+            subtrees.release(each)
+        if needs:
+            await self._watcher.look(needs)
+        with trio.move_on_at(give_up):
+            while any(subtrees.own.get(each.row.root) is each for each in rows):
+                check()
+                await state.lease.wait_change()
+            return
+        raise state.router.no_quorum(state.deadline)
 
     async def recall_writers(self, inos: Collection[Ino]) -> None:
         """Recall others' subtree write leases on these inodes; no await follows the last check."""

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from dfs.base.ids import ROOT_INO, Ino, SessionId
 from dfs.volume import items
-from dfs.volume.coverage import ancestry
+from dfs.volume.coverage import ancestry, is_directory
 from dfs.volume.effects import Effect
 from dfs.volume.leases import MAX_LEASES, LeaseTable
 from dfs.volume.tree import Missing
@@ -24,6 +24,8 @@ from dfs.volume.view import View
 WRITE_AFTER = 3  # round trips in a directory, one of them a write, after which it is requested
 FILE_AFTER = 8  # the same for a single file; creating, writing and closing one takes fewer
 READ_AFTER = 8  # reads within `BUSY`; a program that polls gets no lease that writers must recall
+PASSES = 32  # steps through directories in quick succession that are no longer part of one path
+PASS_GAP = 0.5  # seconds without such a step after which they are counted anew
 BUSY = 2.0  # seconds
 REMEMBERED = 12.0  # seconds for which a round trip counts towards a write lease
 FOREIGN = 1.0  # seconds for which a commit of another session keeps its directories from leases
@@ -54,6 +56,21 @@ class LeasePlanner:
         self._demands: deque[_Demand] = deque(maxlen=32)
         self._foreign: deque[tuple[float, Sequence[Effect]]] = deque(maxlen=8)
         self._contended: dict[Wish, tuple[float, float]] = {}  # -> (until when, pause)
+        self._passes, self._passed_at = 0, float("-inf")
+
+    def is_demand(self, now: float, *, passing: bool) -> bool:
+        """Whether a read counts towards a lease. `passing` marks the lookup of a directory.
+
+        That is usually a step on the way to the real work, unless no other read follows.
+        """
+        self._passes = self._passes + 1 if passing and now < self._passed_at + PASS_GAP else 0
+        self._passed_at = now
+        return not passing or self._passes > PASSES
+
+    @property
+    def last_path(self) -> tuple[Ino, ...]:
+        """The inode of the last operation that needed the leader, and its ancestors."""
+        return self._demands[-1].ancestry if self._demands else ()
 
     def note_demand(self, view: View, inos: Iterable[Ino], now: float, *, wrote: bool) -> None:
         """Record an operation on these inodes that needed the leader."""
@@ -108,7 +125,7 @@ class LeasePlanner:
             if any(demand.wrote for demand in served) != write:
                 continue
             if write:
-                enough = len(served) >= (WRITE_AFTER if _is_directory(view, root) else FILE_AFTER)
+                enough = len(served) >= (WRITE_AFTER if is_directory(view, root) else FILE_AFTER)
             else:
                 enough = len(served) >= READ_AFTER and served[-READ_AFTER].at >= now - window
             if enough:
@@ -155,8 +172,3 @@ def rival_roots(table: LeaseTable, sid: SessionId, *, write: bool) -> list[Ino]:
         for root, rows in table.by_root.items()
         if any(row.sid != sid and (write or row.write) for row in rows.values())
     ]
-
-
-def _is_directory(view: View, ino: Ino) -> bool:
-    value = view.get(items.inode_key(ino))
-    return value is not None and items.Inode.decode(value).kind == items.DIR

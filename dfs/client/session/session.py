@@ -7,7 +7,8 @@ package lists the background tasks and what each may write, and describes the ro
 import contextlib
 import errno
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
+from math import inf
 from typing import Any, TypeVar
 
 import trio
@@ -252,7 +253,20 @@ class Session(OldSessionNames):
         With `inos`, only the changes of these inodes count, which needs no request under a lease.
         """
         if not (self.is_current(*inos) if inos and self._table.partitioned else self._holds_volume):
+            if inos:
+                self.note_unleased_read(*inos)
             await self._guard.refresh(inos, self._holder.refresh)
+
+    async def confirm(self, inos: Collection[int], confirmed: set[int]) -> bool:
+        """`refresh` inodes outside the own leases, unless an earlier request of the call did so.
+
+        `confirmed` collects the inodes of the call's requests. Returns whether one was needed.
+        """
+        return await self._guard.confirm(inos, confirmed, self._holder.refresh)
+
+    def note_unleased_read(self, *inos: int, passing: bool = False) -> None:
+        """Count a read that a lease would have served; see `LeasePlanner.is_demand`."""
+        self._holder.subtrees.note_demand(inos, wrote=False, passing=passing)
 
     @property
     def _holds_volume(self) -> bool:
@@ -318,6 +332,27 @@ class Session(OldSessionNames):
         if self._table.partitioned and not self.exclusive:
             return self._guard.seconds_protected(inos)
         return self.lease_remaining
+
+    def keeps_place(self, ino: int) -> bool:
+        """`is_current` for an inode's name and permissions, which a lease below it protects too."""
+        return self.is_current(ino) or bool(self._holder.subtrees.below(ino))
+
+    def place_remaining(self, ino: int) -> float:
+        """`lease_remaining` for the name and permissions of a directory above a subtree lease."""
+        return self._guard.seconds_on_path(ino)
+
+    @property
+    def lease_period(self) -> int | None:
+        """A number that changes before a lease protects more; None if a renewal could do that."""
+        subtrees = self._holder.subtrees
+        lapsed = subtrees.own and self._clock.monotonic() > subtrees.valid_until
+        whole = self.exclusive or self._lease.held or self._table.holder == self.sid
+        return None if lapsed or whole else self._table.version
+
+    @property
+    def awaits_holder(self) -> bool:
+        """Whether an operation waits for another session that holds a lease."""
+        return self._watcher.awaits_holder
 
     def is_leased_elsewhere(self, ino: int) -> bool:
         """Whether another session may have changes of the inode that are not in the journal."""
@@ -405,7 +440,13 @@ class Session(OldSessionNames):
 
         This does not wait for that session, which suits figures that programs poll.
         """
-        while self.leased_elsewhere and self.in_touch:
+        if self.leased_elsewhere and self.in_touch:
+            return await self.peek(op)
+        return await self.read(op)
+
+    async def peek(self, op: Callable[[Txn], T]) -> T:
+        """Like `read`, but on the view as it is. The caller must `confirm` what it relies on."""
+        while self._state.active and self._state.leases_known and self._freshness.journal_age < inf:
             try:
                 return op(LocalTxn(self._feed.view))
             except Missing as e:

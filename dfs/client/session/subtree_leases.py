@@ -44,10 +44,11 @@ class LeasePhase(Enum):
 class OwnLease:
     """A row of the table that names this session."""
 
-    __slots__ = ("phase", "row", "used_at")
+    __slots__ = ("path", "phase", "row", "used_at")
 
     def __init__(self, row: Lease, now: float) -> None:
         self.row = row
+        self.path: tuple[Ino, ...] = ()  # the root and its ancestors, once they were needed
         self.phase = LeasePhase.HELD
         self.used_at = now
 
@@ -75,7 +76,6 @@ class SubtreeLeases:
         self._now = state.clock.monotonic
         self._request_at = self._unsupported_until = float("-inf")
         self._unplanned = 0  # round trips since the planner was last consulted
-        self._blocked = 0  # operations that wait for the return of an own lease
         state.hooks.leases_changed.append(self._on_table_changed)
         state.hooks.fenced.append(self._on_fenced)
 
@@ -109,6 +109,17 @@ class SubtreeLeases:
             return None
         own.used_at = now
         return own
+
+    def below(self, ino: Ino) -> list[OwnLease]:
+        """The usable leases whose path leads through this directory."""
+        if self._now() > self.valid_until:
+            return []
+        found = []
+        for root, own in self.own.items():
+            own.path = own.path or self._ancestry(root)
+            if own.phase is not LeasePhase.STOPPED and ino in own.path:
+                found.append(own)
+        return found
 
     # ------------------------------------------------------------------ renewal and recall
 
@@ -144,7 +155,7 @@ class SubtreeLeases:
             elif need == LeaseNeed.SHARE:
                 give_up()
         for own in self.own.values():
-            if now - own.used_at > IDLE:
+            if now - own.used_at > IDLE and not self._reads_alone:
                 self.release(own)
 
     def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:
@@ -157,10 +168,10 @@ class SubtreeLeases:
         if own.phase is not LeasePhase.HELD:
             return
         own.phase, expire = LeasePhase.WANTED, self._state.hooks.lease_recall
-        if expire is not None:
-            expire(partial(self._stop, own))
-        if expire is None or self._blocked:
+        if expire is None:
             self._stop(own)
+        else:
+            expire(partial(self._stop, own))
 
     def _stop(self, own: OwnLease) -> None:
         if own.phase is LeasePhase.WANTED:
@@ -169,22 +180,6 @@ class SubtreeLeases:
                 for end_loan in self._state.hooks.write_lease_stopped:
                     end_loan()
             self._wake()
-
-    def operation_blocked(self, roots: Iterable[Ino]) -> None:
-        """Return these leases for an own operation, which must call `operation_resumed`.
-
-        The kernel expires no name in a directory while a request to change it is open. No return
-        may therefore wait for the recall hook in the meantime.
-        """
-        self._blocked += 1
-        for root in roots:
-            self.release(self.own[root])
-        for own in self.own.values():
-            self._stop(own)
-
-    def operation_resumed(self) -> None:
-        """See `operation_blocked`."""
-        self._blocked -= 1
 
     @property
     def is_stopping(self) -> bool:
@@ -224,11 +219,19 @@ class SubtreeLeases:
         """COMPAT(0.2): record that a replica does not know subtree leases."""
         self._unsupported_until = self._now() + UNSUPPORTED
 
-    def note_demand(self, inos: Iterable[Ino], *, wrote: bool) -> None:
+    @property
+    def _reads_alone(self) -> bool:
+        """Whether this is a read-only session whose read lease would be in no other's way."""
+        state = self._state
+        return state.mode == "ro" and not state.open_sessions.has_peers(state.sid)
+
+    def note_demand(self, inos: Iterable[Ino], *, wrote: bool, passing: bool = False) -> None:
         """Record an operation that needed the leader, and decide whether to request a lease."""
         if not self.plans:
             return
         state, now = self._state, self._now()
+        if not (state.planner.is_demand(now, passing=passing) or self._reads_alone):
+            return
         state.planner.note_demand(state.view, inos, now, wrote=wrote)
         self._unplanned += 1
         if self._unplanned < WRITE_AFTER or now < self._request_at or self.wish is not None:
@@ -242,6 +245,8 @@ class SubtreeLeases:
     @property
     def busy_window(self) -> float:
         """The seconds within which `READ_AFTER` reads make a busy reader."""
+        if self._reads_alone:
+            return float("inf")
         return max(BUSY, SLOW_READS * self._state.router.latency)
 
     def make_room(self, root: Ino) -> bool:

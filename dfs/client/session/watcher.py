@@ -78,6 +78,7 @@ class Watcher:
         self._holder = holder
         self._subtrees = holder.subtrees
         self._quick_look = QuickLook(state)
+        self._looks: dict[frozenset[tuple[Ino, int]], _Look] = {}  # in flight, by roots and needs
         self._name = name
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
@@ -266,12 +267,32 @@ class Watcher:
     async def look(self, needs: Sequence[Need]) -> None:
         """Bring the view up to date, after the holders of these leases have done what is needed.
 
-        The request is the caller's own, so that a slow holder delays no other refresh. Raises
+        Only callers with the same needs share a request, so a slow holder delays no others. Raises
         `FsError` EIO.
         """
-        error = await self._refresh(self._clock.monotonic() + self._state.deadline, needs)
-        if error is not None:
-            raise error
+        state, key = self._state, frozenset((root, need) for root, _, need in needs)
+        give_up = self._clock.monotonic() + state.deadline
+        earlier = self._looks.get(key)  # It was sent before this call, so it proves nothing.
+        while (running := self._looks.get(key)) is not None:
+            with trio.move_on_after(max(0.0, give_up - self._clock.monotonic())):
+                await running.ended.wait()
+            if running.succeeded and running is not earlier:
+                return
+            if not running.ended.is_set() or self._clock.monotonic() >= give_up:
+                raise state.router.no_quorum(state.deadline)
+        own = self._looks[key] = _Look()
+        try:
+            if (error := await self._refresh(give_up, needs)) is not None:
+                raise error
+            own.succeeded = True
+        finally:
+            del self._looks[key]
+            own.ended.set()
+
+    @property
+    def awaits_holder(self) -> bool:
+        """Whether an operation waits for another session that holds a lease."""
+        return any(self._looks)
 
     async def _refresh(self, give_up: float, needs: Sequence[Need] = ()) -> FsError | None:
         """Bring the view up to date; returns the error if that fails."""
@@ -366,6 +387,14 @@ class Watcher:
             return (0,)  # Any file may be open.
         source = self._state.hooks.open_orphans
         return () if source is None else source()
+
+
+class _Look:
+    """A request of `Watcher.look` that other callers can wait for."""
+
+    def __init__(self) -> None:
+        self.ended = trio.Event()
+        self.succeeded = False
 
 
 class _WatchReply(NamedTuple):

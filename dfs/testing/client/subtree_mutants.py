@@ -25,7 +25,6 @@ from dfs.metadata.leader.term import LeaderTerm
 from dfs.testing.simulator.wrapping import wrapped
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.coverage import LeaseCoverage
-from dfs.volume.leases import LeaseNeed
 from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import LOCAL, View
 
@@ -80,9 +79,8 @@ async def _recall_in_slot(real: Any, self: LeaseGuard, obstacles: Any, *args: An
 
 
 async def _checked_once(_real: Any, self: LeaseGuard, inos: Any, refresh: Any) -> None:
-    self._subtrees.note_demand(inos, wrote=False)
     found = await self._find_writers(inos)
-    await (self._flush(found, LeaseNeed.FLUSH) if found else refresh())
+    await (self._flush(found) if found else refresh())
 
 
 def _without(keep: Callable[[LeaseGuard, int], bool]) -> _Patch:

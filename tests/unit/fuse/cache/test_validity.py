@@ -41,33 +41,60 @@ async def delegated(expire, expires=True):
         nursery.cancel_scope.cancel()
 
 
-async def test_nobody_changes_a_name_that_the_kernel_relies_on():
-    told, changed = [], []
+async def test_a_recall_expires_attributes_before_the_return_and_then_the_names():
+    sent = []
+    async with delegated(lambda names: sent.append((set(names), held()))) as (home, fs, known):
 
-    def expire(names):
-        told.append((dict(names), list(changed)))
+        def held():
+            return fs.session.commits_locally
 
-    async with delegated(expire) as (home, fs, known):
         assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"f1", 7) <= LEASE_SECONDS
         assert LEASE_SECONDS - 2 < known.for_entry(ROOT_INO, b"none", 0) <= LEASE_SECONDS
         assert LEASE_SECONDS - 2 < known.for_entry(7, b"", 7) <= LEASE_SECONDS
         assert LEASE_SECONDS - 2 < known.for_listing(5, entries(b"a", b"b")) <= LEASE_SECONDS
         known.renamed((5, b"b"), (6, b"new name"), 9)
-        known.renamed((8, b"not told"), (6, b"neither"), 9)
-        assert not told
+        known.renamed((8, b"not cached"), (6, b"neither"), 9)
+        assert not sent
         async with filesystem(home, seed=1) as other:
-            changed.append("opened")
             await other.unlink(ROOT_INO, b"f1")
-            changed.append("removed")
-            names = {(ROOT_INO, b"f1"): 7, (ROOT_INO, b"none"): 0, (7, b""): 7}
-            assert (
-                told[0] == (names | {(5, b"a"): 8, (5, b"b"): 9, (6, b"new name"): 9}, ["opened"])
-                or told[0][1] == []
-            )
-            assert known.for_entry(ROOT_INO, b"f2", 7) == SHORT
-            await trio.sleep(validity.LATE + 0.1)
-            assert len(told) == 2  # once more, for who was late
-        assert fs.session.statistics()["delegation"] == 0
+            assert sent[0] == ({(ino, b"") for ino in (ROOT_INO, 5, 6, 7, 8, 9)}, True)
+            assert known.for_entry(ROOT_INO, b"f2", 7) == 0
+            with trio.fail_after(30):
+                while len(sent) < 3:  # noqa: ASYNC110 - a thread expires the names, twice
+                    await trio.sleep(0.05)
+        names = {(ROOT_INO, b"f1"), (ROOT_INO, b"none"), (5, b"a"), (5, b"b"), (6, b"new name")}
+        assert sent[1][0] == sent[2][0] == names
+
+
+async def test_a_changed_name_in_a_locked_directory_delays_only_the_walks_through_it():
+    unlocked = threading.Event()
+
+    def expire(names):
+        if any(name for _, name in names):
+            unlocked.wait(30)
+
+    async with delegated(expire) as (home, fs, known):
+        known.for_entry(ROOT_INO, b"f1", 7)
+        known.for_entry(5, b"unchanged", 8)
+        async with filesystem(home, seed=1) as other:
+            await other.unlink(ROOT_INO, b"f1")
+        await fs.session.refresh()
+        await known.expire_outdated(5)
+        with trio.move_on_after(0.1) as walk:
+            await known.expire_outdated(ROOT_INO)
+        assert walk.cancelled_caught
+        assert known.expiring
+        unlocked.set()
+        await known.expire_outdated(ROOT_INO)
+
+
+async def test_a_lease_is_kept_until_the_names_that_were_not_remembered_time_out(monkeypatch):
+    monkeypatch.setattr(validity, "MAX_NAMES", 0)
+    async with delegated(lambda names: None) as (home, _, known):
+        valid_until = trio.current_time() + known.for_entry(ROOT_INO, b"f1", 7)
+        async with filesystem(home, seed=1) as other:
+            await other.unlink(ROOT_INO, b"f1")
+        assert trio.current_time() > valid_until
 
 
 async def test_a_page_that_is_being_filled_is_waited_for():
@@ -96,8 +123,11 @@ async def test_what_is_valid_for_a_second_only(monkeypatch):
             assert known.for_listing(ROOT_INO, entries(b"1", b"2", b"3")) > SHORT
     async with delegated(lambda names: None, expires=False) as (_, _, known):
         assert known.for_entry(ROOT_INO, b"f1", 7) == SHORT
+
+
+async def test_the_kernel_caches_no_name_without_a_lease():
     async with filesystem(new_home()) as fs:
-        assert CacheValidity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == SHORT
+        assert CacheValidity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == 0
 
 
 async def test_a_listing_is_kept_as_long_as_its_names_are_valid():

@@ -131,7 +131,7 @@ async def test_changes_of_others_are_invalidated_and_our_own_are_not():
         operations = handlers(fs, told)
         ino = await write_file(fs, 1, b"f", b"x")
         entry = await operations.lookup(1, b"f", None)
-        assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (ino, SHORT, SHORT)
+        assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (ino, 0, SHORT)
         await fs.setattr(ino, mode=0o600)
         await fs.rename(1, b"f", 1, b"g")
         await fs.rename(1, b"g", 1, b"f")

@@ -1,0 +1,114 @@
+"""Lookups and listings that show every change which any client completed before they began.
+
+Without a lease, such a read needs a request to the leader. One request serves all reads of the
+same call, such as the components of a path or the pages of a listing. The call collects the inodes
+that it has *confirmed*, and needs a further request only to enter another session's write lease.
+"""
+
+import errno
+from collections.abc import Collection
+from contextvars import ContextVar, Token
+
+from dfs.client.posix import listing
+from dfs.client.posix.attributes import Attr
+from dfs.client.posix.listing import Entry
+from dfs.client.posix.namespace import Namespace
+from dfs.client.session.session import Session
+from dfs.errors import FsError
+from dfs.volume.view import Txn
+
+
+class PathWalk:
+    """A block whose lookups in one volume belong to one call, and so share their requests."""
+
+    __slots__ = ("_token", "confirmed", "defers_directories")
+    _token: Token["PathWalk | None"]
+
+    def __init__(self, *confirmed: int, defers_directories: bool = False) -> None:
+        """`confirmed` are inodes that a request has already refreshed since the call began.
+
+        With `defers_directories`, the caller refreshes each directory that it finds before it uses
+        the attributes. A lookup then does not wait for a session that has a lease on it.
+        """
+        self.confirmed = set(confirmed)
+        self.defers_directories = defers_directories
+
+    def __enter__(self) -> None:
+        self._token = _walk.set(self)
+
+    def __exit__(self, *_error: object) -> None:
+        _walk.reset(self._token)
+
+
+_walk: ContextVar[PathWalk | None] = ContextVar("walk", default=None)
+
+
+class CurrentNames:
+    """The reads of `FileSystem` that resolve or list names."""
+
+    def __init__(self, session: Session, namespace: Namespace) -> None:
+        self._session = session
+        self._namespace = namespace
+
+    async def find(self, parent: int, name: bytes) -> Attr | None:
+        """Return the committed attributes of a name, or None. Raises ENOENT or ENOTDIR."""
+        session, lookup = self._session, self._namespace.lookup
+        if session.view_is_current:
+            return await session.read(lambda txn: lookup(txn, parent, name))
+        walk = _walk.get() or PathWalk()
+        counted = False
+        while True:
+            attr, removed = None, None
+            try:
+                attr = await session.peek(lambda txn: lookup(txn, parent, name))
+            except FsError as e:
+                if e.errno != errno.ENOENT:
+                    raise
+                removed = e
+            # A name cannot move or disappear without a change of its inode.
+            decisive = parent if attr is None or name == b".." else attr.ino
+            directory = attr is not None and attr.is_dir
+            if session.is_current(decisive):
+                break
+            if directory and session.fresh and session.keeps_place(decisive):
+                break  # Only its times, size and link count may be as old as a fresh view.
+            if not counted:
+                session.note_unleased_read(decisive, passing=directory)
+                counted = True
+            if directory and walk.defers_directories:
+                decisive = parent
+            if not await session.confirm((decisive,), walk.confirmed):
+                break
+        if removed is not None:
+            raise removed
+        return attr
+
+    async def open_directory(self, ino: int) -> set[int]:
+        """Start a listing, and return the inodes that it has confirmed. Raises as `find` does."""
+        session, walk = self._session, _walk.get()
+        confirmed = set() if walk is None else set(walk.confirmed)
+        if not session.is_current(ino):
+            session.note_unleased_read(ino)
+            await session.confirm((ino,), confirmed)
+        await session.read(lambda txn: self._namespace.directory(txn, ino))
+        return confirmed
+
+    async def entries(
+        self, ino: int, cookie: int, limit: int, taken: Collection[bytes], confirmed: set[int]
+    ) -> list[Entry]:
+        """Return a page of a listing that has been started, with committed attributes."""
+        session = self._session
+
+        def op(txn: Txn) -> list[Entry]:
+            self._namespace.directory(txn, ino)
+            return listing.entries(txn, ino, cookie, limit, taken)
+
+        while True:
+            found = await session.read(op)
+            if session.view_is_current or (confirmed and not session.others_write_behind):
+                return found
+            # An entry may be the root of another lease, or a hard link from outside the own one.
+            leased = session.is_current(ino)
+            inos = [a.ino for _, _, a in found if a.nlink > 1 or not leased]
+            if not inos or session.is_current(*inos) or not await session.confirm(inos, confirmed):
+                return found

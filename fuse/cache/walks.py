@@ -1,0 +1,51 @@
+"""The refreshes that keep the kernel's path walks current outside the mount's leases.
+
+The kernel may not cache the attributes of such a directory, so it sends GETATTR whenever a system
+call passes through it, to check the permissions. The mount refreshes the directory for that
+request. The LOOKUP or OPENDIR that follows belongs to the same call, and needs no second refresh.
+
+The kernel holds no lock during that GETATTR. A program that waits there for a hung lease holder
+therefore delays no other.
+"""
+
+from dfs.base.ids import HISTORY_INO
+from dfs.client.lookups import PathWalk
+from dfs.client.session.session import Session
+from dfs.fuse.cache.validity import CacheValidity
+from dfs.volume.coverage import is_directory
+
+MAX_CHECKED = 4096  # directories that are remembered; forgetting one costs a round trip
+
+
+class KernelWalks:
+    """The directories that the kernel cannot use without causing a refresh."""
+
+    def __init__(self, session: Session, validity: CacheValidity) -> None:
+        self._session = session
+        self._validity = validity
+        # Directory -> `Session.lease_period` of its last refresh. While that period lasts, no lease
+        # protects the directory, so every reply about it is uncached and every GETATTR refreshes.
+        self._checked: dict[int, int | None] = {}
+
+    async def before_attributes(self, ino: int) -> None:
+        """Prepare the answer to a GETATTR. The LOOKUP of a file has already refreshed the file."""
+        session, validity = self._session, self._validity
+        if ino >= HISTORY_INO:
+            return
+        period = session.lease_period
+        if not session.keeps_place(ino) and (
+            validity.expiring or await session.peek(lambda txn: is_directory(txn.view, ino))
+        ):
+            session.note_unleased_read(ino, passing=True)
+            await session.confirm((ino,), set())
+            if len(self._checked) >= MAX_CHECKED:
+                self._checked.clear()
+            self._checked[ino] = period
+        await validity.expire_outdated(ino)
+
+    def through(self, directory: int) -> PathWalk:
+        """The walk to which a LOOKUP in the directory, or its OPENDIR, belongs."""
+        period = self._checked.get(directory)
+        if period is not None and period == self._session.lease_period:
+            return PathWalk(directory, defers_directories=True)
+        return PathWalk(defers_directories=True)
