@@ -19,7 +19,7 @@ import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.errors import Corrupt, DfsError, DiskFull, StoreFailed
-from dfs.metadata.store import compaction, filters, policy
+from dfs.metadata.store import compaction, filters, policy, wal
 from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
@@ -127,7 +127,7 @@ class Maintenance:
                 return False
             memtable = s.frozen[-1]
             meta = await self._write(memtable, drop=not s.runs)
-            segments = [f"{n:08d}.wal" for n in memtable.segments]
+            segments = [wal.file_name(n) for n in memtable.segments]
             new = [] if meta is None else [SortedRun(0, [self._open(meta)], ())]
             await self.rule_own_durable()
             with self._or_remove(meta):

@@ -36,16 +36,27 @@ _CRC = struct.Struct("<I")
 HEADER = _RECORD.size + _CRC.size
 SEGMENT_HEADER = _SEGMENT.size + _CRC.size
 RECORD_MAGIC = b"rec1"
+NUMBER_BITS = 32  # of a segment's number that are stored in the segment; its name has all of them
+NAME_DIGITS = 8  # at least
+
+
+def file_name(number: int) -> str:
+    """File name of a segment."""
+    return f"{number:0{NAME_DIGITS}d}.wal"
 
 
 def segment_name(prefix: str, number: int) -> str:
-    """File name of a segment."""
-    return f"{prefix}/{number:08d}.wal"
+    """Path of a segment."""
+    return f"{prefix}/{file_name(number)}"
+
+
+def _stored(number: int) -> int:
+    return number & (1 << NUMBER_BITS) - 1
 
 
 def encode_segment_header(number: int, base: int) -> bytes:
     """First bytes of a segment."""
-    head = _SEGMENT.pack(MAGIC, VERSION, number, base)
+    head = _SEGMENT.pack(MAGIC, VERSION, _stored(number), base)
     return head + _CRC.pack(crc32(head))
 
 
@@ -60,7 +71,7 @@ def pack_batch(ops: Sequence[tuple[bytes, Value]]) -> bytes:
 def encode_record(number: int, durable: int, payload: Buffer) -> bytes:
     """Header of a record of segment `number`; the payload follows it."""
     head = _RECORD.pack(RECORD_MAGIC, len(payload), durable)
-    return head + _CRC.pack(crc32(payload, crc32(head, number)))
+    return head + _CRC.pack(crc32(payload, crc32(head, _stored(number))))
 
 
 class _Segment:
@@ -228,7 +239,7 @@ def read_segment(data: bytes, number: int, expected: int | None) -> Recovered:
         return Recovered(number, base, base, [], f"a header of {len(data)} bytes", 0)
     magic, version, stored, found = _SEGMENT.unpack_from(data)
     (crc,) = _CRC.unpack_from(data, _SEGMENT.size)
-    if magic != MAGIC or crc != crc32(data[: _SEGMENT.size]) or stored != number:
+    if magic != MAGIC or crc != crc32(data[: _SEGMENT.size]) or stored != _stored(number):
         proof = max(_proof(data, 0, number), _proof(data, 0, stored))
         return Recovered(number, base, base, [], "a damaged header", proof)
     if version not in (1, VERSION):
@@ -267,7 +278,7 @@ def _record(data: bytes, at: int, number: int) -> tuple[int, memoryview, int] | 
         return None
     payload = memoryview(data)[start : start + length]
     (crc,) = _CRC.unpack_from(data, at + _RECORD.size)
-    if crc != crc32(payload, crc32(data[at : at + _RECORD.size], number)):
+    if crc != crc32(payload, crc32(data[at : at + _RECORD.size], _stored(number))):
         return None
     return durable, payload, start + length
 
@@ -287,7 +298,8 @@ def _proof(data: bytes, at: int, number: int) -> int:
 
 def numbers(disk: Disk, prefix: str) -> list[int]:
     """Numbers of the segments that exist, ascending."""
-    return [int(n[:-4]) for n in disk.listdir(prefix) if n.endswith(".wal") and n[:-4].isdigit()]
+    names = disk.listdir(prefix)
+    return sorted(int(n[:-4]) for n in names if n.endswith(".wal") and n[:-4].isdigit())
 
 
 def replay(disk: Disk, prefix: str, first: int, base: int) -> Iterator[Recovered]:

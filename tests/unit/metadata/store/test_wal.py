@@ -226,3 +226,15 @@ async def test_much_is_never_synced_on_the_loop(size, inline):
         await append(log, i)
         assert log.durable == log.written
     assert disk.inline == inline
+
+
+@pytest.mark.parametrize("boundary", [10**8, 1 << 32])
+async def test_segment_numbers_pass_the_widths_of_the_name_and_the_header(boundary):
+    disk = make_disk()
+    log = WriteAheadLog(disk, "d", boundary - 3, 0)
+    for i in range(4):
+        await log.rotate()
+        await append(log, i)
+    batches, found = replay(disk, boundary - 2)
+    assert batches == [batch(i) for i in range(4)]
+    assert wal.cut(disk, "d", boundary - 2, found[-1]) == 0
