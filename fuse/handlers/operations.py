@@ -140,7 +140,7 @@ class Operations(binding.Operations):
             self._atimes.overlay(attr)
         entry.st_ino = attr.ino
         entry.st_mode = attr.kind << 12 | attr.mode
-        entry.st_nlink = attr.nlink
+        entry.st_nlink = attr.nlink if attr.nlink < 1 << 32 else 1  # as ext4 says "too many"
         entry.st_uid = attr.uid
         entry.st_gid = attr.gid
         entry.st_rdev = attr.rdev

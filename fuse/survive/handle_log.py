@@ -1,6 +1,6 @@
 """The mount's open handles in the handoff log.
 
-Each process numbers its handles from a range of its own.  A handle that cannot be restored
+Each process numbers its handles above those of earlier ones.  A handle that cannot be restored
 therefore gives an error, and never refers to a file that the next process has opened.
 """
 
@@ -21,14 +21,22 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 
 _HANDLE = RecordKind.HANDLE
-HANDLE_BITS = 40  # the low bits of a handle's number count the handles of one process
+BLOCK = 1 << 20  # handle numbers that a process reserves at a time
+HANDLE_BITS = 40  # COMPAT(0.3): its processes put their own number above these bits of a handle
 FLAG_BITS = 32  # a record has the flags of open(2) in these bits, and a `request_tag` above them
 _RECORD = Struct("@QQ")  # inode, flags and tag; in `.snapshots` an encoded `HistoryInode` follows
+_CEILING = Struct("@QQ")  # the highest reserved number, and the process that reserved it
+_LAP = Struct("@Q")
 
 
 def request_tag(unique: int) -> int:
     """The bits of a request's ID that fit beside the flags in a handle's record."""
     return unique >> 1 & (1 << 64 - FLAG_BITS) - 1
+
+
+def request_lap(unique: int) -> int:
+    """How often `request_tag` had wrapped before this request."""
+    return unique >> 1 >> 64 - FLAG_BITS
 
 
 def encode_history_inode(history: HistoryInode) -> bytes:
@@ -52,22 +60,26 @@ class InheritedHandle(NamedTuple):
     unnamed: bool  # it was opened with O_TMPFILE
     request: int  # the `request_tag` of the request that opened it
     history: HistoryInode | None  # set in `.snapshots`
+    lap: int = 0  # the `request_lap` of that request
 
 
-def _decode_handle(number: int, record: bytes) -> InheritedHandle:
+def _decode_handle(number: int, record: bytes, lap: int) -> InheritedHandle:
     ino, tagged = _RECORD.unpack_from(record)
     flags, history = tagged & (1 << FLAG_BITS) - 1, record[_RECORD.size :]
     unnamed = flags & os.O_TMPFILE == os.O_TMPFILE  # which includes the bit of O_DIRECTORY
     if unnamed:
         flags &= ~os.O_TMPFILE
     inode = decode_history_inode(history) if history else None
-    return InheritedHandle(number, ino, flags, unnamed, tagged >> FLAG_BITS, inode)
+    return InheritedHandle(number, ino, flags, unnamed, tagged >> FLAG_BITS, inode, lap)
 
 
 class LoggedHandles(OpenInodes):
     """`OpenInodes` that are also recorded; `inherited` lists those of the previous process."""
 
-    __slots__ = ("_base", "_current_request", "_fs", "_handoff", "_unreported", "inherited")
+    __slots__ = (
+        "_base", "_ceiling", "_current_request", "_fs", "_handoff", "_laps", "_starts",
+        "_unreported", "inherited",
+    )  # fmt: skip
 
     def __init__(
         self, handoff: HandoffLog, current_request: Callable[[], int], starts: int
@@ -75,14 +87,25 @@ class LoggedHandles(OpenInodes):
         """`starts` is the number of earlier processes."""
         super().__init__()
         self._handoff, self._current_request = handoff, current_request
-        self._base = starts << HANDLE_BITS
+        self._starts = starts
+        self._laps = {n: _LAP.unpack(lap)[0] for n, lap in handoff.records(RecordKind.HANDLE_LAP)}
         self._fs: FileSystem
         self._unreported: dict[int, FileHandle | DirHandle] = {}
         self.inherited = [
-            _decode_handle(base | number, record)
+            _decode_handle(base | number, record, self._laps.get(number, 0))
             for kind, base in ((_HANDLE, 0), (RecordKind.HISTORY_HANDLE, HISTORY_INO))
             for number, record in handoff.records(kind)
         ]
+        record = handoff.first(RecordKind.HANDLE_CEILING)
+        self._base, reserved_by = _CEILING.unpack(record) if record else (0, -1)
+        if reserved_by != starts - 1:  # COMPAT(0.3): the previous process has recorded no ceiling.
+            numbers = (old.number & ~HISTORY_INO for old in self.inherited)
+            self._base = max(self._base, min(starts, 1 << 15) << HANDLE_BITS, *numbers)
+        self._reserve(self._base)
+
+    def _reserve(self, after: int) -> None:
+        self._handoff.put(RecordKind.HANDLE_CEILING, 0, _CEILING.pack(after + BLOCK, self._starts))
+        self._ceiling = after + BLOCK
 
     def reopen(self, fs: FileSystem) -> None:
         """Open the handles of the volume in `fs`, before it runs and could purge their files."""
@@ -117,7 +140,13 @@ class LoggedHandles(OpenInodes):
         """Record the handle, unless an earlier process has done so."""
         number = handle & ~HISTORY_INO
         if number > self._base:
-            record = _RECORD.pack(ino, flags | request_tag(self._current_request()) << FLAG_BITS)
+            if number > self._ceiling:
+                self._reserve(number)
+            unique = self._current_request()
+            if lap := request_lap(unique):
+                self._handoff.put(RecordKind.HANDLE_LAP, number, _LAP.pack(lap))
+                self._laps[number] = lap
+            record = _RECORD.pack(ino, flags | request_tag(unique) << FLAG_BITS)
             if ino > TOP and isinstance(self._fs, BrowsingFileSystem):
                 record += encode_history_inode(self._fs.numbers.resolve(ino))
             kind = _HANDLE if handle == number else RecordKind.HISTORY_HANDLE
@@ -127,7 +156,10 @@ class LoggedHandles(OpenInodes):
     def released(self, handle: int) -> None:
         """Drop the handle's records."""
         kind = _HANDLE if handle < HISTORY_INO else RecordKind.HISTORY_HANDLE
-        self._handoff.drop(kind, handle & ~HISTORY_INO)
+        number = handle & ~HISTORY_INO
+        self._handoff.drop(kind, number)
+        if self._laps.pop(number, 0):
+            self._handoff.drop(RecordKind.HANDLE_LAP, number)
         if handle in self._unreported:
             del self._unreported[handle]
             self._handoff.drop(RecordKind.UNREPORTED_LOSS, handle)

@@ -28,6 +28,8 @@ class RecordKind(IntEnum):
     REQUEST_PROGRESS = 23  # how far a namespace change or an append has come
     # handle_log
     HANDLE = 12
+    HANDLE_CEILING = 70  # no process has given out a higher handle number
+    HANDLE_LAP = 71  # the high bits of the ID of the request that opened a handle, unless 0
     HISTORY_HANDLE = 40  # a handle in `.snapshots`, numbered without `HISTORY_INO`
     UNREPORTED_LOSS = 41  # a handle whose program has not yet got the error for lost changes
     # session_log

@@ -25,7 +25,7 @@ from dfs.fuse.kernel.request_buffer import RequestBuffer
 from dfs.fuse.kernel.requests import Handler, Head
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.change_log import LoggedChanges
-from dfs.fuse.survive.handle_log import LoggedHandles, request_tag
+from dfs.fuse.survive.handle_log import LoggedHandles, request_lap, request_tag
 from dfs.fuse.survive.handoff_log import HandoffLog, HandoffLogFull
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.replay import REMOVES, RequestOutcome, replay_request
@@ -70,10 +70,10 @@ class LoggedRequestBuffer(RequestBuffer):
         self._traced: dict[trio.lowlevel.Task, int] = {}  # requests that have named their inode
         self._sent: set[int] = set()  # requests whose change may be in the journal
         self._retries: dict[int, int] = {}  # request -> the thread that retries with it
-        # The inherited requests: their inodes, their outcomes, and their handles by `request_tag`.
+        # The inherited requests: their inodes, their outcomes, and their handles.
         self._inodes = {n: _WORD.unpack(ino)[0] for n, ino in handoff.records(_INODE)}
         self._outcomes: dict[int, RequestOutcome] = {}
-        self._opened = {handle.request: handle.number for handle in handles.inherited}
+        self._opened = {(handle.lap, handle.request): handle.number for handle in handles.inherited}
         copied = set(handoff.numbers(RecordKind.WRITE))  # a commit would drop these records
         for unique, record in handoff.records(_PROGRESS):
             progress, number = _PAIR.unpack(record)
@@ -213,7 +213,8 @@ class LoggedRequestBuffer(RequestBuffer):
         opcode, unique, operations = head[1], head[2], self.operations
         self._parked[trio.lowlevel.current_task()] = unique
         ino = self._inodes.get(unique, 0)
-        leaked = self._opened.pop(request_tag(unique), 0)  # the kernel will never release it
+        # The kernel does not know this handle, and will never release it.
+        leaked = self._opened.pop((request_lap(unique), request_tag(unique)), 0)
         # Appends and traced changes record their progress before they can be committed.
         traced = opcode == Opcode.WRITE or unique in self._inodes
         not_begun = opcode in REMOVES and operations.reports_targets  # unless it is traced

@@ -412,3 +412,10 @@ async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
         with trio.fail_after(10):
             await operations.release((await operations.open(ino, os.O_RDONLY, who)).fh)
         assert told.size == 3
+
+
+async def test_a_link_count_that_the_kernel_cannot_hold_is_shown_as_one():
+    async with filesystem(new_home()) as fs:
+        attr = await fs.mkdir(1, b"d", 0o755)
+        attr.nlink = 1 << 32
+        assert handlers(fs, Told())._attributes(attr).st_nlink == 1

@@ -15,6 +15,7 @@ from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import InodeRecords
 from dfs.fuse.survive.lock_log import LoggedLocks
+from dfs.fuse.survive.record_kinds import RecordKind
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 OWNER, PID = 7, 1234
@@ -96,3 +97,26 @@ async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(fil
         assert await error_of(locks.set(ino, handle, OWNER, unlock, flock=False, wait=False))
     async with process(home, file, 2) as (fs, _, _):
         await fs.write(handle, 0, b"x")
+
+
+@pytest.mark.parametrize("old_release", [False, True])
+async def test_a_handle_number_is_not_reused_after_a_trillion_opens(file, old_release):
+    home = new_home()
+    async with process(home, file, 0) as (fs, handles, _):
+        fs.handles.resume({}, 1 << 40, handles)
+        ino, handle = await create(fs, handles)
+        if not old_release:
+            handles.released(handle)  # The next process may replay the request to release it.
+    if old_release:
+        HandoffLog(file).drop(RecordKind.HANDLE_CEILING, 0)
+    async with process(home, file, 1) as (fs, _, _):
+        assert await fs.open(ino) > handle
+
+
+async def test_handles_survive_more_than_65536_restarts(file):
+    home = new_home()
+    async with process(home, file, 1 << 16) as (fs, handles, _):
+        ino, handle = await create(fs, handles)
+    async with process(home, file, (1 << 16) + 1) as (fs, _, _):
+        await fs.write(handle, 0, b"x")
+        assert await fs.open(ino) > handle

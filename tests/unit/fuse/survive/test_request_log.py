@@ -4,6 +4,7 @@ import contextlib
 import errno
 import os
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
@@ -408,3 +409,22 @@ async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(fil
         head = wire.RequestHeader(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
         body = memoryview(wire.RENAME2_IN.pack(1, 2) + b"a\0b\0")
         assert await requests.replay(None, head, body) == b""
+
+
+@pytest.mark.parametrize("opened_again", [False, True])
+async def test_a_replay_leaves_the_handle_of_a_request_with_the_same_low_bits(file, opened_again):
+    handoff = HandoffLog(file)
+    handles = LoggedHandles(handoff, lambda: requests.current, 0)
+    requests = LoggedRequestBuffer(handoff, handles)
+    arrive(requests, 4)
+    handles.opened(1, 77, os.O_RDWR)
+    requests.answered(4)
+    arrive(requests, 4 + (1 << 33))
+    if opened_again:
+        handles.opened(2, 77, os.O_RDWR)
+
+    requests, release = request_buffer(HandoffLog(file)), mock.AsyncMock()
+    requests.restore(SimpleNamespace(release=release))
+    (left,) = requests.inherited()
+    await requests.replay(mock.AsyncMock(), wire.HEAD.unpack_from(left), memoryview(b""))
+    assert release.await_args_list == [mock.call(2)] * opened_again
