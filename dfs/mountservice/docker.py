@@ -20,6 +20,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import trio
 
@@ -126,7 +127,7 @@ class DockerPlugin:
         self._root = root
         self._backend = backend
         self._clock = clock
-        self._locks: dict[str, trio.Lock] = {}
+        self._locks = WeakValueDictionary[str, trio.Lock]()  # only those that calls hold or await
         self._started = trio.Event()  # set when an engine activates the plugin
         there = {mounted.target for mounted in manager.mounts()}
         for name, known in volumes.items():

@@ -1,6 +1,7 @@
 """Typed access to a shared state, and the actor that adds changes to it."""
 
 from dfs.base.codec import pack
+from dfs.base.hashing import digest
 from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.records import (
     ACTOR_SIZE,
@@ -27,6 +28,7 @@ from dfs.errors import Corrupt
 from dfs.volume import items
 
 NamedFile = tuple[Location, FileId]
+MAX_SERIAL = 1 << 39  # file IDs of an actor; the field has room for as many more in the last change
 
 
 class SiteActor:
@@ -43,6 +45,8 @@ class SiteActor:
 
     def begin(self, seen: VersionVector, now: int) -> None:
         """Prepare to change a state. Counters follow the clock, but never decrease at a site."""
+        if self._serial >= MAX_SERIAL:
+            self.id, self._serial = digest(self.id)[:ACTOR_SIZE], 0
         self.seen = seen
         self._counter = max(self._counter, now, seen.by_site().get(self.site, 0))
 
