@@ -341,6 +341,16 @@ _TYPES = (
         "volumes.md",
     ),
     CheckType(
+        "LIMIT_NEAR",
+        WARNING,
+        "A fixed limit is nearly used up",
+        "80 % are used of a node's session IDs, of a volume's open sessions or snapshots, or of the"
+        " cluster's node numbers or map changes. At the limit, requests for more are refused.",
+        "Replace the node, unmount clients, delete snapshots or move to a new cluster, as"
+        " docs/reference/counters.md describes.",
+        "reference/counters.md#limits-with-a-warning",
+    ),
+    CheckType(
         "REPLICATION_FAILED",
         WARNING,
         "Replication with a mirror or site fails",

@@ -45,6 +45,7 @@ from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader import session_owners
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
 from dfs.metadata.leader.checkpointer import Checkpointer
+from dfs.metadata.leader.control import MAX_SESSIONS
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.metadata.leader.inspection import VolumeInspector
@@ -53,7 +54,7 @@ from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.service import VolumeService
 from dfs.metadata.leader.session_owners import RelayedContext, RestrictedUser, label_for, user_of
-from dfs.metadata.leader.sessionids import SessionIds
+from dfs.metadata.leader.sessionids import MAX_SESSION_IDS, SessionIds
 from dfs.metadata.leader.sessions import EXCLUSIVE
 from dfs.metadata.leader.support import FEATURES, ReplicaSupport
 from dfs.metadata.leader.term import OwnershipLost
@@ -217,6 +218,16 @@ class VolumeDispatcher:
                 leader = self._number if journal.is_leader else journal.leader
                 found.append((volume, journal.chosen, -1 if leader is None else leader))
         return found
+
+    def limits(self) -> tuple[tuple[str, int, int], ...]:
+        """Return (what, used, limit) of the session IDs, and of the most sessions on a volume."""
+        found = [("session IDs", self._sids.reserved(), MAX_SESSION_IDS)]
+        cores = {v: s.replica.term.core for v, s in self._services.items() if s.replica.term}
+        if cores:
+            volume, core = max(cores.items(), key=lambda item: len(item[1].sessions))
+            name = core.params.get("name") or volume.hex()
+            found.append((f"open sessions on volume {name}", len(core.sessions), MAX_SESSIONS))
+        return tuple(found)
 
     def statistics(self) -> dict[str, int]:
         """Counters since the start."""

@@ -7,11 +7,12 @@ import trio
 
 from dfs.base.codec import pack, unpack
 from dfs.base.ids import SESSION_BITS, NodeNumber, SessionId, session_id
-from dfs.errors import Corrupt, DfsError
+from dfs.errors import Corrupt, DfsError, InvalidArgument
 from dfs.metadata.store.engine import Store
 
 COUNTER_KEY = b"s/sid"  # in the node's store: (version, first counter of the next block)
 COUNTER_BLOCK = 1024
+MAX_SESSION_IDS = 1 << SESSION_BITS
 
 
 class SessionIds:
@@ -28,7 +29,7 @@ class SessionIds:
         self._reserving = trio.Lock()
 
     async def mint(self) -> SessionId:
-        """A new id; raises what the store raises, and `DfsError` when the counters are used up."""
+        """A new ID; raises what the store raises, and `InvalidArgument` when all are used."""
         while self._next >= self._end:
             async with self._reserving:
                 if self._next >= self._end:
@@ -37,18 +38,22 @@ class SessionIds:
         self._next += 1
         return session_id(self._number, counter)
 
-    async def _reserve(self) -> None:
-        """Make the next block durable, then use it."""
+    def reserved(self) -> int:
+        """The first counter that this node has not reserved yet."""
         stored = self._store.get(COUNTER_KEY)
         try:
-            start = 1 if stored is None else unpack(stored)[1]
+            return 1 if stored is None else int(unpack(stored)[1])
         except (DfsError, TypeError, IndexError) as e:
             raise Corrupt(f"the session counter of this node is unreadable: {stored!r}") from e
+
+    async def _reserve(self) -> None:
+        """Make the next block durable, then use it."""
+        start = self.reserved()
         end = start + COUNTER_BLOCK
-        if end > 1 << SESSION_BITS:
-            raise DfsError(
-                f"node {self._number} has opened {start} sessions, which is the limit for one node"
-                " number: replace it with a node that has a new number"
+        if end > MAX_SESSION_IDS:
+            raise InvalidArgument(  # Clients of every release report this class without retrying.
+                f"node {self._number} has used {start:,} session IDs, which is the limit for one"
+                " node: stop it so that another node takes over, and replace it with a new node"
             )
         await self._store.batch([(COUNTER_KEY, pack((1, end)))])
         self._next, self._end = start, end

@@ -6,10 +6,13 @@ transition at a time with its steps in order, the epoch of each row's last chang
 at a time, and a permanent ban of removed IDs.
 """
 
+from dfs.cluster.eras import ERA
 from dfs.cluster.growth import raised
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import CHUNK, ROLES, same_replicas
 from dfs.errors import ConfigError, InvalidArgument, WrongCluster
+
+SPARE_EPOCHS = 1000  # at the end of an era, to finish a transition and to change operators
 
 
 def check_step(old: ClusterMap, new: ClusterMap) -> None:
@@ -21,7 +24,14 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
         f"the map of epoch {new.epoch} does not follow the newest one, of epoch {old.epoch}: "
         "make it from that one",
     )
-    if new == old.with_operators(new.operators):
+    only_operators = new == old.with_operators(new.operators)
+    spare = 0 if only_operators or old.transition is not None else SPARE_EPOCHS
+    _require(  # Nodes would take the first epoch of the next era for a forced recovery.
+        old.epoch % ERA + 1 < ERA - spare,
+        f"the cluster map has changed {old.epoch % ERA:,} times, which is the limit: create a new"
+        " cluster and copy the volumes to it",
+    )
+    if only_operators:
         return  # at any time, since it may be urgent
     if new.schemes != old.schemes:
         _check_schemes(old, new)

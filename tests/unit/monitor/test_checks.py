@@ -131,6 +131,15 @@ CASES = [
     ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
+    ("LIMIT_NEAR v", {"volume": {"snapshots": 8000}}),
+    ("LIMIT_NEAR node2", {"m2": {"limits": (("session IDs", 80, 100),)}}),
+    ("", {"m2": {"limits": (("session IDs", 79, 100),)}, "volume": {"snapshots": 7999}}),
+    ("LIMIT_NEAR cluster", {"node_map": replace(MAP, banned=((7000, b"n" * 16),))}),
+    ("LIMIT_NEAR cluster", {"node_map": replace(MAP, prev_hash=MAP.digest, epoch=800_000)}),
+    (
+        "",
+        {"node_map": replace(MAP, prev_hash=MAP.digest, epoch=1_000_000)},
+    ),  # after a forced recovery
     ("", peer(5)),
     ("", peer(5, "restarting")),
     ("REPLICATION_LAG v", peer(61)),

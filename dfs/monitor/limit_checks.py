@@ -1,0 +1,28 @@
+"""Warns before a cluster reaches one of the fixed limits in docs/reference/counters.md."""
+
+from collections.abc import Iterator
+
+from dfs.base.ids import NODE_BITS
+from dfs.client.snapshots import MAX_SNAPSHOTS
+from dfs.cluster.eras import ERA
+from dfs.monitor.observation import ClusterObservation, Finding
+
+NEAR = 0.8  # of a limit
+
+
+def check_limits(seen: ClusterObservation) -> Iterator[Finding]:
+    """Yield a finding for each limit that is nearly used up."""
+    for subject, what, used, limit in _usage(seen):
+        if used >= NEAR * limit:
+            yield "LIMIT_NEAR", subject, f"{used:,} of {limit:,} {what}"
+
+
+def _usage(seen: ClusterObservation) -> Iterator[tuple[str, str, int, int]]:
+    numbers = [node.number for node in seen.map.nodes] + [number for number, _ in seen.map.banned]
+    yield "cluster", "node numbers", max(numbers) + 1, 1 << NODE_BITS
+    yield "cluster", "changes of the cluster map", seen.map.epoch % ERA, ERA
+    for volume in seen.volumes:
+        yield volume.name, "snapshots", volume.snapshots, MAX_SNAPSHOTS
+    for daemon in seen.daemons():
+        for what, used, limit in daemon.status.get("limits", ()):
+            yield daemon.node, what, used, limit
