@@ -4,6 +4,8 @@ import importlib
 import pkgutil
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
+from math import inf
 from pathlib import Path
 from time import perf_counter
 from typing import Any, Protocol
@@ -56,6 +58,17 @@ class ScenarioModule(Protocol):
     metavar="N",
     help="Run N seeds, divided among all scenarios, and print a summary table.",
 )
+@click.option(
+    "--shrink-limits",
+    is_flag=True,
+    help="Shrink counters, caches, windows, batches and segments at random. Without --scenario,"
+    " each seed also selects one of the scenarios that support this.",
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0, min_open=True),
+    help="Start no further seed of --seeds after this time.",
+)
 @click.option("--list", "list_all", is_flag=True, help="List the scenarios and their mutants.")
 @json_option
 @click.pass_context
@@ -66,6 +79,8 @@ def sim(
     mutant: str | None,
     mutants: bool,
     nightly: int | None,
+    shrink_limits: bool,
+    seconds: float | None,
     list_all: bool,
     as_json: bool,
 ) -> None:
@@ -76,9 +91,12 @@ def sim(
     there were violations, or with --mutants if a mutant was not detected.
 
     \b
-    Example:
+    Examples:
       dfs sim --scenario kv --seeds 1..5
+      dfs sim --shrink-limits --seeds 1..100000 --seconds 600
     """
+    from dfs.testing.simulator import limits
+
     known = scenarios()
     if list_all:
         listed: list[dict[str, Any]] = [
@@ -92,29 +110,55 @@ def sim(
             for name, broken in entry["mutants"].items():
                 click.echo(f"    --mutant {name:20} {broken}")
         return
+    if (shrink_limits or seconds) and (mutants or nightly is not None):
+        raise click.UsageError("--mutants and --nightly take neither --shrink-limits nor --seconds")
     if nightly is not None:
         chosen_ones = known if scenario is None else {scenario: known[scenario]}
         ctx.exit(1 if _nightly(chosen_ones, nightly, parse_seeds(seeds)[0], as_json) else 0)
-    if scenario not in known:
-        raise click.UsageError(f"--scenario must be one of: {', '.join(known)}")
-    chosen = known[scenario]
+    names = limits.SCENARIOS if shrink_limits else tuple(known)
+    if scenario in names:
+        names = (scenario,)
+    elif scenario or mutant or not shrink_limits:
+        raise click.UsageError(f"--scenario must be one of: {', '.join(names)}")
+    chosen = known[names[0]]
     if mutant is not None and mutant not in chosen.MUTANTS:
         raise click.UsageError(f"--mutant must be one of: {', '.join(sorted(chosen.MUTANTS))}")
     first, last = parse_seeds(seeds)
     if mutants:
         ctx.exit(1 if _find_mutants(chosen, range(first, last + 1), as_json) else 0)
-    found: list[dict[str, Any]] = []
-    for seed in range(first, last + 1):
-        for violation in chosen.run(seed, mutant=mutant):
-            found.append({"seed": seed, "violation": violation})
-            if not as_json:
-                click.echo(f"seed {seed}: {violation}")
-    count = last - first + 1
+    runs = {
+        name: partial(limits.run_shrunk, known[name].run) if shrink_limits else known[name].run
+        for name in names
+    }
+    count, found = _run_seeds(runs, range(first, last + 1), mutant, seconds or inf, as_json)
     if as_json:
         echo_json({"scenario": scenario, "mutant": mutant, "seeds": count, "violations": found})
     else:
         click.echo(f"{count} seeds, {len(found)} violations")
     ctx.exit(1 if found else 0)
+
+
+def _run_seeds(
+    runs: Mapping[str, Callable[..., list[str]]],
+    seeds: range,
+    mutant: str | None,
+    seconds: float,
+    as_json: bool,
+) -> tuple[int, list[dict[str, Any]]]:
+    """Give the seeds to the scenarios in turn; returns how many have run, and the violations."""
+    found: list[dict[str, Any]] = []
+    count, end = 0, perf_counter() + seconds
+    for seed in seeds:
+        name = list(runs)[seed % len(runs)]
+        label = f"{name}: " if len(runs) > 1 else ""
+        for violation in runs[name](seed, mutant=mutant):
+            found.append({"seed": seed, "violation": label + violation})
+            if not as_json:
+                click.echo(f"seed {seed}: {label}{violation}")
+        count += 1
+        if perf_counter() >= end:
+            break
+    return count, found
 
 
 def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_json: bool) -> int:

@@ -217,6 +217,7 @@ PINS = {
         "beside_others": (0, "rolled back by a session that is not alone"),
         "old_reads": (0, "not serializable: other effects"),
     },
+    "rollovers": {"inodes_run_out": (0, "R2:")},
     "rounds": {
         "unread": (0, "not serializable: other effects"),
         "taken_over": (25, "not serializable: other effects"),

@@ -1,6 +1,7 @@
 """Temporarily wraps functions of the product, which is how mutants break a rule."""
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 from unittest import mock
@@ -10,7 +11,7 @@ Wrapper = tuple[Any, str, Callable[..., Any]]
 
 
 def _bind(function: Callable[..., Any], real: Any) -> Callable[..., Any]:
-    return lambda *args, **options: function(real, *args, **options)
+    return functools.wraps(real)(lambda *args, **options: function(real, *args, **options))
 
 
 @contextlib.contextmanager

@@ -1,0 +1,177 @@
+"""Shrinks the product's limits at random, so that a short run passes through years of rollovers.
+
+The idea is that of FoundationDB's randomized knobs. A seed selects some rows of `LIMITS` and a
+value for each. The selection has its own random numbers, and runs outside `shrunk` are unaffected.
+"""
+
+import contextlib
+import inspect
+import re
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from pkgutil import resolve_name
+from random import Random
+from typing import Any
+from unittest import mock
+
+from dfs.base.buffers import PAGE
+from dfs.errors import leaves
+from dfs.testing.simulator.wrapping import wrapped
+from dfs.volume.nodecache import ALL
+
+KIB = 1 << 10
+SHARE = 0.6  # of the limits are shrunk in a run; the others must not hide what these expose
+# The scenarios that run whole nodes, and whose checks hold for any limits.
+SCENARIOS = (
+    "rollovers", "volume", "appends", "locks", "orphans", "subtrees", "collect", "collect_stripes",
+    "endings", "sites", "intents", "homes", "maps", "growth", "recovery", "redundancy", "chunks",
+    "stripes",
+)  # fmt: skip
+
+# "module:CONSTANT" or "module:Class.parameter" of a constructor -> the smallest and largest value.
+# If the smallest value is a whole number of pages, so are all values.
+LIMITS = {
+    # Counters
+    "base.ids:COUNTER_BITS": (3, 7),
+    "client.geo.merge.state:MAX_SERIAL": (1, 16),
+    "metadata.leader.sessionids:COUNTER_BLOCK": (1, 4),
+    "metadata.store.wal:NUMBER_BITS": (2, 4),
+    "metadata.store.wal:NAME_DIGITS": (1, 1),
+    "metadata.kv.actors:RESERVE": (1, 100_000),
+    # Segments, rings and tables
+    "chunkserver.segments:ChunkStoreOptions.segment_size": (32 * KIB, 256 * KIB),
+    "chunkserver.segments:ChunkStoreOptions.records": (2, 32),
+    "chunkserver.segments:ChunkStoreOptions.hint_every": (KIB, 32 * KIB),
+    "chunkserver.segments:ChunkStoreOptions.least_dead": (KIB, 64 * KIB),
+    "metadata.journal.host:JournalHost.segment_bytes": (16 * KIB, 128 * KIB),
+    "metadata.node:MetadataNode.ring": (64 * KIB, 256 * KIB),
+    "metadata.store.options:LsmOptions.memtable_bytes": (32 * KIB, 128 * KIB),
+    "metadata.store.options:LsmOptions.block_bytes": (128, 2 * KIB),
+    "metadata.store.options:LsmOptions.table_bytes": (8 * KIB, 64 * KIB),
+    "metadata.store.options:LsmOptions.fanout": (2, 3),
+    "metadata.store.options:LsmOptions.max_frozen": (1, 2),
+    # Caches
+    "client.data.cache:ChunkCache.budget": (64 * KIB, 1024 * KIB),
+    "client.data.reader:MAX_CACHED": (1, 8),
+    "client.posix.namespace:COOKIES": (1, 8),
+    "metadata.journal.replica_state:ReplicaState.tail_bytes": (256, 8 * KIB),
+    "metadata.leader.tail:TAIL_BYTES": (256, 8 * KIB),
+    "metadata.store.options:LsmOptions.cache_bytes": (KIB, 32 * KIB),
+    "metadata.store.options:LsmOptions.index_bytes": (KIB, 32 * KIB),
+    "volume.coverage:CACHED": (1, 8),
+    "volume.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
+    # Windows and backlogs
+    "client.chunks.client:KEEP": (16 * KIB, 256 * KIB),
+    "client.data.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),
+    "client.data.orphans:MAX_TRACKED": (4, 32),
+    "client.session.write_lease:MAX_PENDING": (2 * KIB, 64 * KIB),
+    "metadata.intents.witness:MAX_PERMITS": (1, 4),
+    "metadata.leader.checkpointer:CHECKPOINT_BYTES": (8 * KIB, 64 * KIB),
+    "metadata.leader.checkpointer:WINDOW_NAMES": (50, 500),
+    "volume.conflict_window:WAITING": (1, 16),
+    "volume.view:FORMER": (1, 2),
+    "volume.view:WINDOW": (4, 100),
+    # Batches and pages
+    "chunkserver.compaction:BATCH": (KIB, 64 * KIB),
+    "chunkserver.handover:BATCH": (1, 8),
+    "chunkserver.peers:PAGE": (1, 8),
+    "client.data.contents:FRAGMENTED": (2, 8),
+    "client.data.contents:STEP": (2, 8),
+    "client.data.orphans:BATCH": (1, 4),
+    "client.data.recopy:BATCH": (1, 4),
+    "client.data.writeback:PARALLEL": (1, 4),
+    "client.geo.merge.applier:BATCH": (2, 8),
+    "client.geo.trees:PAGE": (2, 16),
+    "client.geo.trees:SPILL_ITEMS": (8, 64),
+    "client.session.feed:LOOK_AHEAD": (1, 4),
+    "client.session.intents:MAX_INTENT_BYTES": (KIB, 32 * KIB),
+    "client.session.submission:MAX_BATCH": (1, 4),
+    "client.session.write_lease:BATCH_BYTES": (256, 8 * KIB),
+    "metadata.gc.counting:AT_ONCE": (1, 4),
+    "metadata.gc.cycle:PAGE": (2, 16),
+    "metadata.journal.learner:FILL_BYTES": (256, 8 * KIB),
+    "metadata.leader.checkpoint:PUT_BYTES": (KIB, 32 * KIB),
+    "metadata.leader.core:BATCH_BYTES": (256, 8 * KIB),
+    "metadata.leader.replay:PIECE": (256, 8 * KIB),
+    "metadata.leader.replica:READ_BYTES": (256, 8 * KIB),
+    "metadata.leader.tail:ANSWER_BYTES": (2 * KIB, 32 * KIB),
+    "metadata.sync.exchange:BATCH_ITEMS": (1, 8),
+    "rpc.blobs:GET_COUNT": (1, 4),
+    "rpc.blobs:PUT_COUNT": (1, 4),
+    "volume.extents:MANY": (1, 4),
+    "volume.slices:SLICE": (64, 128),
+}
+
+
+def choose_limits(seed: int) -> dict[str, int]:
+    """The limits that this seed shrinks, with values that are uniform on a logarithmic scale."""
+    chosen = {}
+    for name, (low, high) in LIMITS.items():
+        random = Random(f"{seed} {name}")  # A new row leaves the other rows as they were.
+        if random.random() < SHARE:
+            value = round(low * (high / low) ** random.random())
+            chosen[name] = value if low % PAGE else value - value % PAGE
+    return chosen
+
+
+@contextlib.contextmanager
+def shrunk(limits: Mapping[str, int]) -> Iterator[None]:
+    """Apply the limits inside the block. Raises `LookupError` if the product lacks one."""
+    places = {name: _locate(name) for name in limits}  # Every import precedes the first change.
+    with contextlib.ExitStack() as stack:
+        for name, (owner, attribute, position) in places.items():
+            if position is not None:
+                override = _override(attribute, position, limits[name])
+                stack.enter_context(wrapped([(owner, "__init__", override)]))
+                continue
+            for module in (owner, *_importers(owner, attribute)):
+                stack.enter_context(mock.patch.object(module, attribute, limits[name]))
+        yield
+
+
+def _locate(name: str) -> tuple[Any, str, int | None]:
+    """The module or class, the name of the limit in it, and the position of a parameter."""
+    module, _, path = name.partition(":")
+    class_name, _, attribute = path.rpartition(".")
+    owner = resolve_name(f"dfs.{module}:{class_name}")
+    names = list(inspect.signature(owner.__init__).parameters if class_name else vars(owner))
+    if attribute not in names:
+        raise LookupError(f"the limit {name} does not exist: correct the table LIMITS")
+    return owner, attribute, names.index(attribute) if class_name else None
+
+
+def _importers(owner: Any, constant: str) -> list[Any]:
+    """The modules that have a copy of a constant from a `from ... import` statement."""
+    statement = re.compile(
+        rf"^from {owner.__name__} import (\([^)]*|.*)\b{constant}\b", re.MULTILINE
+    )
+    return [
+        module
+        for name, module in list(sys.modules.items())
+        if name.startswith("dfs.")
+        and vars(module).get(constant) is vars(owner)[constant]
+        and "__file__" in vars(module)
+        and statement.search(inspect.getsource(module))
+    ]
+
+
+def _override(parameter: str, position: int, value: int) -> Callable[..., None]:
+    def construct(real: Callable[..., None], *args: Any, **options: Any) -> None:
+        if options.get(parameter, args[position] if position < len(args) else None) == ALL:
+            real(*args, **options)  # The caller relies on a cache that never evicts.
+        elif position < len(args):
+            real(*args[:position], value, *args[position + 1 :], **options)
+        else:
+            real(*args, **{**options, parameter: value})
+
+    return construct
+
+
+def run_shrunk(run: Callable[..., list[str]], seed: int, *, mutant: str | None = None) -> list[str]:
+    """Call a scenario's `run` with the limits of its seed. A crash counts as a violation."""
+    with shrunk(choose_limits(seed)):
+        try:
+            return run(seed, mutant=mutant)
+        except Exception as e:
+            return ["crash: " + "".join(traceback.format_exception(next(leaves(e)), limit=-3))]
