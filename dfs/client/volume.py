@@ -347,7 +347,7 @@ class Volume:
         The listing has everything that was committed before it began, and is read page by page.
         """
         with os_errors(path):
-            directory, prefix = await self._current(path), os.fsdecode(path)
+            directory, prefix = await self._resolve(path), os.fsdecode(path)
             async with contextlib.aclosing(list_directory(self.fs, directory.ino)) as entries:
                 async for encoded, attr in entries:
                     name = os.fsdecode(encoded)
@@ -412,7 +412,7 @@ class Volume:
     async def link(self, path: Path, target: Path) -> None:
         """Create a hard link at `path` to the existing file `target`."""
         with os_errors(path, target):
-            attr = await self._current(target, follow=False)
+            attr = await self._resolve(target, follow=False)
             parent, name = await resolve_parent(self.fs, os.fsencode(path))
             async with self._committed():
                 await self.fs.link(attr.ino, parent, name)
@@ -429,7 +429,7 @@ class Volume:
         """
         with os_errors(source, target):
             fs, place = self.fs, os.fsencode(target)
-            attr = await self._current(source, follow=follow)
+            attr = await self._resolve(source, follow=follow)
             there = await fs.find(*await resolve_parent(fs, place))
             if replace and there is not None and (there.is_dir or attr.is_dir):
                 raise fs_error(errno.EISDIR if there.is_dir else errno.ENOTDIR, repr(place))
@@ -465,20 +465,20 @@ class Volume:
         # A float would be stored as it is, and mounts could not report it.
         integers = {name: operator.index(v) for name, v in fields.items() if v is not None}
         with os_errors(path):
-            attr = await self._current(path, follow=follow)
+            attr = await self._resolve(path, follow=follow)
             async with self._committed():
                 await self.fs.setattr(attr.ino, **integers)
 
     async def getxattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> bytes:
         """Return an extended attribute. A missing one raises `FsError` with ENODATA."""
         with os_errors(path):
-            attr = await self._current(path, follow=follow)
+            attr = await self._resolve(path, follow=follow)
             return await self.fs.getxattr(attr.ino, os.fsencode(name))
 
     async def listxattr(self, path: Path, *, follow: bool = True) -> builtins.list[str]:
         """Return the sorted names of the extended attributes."""
         with os_errors(path):
-            attr = await self._current(path, follow=follow)
+            attr = await self._resolve(path, follow=follow)
             return [os.fsdecode(name) for name in await self.fs.listxattr(attr.ino)]
 
     async def setxattr(
@@ -488,20 +488,18 @@ class Volume:
         with os_errors(path):
             if b"\0" in (key := os.fsencode(name)):
                 raise fs_error(errno.EINVAL, f"extended attribute {key!r}")
-            attr = await self._current(path, follow=follow)
+            attr = await self._resolve(path, follow=follow)
             async with self._committed():
                 await self.fs.setxattr(attr.ino, key, value, flags)
 
     async def removexattr(self, path: Path, name: str | bytes, *, follow: bool = True) -> None:
         """Remove an extended attribute. A missing one raises `FsError` with ENODATA."""
         with os_errors(path):
-            attr = await self._current(path, follow=follow)
+            attr = await self._resolve(path, follow=follow)
             async with self._committed():
                 await self.fs.removexattr(attr.ino, os.fsencode(name))
 
-    async def _current(self, path: Path, *, follow: bool = True) -> Attr:
-        """Look a path up in a view that has everything that other clients have committed."""
-        await self.fs.session.refresh()
+    async def _resolve(self, path: Path, *, follow: bool = True) -> Attr:
         return await resolve(self.fs, os.fsencode(path), follow=follow)
 
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.diagnosis import silent_volume
 from dfs.client.history.restore_points import When
 from dfs.client.opening import open_volume
@@ -75,7 +76,7 @@ class VolumePool:
         self._closed = trio.Event()
 
     async def borrow(self, choice: VolumeChoice) -> VolumeLoan:
-        """Lend a volume whose view has everything that any client has committed so far."""
+        """Lend a volume, after checking that it still exists."""
         writer = self._entries.get(choice._replace(mode="rw"))
         if writer is not None and isinstance(writer.result, Volume):
             choice = choice._replace(mode="rw")
@@ -91,7 +92,7 @@ class VolumePool:
                 raise entry.result
             loan = VolumeLoan(entry.result, entry)
             try:
-                await loan.volume.fs.session.refresh()
+                await loan.volume.fs.session.refresh(ROOT_INO)
             except DfsError as e:
                 loan.release()
                 if choice.mode == "rw" and silent_volume(e):

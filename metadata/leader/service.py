@@ -108,8 +108,12 @@ class VolumeService:
         term.recall.touch(sid)
         outcomes = tuple([await term.execute(Succeed(sid, old)) for old in request.before])
         core = term.core
+        flushed = True
         if sid not in core.leases.writers:  # Two successors would wait for each other.
-            await term.recall.flush_all(sid, deadline)  # An older client takes the reply as fresh.
+            try:
+                await term.recall.flush_all(sid, deadline)
+            except Delegated:  # A hung holder must not keep the client from other directories.
+                flushed = False
         await term.wait_may_answer(sid, deadline, Access.CHECKED)
         term.recall.touch(sid)
         if sid not in core.sessions:
@@ -122,6 +126,10 @@ class VolumeService:
             raise Corrupt(
                 f"volume {replica.volume.hex()}: entries after its checkpoint are missing"
             )
+        if not flushed:
+            # COMPAT(0.2): an older client takes a complete reply as fresh. Without the last entry
+            # it must first send a watch, which waits for the holders.
+            tail = tail[:-1]
         return sid, core.seq, core.covered, core.root, tail, replica.number, core.params, outcomes
 
     async def _close_conflicting(self, term: LeaderTerm, request: Open, *, force: bool) -> None:

@@ -159,10 +159,10 @@ def test_the_kernel_caches_nothing_stale_after_a_recall(volume, lease):
                 same.write(b"n" * PAGES)
 
         promptly(change)
-        assert (here / "created").read_bytes() == b"new"  # A new name appears at once.
-        time.sleep(FRESH_SECONDS)  # the documented bound for all else, far below a lease's validity
-        assert os.pread(file.fileno(), PAGES, 0) == b"n" * PAGES
         listing, attributes = observe(here)
+        assert (here / "created").read_bytes() == b"new"
+        time.sleep(FRESH_SECONDS)  # the documented bound for a file that is already open
+        assert os.pread(file.fileno(), PAGES, 0) == b"n" * PAGES
     assert listing == sorted(attributes) == ["created", "data", "private", "replaced", "target"]
     assert (listing, attributes) == observe(there)
     assert stat.S_IMODE(attributes["private"][1]) == 0o600
@@ -229,7 +229,6 @@ def test_operations_across_the_border_of_a_write_lease_wait_for_no_timeout(volum
                 promptly(call)
         for _, own, to in moves:
             wanted |= expected_after(operation, own, to)
-    time.sleep(FRESH_SECONDS)
     assert tree(one.path) == tree(two.path) == wanted
     assert_sound(volume.cluster, volume.name, one.path)
 

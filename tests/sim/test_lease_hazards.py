@@ -13,6 +13,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.data.filelocks import LockClaim
+from dfs.client.paths import resolve
 from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.lease_planner import Wish
 from dfs.client.session.recovery import SessionRecovery
@@ -25,7 +26,7 @@ from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
 from dfs.volume.check import check
 from tests.pinned import violates
-from tests.sim.test_subtree_leases import mounts, together
+from tests.sim.test_subtree_leases import mounts, round_trips, together
 from tests.unit.client.support import read_file, write_file
 
 
@@ -135,8 +136,57 @@ async def stat_of_a_leased_root():
         with lingering():
             await holder.setattr(a, mode=0o700)
             await trio.sleep(FRESH_SECONDS + 0.1)
-            assert (await other.lookup(ROOT_INO, b"a")).mode == 0o700, "stale"
+            assert (await other.getattr(a)).mode == 0o700, "stale"
         assert a in subtrees(holder).own
+
+
+async def names_that_a_holder_has_just_changed():
+    async with two_directories() as (_, a, _b, holder, other):
+        await holder.mknod(a, b"old", 0o644)
+        await lease(holder, a)
+        with lingering():
+            await other.list(a)
+            await holder.rename(a, b"old", a, b"new")
+            assert [name for name, _, _ in await other.list(a)] == [b"new"], "stale"
+            await holder.unlink(a, b"new")
+            assert await other.find(a, b"new") is None, "stale"
+
+
+async def path_and_listing_across_leases():
+    async with two_directories() as (_, a, b, holder, other):
+        file = (await holder.mknod(a, b"file", 0o644)).ino
+        await holder.link(file, b, b"link")
+        await lease(holder, a)
+        with lingering():
+            for mode in (0o600, 0o640):
+                await holder.setattr(file, mode=mode)
+                assert (await resolve(other, b"/b/link")).mode == mode, "stale"
+                await holder.setattr(file, mode=mode + 1)
+                assert [attr.mode for _, _, attr in await other.list(b)] == [mode + 1], "stale"
+
+
+async def changes_above_a_lease():
+    async with two_directories() as (_, a, _b, holder, other):
+        inner = await mkdir(holder, b"inner", a)
+        await lease(holder, inner)
+        await mkdir(other, b"sibling", a)
+        assert await round_trips(resolve(holder, b"/a/inner")) == 0
+        await other.setattr(a, mode=0o700)
+        assert (await holder.lookup(ROOT_INO, b"a")).mode == 0o700, "stale"
+        await lease(holder, inner)
+        await other.rename(ROOT_INO, b"a", ROOT_INO, b"archived")
+        assert await holder.find(ROOT_INO, b"a") is None, "stale"
+
+
+async def new_client_beside_a_hung_holder():
+    async with two_directories() as (world, a, b, holder, _other):
+        await lease(holder, a)
+        world.network.isolate("client0")
+        began = trio.current_time()
+        async with world.filesystem(world.connect("newcomer"), "v") as fs:
+            await write_file(fs, b, b"file", b"data")
+            assert (await resolve(fs, b"/b/file")).size == 4
+        assert trio.current_time() - began < SESSION_TIMEOUT / 3
 
 
 async def lookup_before_the_grant_is_known():
@@ -534,6 +584,9 @@ STORIES = {
     "old_coverage": (directory_that_is_leased_later, "stale"),
     "own_lease_kept": (directory_that_leaves_a_lease, "stale"),
     "link_moves_unseen": (link_that_becomes_the_primary_name, "stale"),
+    "stale_names": (names_that_a_holder_has_just_changed, "stale"),
+    "one_flush": (path_and_listing_across_leases, "stale"),
+    "path_unprotected": (changes_above_a_lease, "stale"),
     "orphans_drift": (orphan_in_a_removed_directory, "stale"),
     "recall_in_slot": (crosswise_renames, "deadlock"),
     "old_replica_ignored": (replica_of_an_older_release, "granted"),
@@ -557,6 +610,7 @@ STORIES = {
         *dict.fromkeys(story for story, _ in STORIES.values()),
         new_member_of_an_older_release,
         background_work_and_small_copies,
+        new_client_beside_a_hung_holder,
     ],
 )
 def test_the_story_ends_well(story):

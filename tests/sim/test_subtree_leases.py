@@ -8,6 +8,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.filelocks import LockClaim
+from dfs.client.paths import make_directories, resolve
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import read_file, write_file
 
@@ -211,3 +212,21 @@ async def test_an_absent_name_costs_one_round_trip_without_a_lease():
     async with mounts("ro", "rw") as (_, reader, _writer):
         await reader.find(ROOT_INO, b"absent")
         assert await round_trips(reader.find(ROOT_INO, b"absent")) == pytest.approx(1, abs=0.1)
+
+
+async def test_a_path_costs_one_round_trip_without_a_lease_whatever_its_length():
+    async with mounts("ro", "rw") as (_, reader, writer):
+        writer.session._holder._delegate = writer.session._holder.subtrees._ask = False
+        await make_directories(writer, b"/a/b/c/d")
+        await resolve(reader, b"/a")
+        assert await round_trips(resolve(reader, b"/a/b/c/d")) == pytest.approx(1, abs=0.1)
+
+
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+async def test_a_lone_client_that_polls_rarely_soon_needs_no_round_trips(mode):
+    async with mounts(mode) as (_, fs):
+        took = []
+        for _ in range(12):
+            took.append(await round_trips(fs.list(ROOT_INO)))
+            await trio.sleep(14)
+        assert took[-3:] == [0, 0, 0]

@@ -6,7 +6,8 @@ one client acts as release 0.2 does. Meanwhile nodes lose power, clients are par
 and restore points are made. Besides the checks of `lease_audit`:
 
     S1  A lookup finds every name whose creation had returned before it.
-    S2  An open sees every version that was closed before it, and a stat those of 1.5 s before.
+    S2  An open, lookup or listing sees every version that was closed before it, and an fstat
+        those of 1.5 s before.
     S3  The journal has a prefix of each session's operations, with all that were synced.
     S4  A restore point contains everything that was synced before it.
     S5  A lock has one owner, which sees what the previous owner had closed, in any file.
@@ -346,7 +347,17 @@ class _Client:
         version = (await self.fs.getattr(file.ino)).size - 8
         self._saw("S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), 0)
 
-    _READS: "tuple[_Step, ...]" = (_look_up, _read, _read, _stat)
+    async def _stat_by_name(self, home: int) -> None:
+        file, began = self.run.files[home % WRITERS], trio.current_time()
+        directory = self.run.homes[home % WRITERS][1]
+        if self._random.random() < 0.5:
+            attr = await self.fs.lookup(directory, b"file")
+        else:
+            listed = await self.fs.list(directory, limit=1 << 20)
+            attr = next(each for name, _, each in listed if name == b"file")
+        self._saw("S2: a name showed an old version", file.missed(attr.size - 8, began), 0)
+
+    _READS: "tuple[_Step, ...]" = (_look_up, _read, _read, _stat, _stat_by_name)
     _STIRS: "tuple[_Step, ...]" = (_add_scratch, _stir_scratch, _stir_scratch, _move_directory)
     _MIXED: "tuple[_Step, ...]" = (
         *(_create, _create, _create, _sync, _sync, _write, _update_under_lock, _remove_tree),

@@ -31,6 +31,9 @@ from dfs.volume.view import LOCAL, View
 MUTANTS = {
     "never_flushed": "a stat below another session's write lease needs no flush",
     "checked_once": "a refresh checks the table of leases only before its request",
+    "stale_names": "lookups and listings trust a view that is up to 1.5 s old",
+    "one_flush": "a path or listing flushes only the first lease that it meets",
+    "path_unprotected": "a change of a directory does not recall the leases below it",
     "early_echo": "a holder answers a flush without naming its pending operations",
     "leased_everywhere": "a session with any lease takes its whole view as current",
     "never_expires": "a subtree lease lasts until the holder hears otherwise",
@@ -153,6 +156,15 @@ def _old_watch(real: Any, self: LeaseRecall, sid: int, access: Access) -> Any:
 _PATCHES: dict[str, list[_Patch]] = {
     "never_flushed": [(LeaseGuard, "_unflushed", lambda *_: {})],
     "checked_once": [(LeaseGuard, "refresh", _checked_once)],
+    "stale_names": [(LeaseGuard, "confirm", _nothing)],
+    "one_flush": [
+        (
+            LeaseGuard,
+            "confirm",
+            lambda real, g, i, done, r: _nothing() if done else real(g, i, done, r),
+        )
+    ],
+    "path_unprotected": [(LeaseGuard, "_below_displaced", lambda *_: {})],
     "early_echo": [(WriteLease, "hurry", lambda *_: 0)],
     "leased_everywhere": [
         (Session, "is_current", lambda real, s, *i: bool(s._holder.subtrees.own) or real(s, *i))

@@ -145,6 +145,25 @@ async def test_who_waits_is_in_nobodys_way_up_to_a_limit(kernel):
         k.loop.stop()
 
 
+async def test_the_limit_of_workers_is_lifted_while_they_wait_for_another_mount(kernel):
+    peers = []
+    k = kernel(workers=1, awaits_peer=lambda: bool(peers))
+    k.gates[b"a"] = trio.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(k.loop.serve)
+        await k.answers(1)
+        k.ask(2, b"a")
+        k.ask(3, b"b")
+        await settle()
+        assert k.seen == [b"a"]
+        peers.append("hung")
+        assert await k.answers(1) == [(3, b"did b")]
+        k.gates[b"a"].set()
+        await k.loop.wait_idle()
+        assert k.loop.statistics()["workers"] == 1
+        k.loop.stop()
+
+
 async def test_a_signal_ends_the_wait_for_a_lock_and_nothing_else(kernel):
     k = kernel(workers=1)
     k.gates = {b"lock": trio.Event(), b"other": trio.Event(), b"write": trio.Event()}

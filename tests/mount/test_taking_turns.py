@@ -1,0 +1,77 @@
+"""Programs that take turns on several mounts see one file system."""
+
+import os
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from localcluster import LocalCluster
+from meteredmount import acquire_write_leases, promptly
+
+from dfs.fuse import transport
+from tests.integration.conftest import unpack
+from tests.turns.run import OPTIONS, taking_turns
+
+pytestmark = pytest.mark.mount
+
+
+@pytest.mark.parametrize("seeds", [[1], pytest.param([2, 3, 4], marks=pytest.mark.full)], ids=str)
+def test_random_programs_on_three_mounts_see_what_they_see_on_ext4(sides, seeds):
+    survives = transport.default_transport() == transport.KERNEL
+    options = OPTIONS if survives else [["--xattrs"]] * 3
+    with taking_turns(sides.cluster, f"turns{seeds[0]}", options) as turns:
+        for seed in seeds:
+            assert turns.round(seed) is None
+        assert turns.leases
+
+
+@pytest.mark.full
+def test_the_comparison_finds_the_stale_names_of_release_0_3(tmp_path, tmp_path_factory):
+    cluster = LocalCluster(tmp_path, nodes=1)
+    cluster.env |= {"PYTHONPATH": str(unpack("c120a5b", tmp_path_factory)), "PYTHONSAFEPATH": "1"}
+    try:
+        with taking_turns(cluster.init().up(), "old") as turns:
+            assert "but dfs gives" in next(filter(None, map(turns.round, range(1, 5))), "")
+    finally:
+        cluster.destroy()
+
+
+@pytest.mark.full
+@pytest.mark.kernel_transport("pyfuse3 lists attributes, and so waits for the holder")
+def test_programs_that_wait_for_a_hung_mount_delay_no_work_in_other_directories(sides):
+    with taking_turns(sides.cluster, "hung", [[], []]) as turns, ThreadPoolExecutor(100) as pool:
+        hung, live = turns.mounts
+        (hung / "theirs").mkdir()
+        (live / "ours").mkdir()
+        acquire_write_leases((hung, "theirs"), (live, "ours"))
+
+        def work():
+            (live / "ours" / "file").write_text("data")
+            (live / "ours" / "file").rename(live / "file")
+            return sorted(os.listdir(live.path))
+
+        os.kill(hung.pid, signal.SIGSTOP)
+        try:
+            waiting = [pool.submit((live / f"theirs/{n}").exists) for n in range(100)]
+            time.sleep(0.5)
+            assert promptly(work) == [["file", "ours", "theirs"]]
+            assert not any(each.done() for each in waiting)
+        finally:
+            os.kill(hung.pid, signal.SIGCONT)
+        assert not any(each.result() for each in waiting)
+
+
+@pytest.mark.full
+def test_a_directory_that_is_already_open_shows_the_last_change_of_another_mount(sides):
+    with taking_turns(sides.cluster, "held", [[], []]) as turns:
+        writer, reader = turns.mounts
+        directory = os.open(reader.path, os.O_RDONLY)
+        try:
+            for n in range(20):
+                (writer / str(n)).touch()
+                assert len(os.listdir(directory)) == n + 1
+                writer.path.chmod(0o700 + n)
+                assert os.fstat(directory).st_mode & 0o777 == 0o700 + n
+        finally:
+            os.close(directory)
