@@ -92,7 +92,8 @@ class MetadataNode:
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
-        that `hosts_jobs` starts the processes for geo-replication and for the health log.
+        that `hosts_jobs` starts the processes for geo-replication and for the health log, and
+        negotiates the format of KV entries.
         """
         self._hosts_jobs = hosts_jobs
         self._ring = ring
@@ -267,6 +268,7 @@ class MetadataNode:
         nursery.start_soon(self.collector.watch_disks)
         if self._hosts_jobs:
             self.workers += (self.geo, self._health_host)
+            nursery.start_soon(self.kv.format.run)
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
         nursery.start_soon(presence.run)

@@ -10,9 +10,9 @@ are three kinds of keys:
             superseded is not, and a deleted key stays deleted.
     last    one client's own, written without contexts: the last acknowledged value is there.
 
-A write that ended with an error may have happened, and may happen later; one that was resent to a second
-coordinator may be two writes.  Both are allowed for, by name: `Report.excused` counts how often that
-was needed.  (The cart is the shopping cart of DeCandia et al., "Dynamo", SOSP 2007.)
+A write that ended with an error may have happened, and may happen later.  `Report.excused` counts how
+often that had to be allowed for.  A write that was resent is judged like any
+other.  (The cart is the shopping cart of DeCandia et al., "Dynamo", SOSP 2007.)
 """
 
 import contextlib
@@ -66,12 +66,12 @@ class Phase:
 
 
 class CountingKV(KV):
-    """Counts the attempts of an operation: after more than one, a put may be two writes."""
+    """Counts the attempts of a write."""
 
     attempts = 0
 
     async def _attempt(self, *args):
-        self.attempts += 1
+        self.attempts += args[1] == "kv.put"
         return await super()._attempt(*args)
 
 
@@ -319,7 +319,7 @@ class Load:
                 self.violations.append(f"{what} of {key!r}: {value[:20]!r} was never written to it")
             elif i < last:
                 stale = not self.fresh  # what its coordinator, or its context, had seen was old
-                if writes[i].acked and not writes[i].resent and not stale:
+                if writes[i].acked and not stale:
                     self.violations.append(
                         f"{what} of {key!r}: {value[:20]!r} is back, {last - i} writes after it"
                     )
@@ -327,8 +327,8 @@ class Load:
                     self.excused += 1
         if last < 0 or writes[last].value is None or writes[last].value in values:
             return
-        # gone: a write that failed later, or a resent or failed one that came late, replaced it
-        late = [w for i, w in enumerate(writes) if i > last or w.resent or not w.acked]
+        # gone: a later write that failed replaced it
+        late = writes[last + 1 :]
         shown = [w for w in late if w.value in values]
         if shown or (not values and any(w.value is None for w in late)):
             self.excused += 1

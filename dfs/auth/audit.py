@@ -49,6 +49,7 @@ _CHANGES: dict[str, Callable[[tuple[Any, ...]], AuditFields]] = {
     "vol.take": _volume,
     "vol.rollback": _volume,
     "kv.put": lambda args: {"key": args[1].decode(errors="replace")},
+    "kv.upgrade": _nothing,
     "gc.run": _nothing,
     "hints.drop": _nothing,
     "auth.invite": lambda args: {"node": args[0].hex()},

@@ -1,7 +1,5 @@
 """`dfs kv`, which reads and writes the cluster's key-value store."""
 
-import base64
-import binascii
 import contextlib
 import os
 import shlex
@@ -29,7 +27,6 @@ from dfs.errors import InvalidArgument, NotFound
 if TYPE_CHECKING:
     from dfs.client.kv import KV, Entry
 
-_CHECKSUM_SIZE = 6  # bytes in front of a context
 _NUMBERS = {
     "n": "Number of replicas that take part (N).",
     "r": "Read quorum: the number of replies that a read needs (R).",
@@ -174,7 +171,7 @@ def put(
     """Set KEY to VALUE.
 
     If VALUE is `-`, it is read from standard input. Without --context or --blind, the write
-    replaces the values that the coordinating node sees at that moment.
+    replaces the values that the key has at that moment.
 
     \b
     Examples:
@@ -335,6 +332,30 @@ def lsm(cluster_path: str | None, as_json: bool, node: str) -> None:
     show_lsm(cluster_file(cluster_path), node, as_json=as_json)
 
 
+@kv.command()
+@cluster_option
+@json_option
+def upgrade(cluster_path: str | None, as_json: bool) -> None:
+    """Switch an upgraded cluster to the newest format of entries.
+
+    In this format, a write that the client had to resend cannot bring back a deleted value. All
+    metadata nodes must be running this release, and cannot be downgraded afterwards. A new cluster
+    uses the format from the start.
+    """
+    from dfs.admin.kv_format import upgrade_format
+    from dfs.client.diagnosis import reached
+
+    async def work() -> int:
+        async with reached(cluster_file(cluster_path)) as cluster:
+            return await upgrade_format(cluster)
+
+    number = run_async(work)
+    if as_json:
+        echo_json({"format": number})
+    else:
+        click.echo(f"the key-value store uses format {number}")
+
+
 def _run(cluster_path: str | None, work: Callable[["KV"], Any]) -> Any:
     from dfs.client.diagnosis import reached
     from dfs.client.kv import KV
@@ -347,18 +368,14 @@ def _run(cluster_path: str | None, work: Callable[["KV"], Any]) -> Any:
 
 
 def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
+    from dfs.client.kv_contexts import from_text
+
     if text is None:
         return b"" if blind else None
     if blind:
         raise InvalidArgument("--blind and --context cannot be used together")
-    try:
-        plain = base64.b64decode(
-            text.encode() + b"=" * (-len(text) % 4), altchars=b"-_", validate=True
-        )
-    except (ValueError, binascii.Error):
-        plain = b""
-    context = plain[_CHECKSUM_SIZE:]
-    if len(plain) < _CHECKSUM_SIZE or plain[:_CHECKSUM_SIZE] != _checksum(key, context):
+    context = from_text(key, text)
+    if context is None:
         raise InvalidArgument(
             f"{text!r:.60} is not a context of the key {_key_text(key)}: use the one that `dfs kv "
             "get` shows for this key"
@@ -366,17 +383,10 @@ def _context(text: str | None, key: bytes, *, blind: bool) -> bytes | None:
     return context
 
 
-def _checksum(key: bytes, context: bytes) -> bytes:
-    """Return a checksum that ties a context to its key, which the nodes cannot verify."""
-    from dfs.base.hashing import digest_parts
-
-    return digest_parts(b"dfs kv context", len(key).to_bytes(2, "big"), key, context)[
-        :_CHECKSUM_SIZE
-    ]
-
-
 def _format_context(key: bytes, context: bytes) -> str:
-    return base64.urlsafe_b64encode(_checksum(key, context) + context).decode().rstrip("=")
+    from dfs.client.kv_contexts import to_text
+
+    return to_text(key, context)
 
 
 def _json_text(value: bytes) -> Any:

@@ -2,7 +2,7 @@
 
 A key can have several values that were written concurrently, called *siblings*. `get` returns all
 of them together with a *context*. A `put` with that context replaces exactly the values that were
-read. A `put` without a context replaces the values that its coordinator sees. With `context=BLIND`
+read. A `put` without a context reads the key first, and replaces those values. With `context=BLIND`
 it replaces nothing.
 
     async with dfs.connect("cluster.json") as keys:
@@ -16,6 +16,7 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypedDict, Unpack
 
@@ -27,6 +28,7 @@ from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import USER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import reached
+from dfs.client.kv_contexts import seal, unseal
 from dfs.cluster.map import METADATA
 from dfs.errors import (
     Busy,
@@ -37,6 +39,7 @@ from dfs.errors import (
     NoQuorum,
     NotHome,
     StaleEpoch,
+    TooManySiblings,
     Unreachable,
 )
 from dfs.rpc.unresponsive import unresponsive_nodes_of
@@ -76,7 +79,8 @@ class Entry(NamedTuple):
     """The state of a key.
 
     - `values`: the distinct siblings, newest first. Empty if the key is absent or deleted.
-    - `context`: pass it to the `put` or `delete` that replaces these values.
+    - `context`: pass it to the `put` or `delete` that replaces these values. It is valid only for
+      this key.
     - `info`: diagnostic details on the nodes that took part.
     """
 
@@ -91,6 +95,16 @@ class Entry(NamedTuple):
         return self.values[0] if self.values else None
 
 
+@dataclass(slots=True)
+class _Call:
+    """A request that is sent until it has a final answer."""
+
+    method: str
+    args: tuple[Any, ...]
+    deadline: float  # monotonic seconds
+    attempts: int = 0
+
+
 def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
     """Return the partition that stores a key."""
     return partition_of(digest(bytes([space]) + key))
@@ -102,6 +116,19 @@ def _as_bytes(data: Buffer, what: str) -> bytes:
         return bytes(immutable(data))
     except TypeError:
         raise InvalidArgument(f"the {what} must be bytes, not {type(data).__name__}") from None
+
+
+def _checked(key: Buffer, options: Options) -> bytes:
+    """Return the key as bytes; raises `InvalidArgument` for a wrong key or level."""
+    name = _as_bytes(key, "key")
+    if not 0 < len(name) <= MAX_KEY:
+        raise InvalidArgument(f"a key must have 1 to {MAX_KEY} bytes, not {len(name)}")
+    level = options.get("level")
+    if level is not None and level not in LEVELS:
+        raise InvalidArgument(
+            f"unknown consistency level {level!r}; the levels are {', '.join(LEVELS)}"
+        )
+    return name
 
 
 @contextlib.asynccontextmanager
@@ -135,9 +162,9 @@ class KV:
 
     async def get(self, key: bytes, **options: Unpack[Options]) -> Entry:
         """Read a key. Raises `NoQuorum`, `Unreachable` or `InvalidArgument`."""
-        key = _as_bytes(key, "key")
-        values, context, info = await self._ask(key, "kv.get", (), options)
-        return Entry(key, tuple(dict.fromkeys(values)), context, info)
+        key = _checked(key, options)
+        values, context, info = await self._read(key, options, self._deadline())
+        return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
 
     async def put(
         self,
@@ -148,6 +175,9 @@ class KV:
         **options: Unpack[Options],
     ) -> Entry:
         """Write a value. The returned entry has the new context and no values.
+
+        That context covers this value, but no concurrent value of another writer. The call is one
+        write, even if the client has to send it to several nodes.
 
         Raises the errors of `get`, `TooManySiblings` or `DiskFull`. After `NoQuorum` the outcome is
         unknown, and the value may still appear later. Repeat the write with the same context, or
@@ -164,7 +194,7 @@ class KV:
     async def delete(
         self, key: bytes, *, context: bytes | None = None, **options: Unpack[Options]
     ) -> Entry:
-        """Delete the values that `context` covers (default: those that the coordinator sees).
+        """Delete the values that `context` covers (default: those that a read returns now).
 
         The result and the errors are those of `put`.
         """
@@ -179,66 +209,91 @@ class KV:
         """
         prefix, cursor = _as_bytes(prefix, "prefix"), b""
         while True:
-            items, cursor = await self._call(
-                self._everybody(),
-                "kv.scan",
-                (self._space, prefix, cursor, PAGE, dict(options)),
-            )
+            args = (self._space, prefix, cursor, PAGE, dict(options))
+            items, cursor = await self._call(_Call("kv.scan", args, self._deadline()))
             for key, values, context in items:
-                yield Entry(key, tuple(dict.fromkeys(values)), context, {})
+                yield Entry(key, tuple(dict.fromkeys(values)), seal(key, context), {})
             if not cursor:
                 return
+
+    def _deadline(self) -> float:
+        self._guard.check()
+        return self._cluster.clock.monotonic() + self._timeout
+
+    async def _read(self, key: bytes, options: Options, deadline: float) -> Any:
+        return await self._call(_Call("kv.get", (self._space, key, options), deadline), key)
 
     async def _write(
         self, key: bytes, value: bytes | None, context: bytes | None, options: Options
     ) -> Entry:
-        key = _as_bytes(key, "key")
-        # Every attempt has the same ID, so that a coordinator can detect a repeat.
-        request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
-        new, _siblings, info = await self._ask(
-            key, "kv.put", (value, context), {**options, "request": request}
-        )
-        return Entry(key, (), new, info)
+        key, deadline = _checked(key, options), self._deadline()
+        call = await self._prepare(key, value, context, options, deadline)
+        refusals = 0
+        while True:
+            try:
+                new, siblings, info = await self._call(call, key)
+                break
+            except TooManySiblings:
+                if context is not None:
+                    raise
+                await self._pause(refusals, deadline)
+                if self._cluster.clock.monotonic() >= deadline:
+                    raise
+            refusals += 1
+            if call.attempts == 1:  # Nothing was written, so the call can begin again.
+                call = await self._prepare(key, value, None, options, deadline)
+        # COMPAT(0.3): its nodes return a context that covers siblings that the caller has not seen.
+        if siblings > (value is not None) and "siblings" not in info:
+            new = call.args[3]
+        return Entry(key, (), seal(key, new), info)
 
-    async def _ask(self, key: bytes, method: str, args: tuple[Any, ...], options: Any) -> Any:
-        if not 0 < len(key) <= MAX_KEY:
-            raise InvalidArgument(f"a key must have 1 to {MAX_KEY} bytes, not {len(key)}")
-        level = options.get("level")
-        if level is not None and level not in LEVELS:
-            raise InvalidArgument(
-                f"unknown consistency level {level!r}; the levels are {', '.join(LEVELS)}"
-            )
-        partition = partition_of_key(key, self._space)
-        own = (self._space, key, *args, options)
-        return await self._call(None, method, own, partition)
-
-    async def _call(
+    async def _prepare(
         self,
-        nodes: Sequence[int] | None,
-        method: str,
-        args: tuple[Any, ...],
-        partition: int = 0,
-    ) -> Any:
-        """Try the nodes in turn until one gives a final answer or the timeout expires."""
-        self._guard.check()
+        key: bytes,
+        value: bytes | None,
+        context: bytes | None,
+        options: Options,
+        deadline: float,
+    ) -> _Call:
+        """Fix the ID and the context that all attempts of a write carry.
+
+        A coordinator must not read the context itself. It may stand still until the call is over,
+        and would then supersede later writes.
+        """
+        if context is None:
+            _, seen, _ = await self._read(key, options, deadline)
+        else:
+            seen = unseal(key, _as_bytes(context, "context"))
+        request = self._cluster.random.getrandbits(128).to_bytes(16, "big")
+        return _Call(
+            "kv.put", (self._space, key, value, seen, {**options, "request": request}), deadline
+        )
+
+    async def _call(self, call: _Call, key: bytes = b"") -> Any:
+        """Try the nodes, the replicas of `key` first, until a final answer or the deadline."""
         clock = self._cluster.clock
         now = clock.monotonic()
-        deadline = now + self._timeout
+        deadline = call.deadline
+        partition = partition_of_key(key, self._space)
         attempt = 0
         tried = 0
         without: set[int] = set()  # nodes that lack a quorum or disk space; others may succeed
         error: DfsError | None = None
         while True:
             # the map may change between attempts
-            order = self._order(nodes or self._coordinators(partition))
+            order = self._order(self._coordinators(partition) if key else self._everybody())
             left = deadline - now
-            if left <= 0 or not order:
+            if not order:
                 raise error or Unreachable("the cluster map names no metadata node")
+            if left <= 0:
+                raise error or DeadlineExceeded(
+                    f"{call.method} did not finish within {self._timeout:g} s: try again"
+                )
             node = order[tried % len(order)]
             try:
                 # the timeout doubles only after every node has been tried
                 limit = ATTEMPT * 2.0 ** (attempt // len(order))
-                return await self._attempt(node, method, args, min(left, limit))
+                return await self._send(node, call, min(left, limit))
             except (NoQuorum, DiskFull) as e:
                 error = e if isinstance(e, NoQuorum) or error is None else error
                 tried += 1
@@ -255,10 +310,23 @@ class KV:
                     tried = 0  # it is the last of the new order
             attempt += 1
             if attempt >= len(order):
-                pause = min(0.5, 0.02 * 2.0 ** min(attempt, 10))
-                left = max(0.0, deadline - clock.monotonic())
-                await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
+                await self._pause(attempt, deadline)
             now = clock.monotonic()
+
+    async def _pause(self, failures: int, deadline: float) -> None:
+        pause = min(0.5, 0.02 * 2.0 ** min(failures, 10))
+        left = max(0.0, deadline - self._cluster.clock.monotonic())
+        await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
+
+    async def _send(self, node: int, call: _Call, timeout: float) -> Any:
+        call.attempts += 1
+        if call.method == "kv.put" and call.attempts > 1:
+            *args, options = call.args
+            # COMPAT(0.3): its nodes refuse the option. Any other invalid argument is refused again.
+            with contextlib.suppress(InvalidArgument):
+                resent = (*args, {**options, "resent": True})
+                return await self._attempt(node, call.method, resent, timeout)
+        return await self._attempt(node, call.method, call.args, timeout)
 
     async def _attempt(self, node: int, method: str, args: tuple[Any, ...], timeout: float) -> Any:
         cluster_map = self._cluster.get_map()

@@ -378,7 +378,22 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             ANYBODY,
             (_SPACE, ("prefix", BYTES), ("cursor", BYTES), ("limit", COUNT), _OPTIONS),
             "(((key, values, context), ...), cursor)",
-            'The cursor b"" means the start in a request, and the end in a reply.',
+            'The cursor b"" means the start in a request, and the end in a reply. A page before the end can be empty.',
+        ),
+        "kv.upgrade": RpcMethod(
+            OPERATOR,
+            (),
+            "(format,)",
+            "Switches all nodes to the newest register format. Idempotent. Errors: ConfigError (a metadata node is "
+            "down or runs an older release).",
+        ),
+        "reg.format": RpcMethod(
+            NODE,
+            (("in_use", COUNT),),
+            "(in_use, created_with, newest)",
+            "The receiver adopts the sender's register format if that is newer. It returns the format that it writes, "
+            "the newest that it knew when its store was created, and the newest that it knows. Older nodes reply with "
+            "UnknownMethod.",
         ),
         "reg.batch": RpcMethod(
             NODE,

@@ -12,7 +12,8 @@ reports latencies with `observe`. It answers a request with an error after `ATTE
 local replica replies to a write, including MINT, when it is durable.
 
 A resent put (`QuorumOptions.request`) is the same write. It joins the running operation, or gets
-the remembered answer, or after a failure sends the identical register again.
+the remembered answer, or after a failure sends the identical register again. Across
+coordinators and restarts, `receipts.py` makes it the same write.
 """
 
 from collections import deque
@@ -22,7 +23,7 @@ from typing import Any
 
 from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.errors import Busy, DfsError, InvalidArgument, NotHome
-from dfs.metadata.kv import versions
+from dfs.metadata.kv import receipts
 from dfs.metadata.kv.operation import MINTING, OVER, KvOperation, Ticket
 from dfs.metadata.kv.quorum import QuorumOptions, QuorumPlan
 from dfs.metadata.kv.replica import Request, partition_of_row
@@ -43,13 +44,14 @@ MEMORY_BYTES = 32 << 20  # registers of failed puts
 class _Memory:
     """The record of a put with a request ID: its operation, and later its result or register."""
 
-    __slots__ = ("expires", "operation", "register", "reply", "row")
+    __slots__ = ("expires", "minted", "operation", "register", "reply", "row")
 
     def __init__(self, row: bytes, operation: KvOperation, expires: float) -> None:
         self.row = row
         self.operation: KvOperation | None = operation
         self.expires = expires
         self.register = b""
+        self.minted: Any = None  # the reply that goes with `register`
         self.reply: Any = None
 
 
@@ -64,7 +66,9 @@ class KvCoordinator:
         cluster_map: ClusterMap,
         *,
         is_up: Callable[[int], bool] = lambda number: True,
+        keeps_receipts: Callable[[], bool] = lambda: False,
     ) -> None:
+        self.keeps_receipts = keeps_receipts
         self.number = number
         self.map = cluster_map
         self.is_up = is_up
@@ -111,6 +115,12 @@ class KvCoordinator:
         """Write a register; DONE has (context, siblings, info). Raises as `start_get` does."""
         partition = partition_of_row(row)
         request = options.request
+        call: tuple[bytes, bool] | tuple[()] = ()
+        # A delete needs no receipt. A put without a context could supersede its own first attempt.
+        if request and value is not None and context is not None and self.keeps_receipts():
+            call = receipts.tag_of(request), options.resent
+            if options.resent:  # It needs a lasting receipt, even if the first attempt came here.
+                request += b"resent"
         known = self._memory.get(request) if request else None
         if known is not None:
             if known.row != row:
@@ -128,10 +138,13 @@ class KvCoordinator:
         operation.mints = True
         operation.value = value
         operation.context = context
+        operation.call = call
+        operation.attempt = request
         if known is not None:
             known.operation = operation
             if known.register:
-                self._resume(now, operation, known.register)
+                operation.register, operation.reply = known.register, known.minted
+                operation.write(now)
                 return self._effects()
         elif request:
             self._remember(now, request, row, operation)
@@ -219,8 +232,8 @@ class KvCoordinator:
         for token in operation.tokens:
             self._out.append((DONE, token, result))
         operation.tokens = []
-        request = operation.options.request
-        if request and operation.mints:
+        request = operation.attempt
+        if request:
             self._conclude(request, operation, result)
 
     def plan(self, partition: int, options: QuorumOptions) -> QuorumPlan:
@@ -278,16 +291,16 @@ class KvCoordinator:
 
     def minted(self, now: float, operation: KvOperation) -> None:
         """Remember the operation's register, because a resent put must write the same one."""
-        known = self._memory.get(operation.options.request)
+        known = self._memory.get(operation.attempt)
         if known is not None:
-            known.register = operation.register
+            known.register, known.minted = operation.register, operation.reply
             self._memory_bytes += len(operation.register)
             if operation.done:
                 known.operation = None
 
     def unminted(self, operation: KvOperation) -> None:
         """Record that an answered operation failed to mint, so that a resend starts afresh."""
-        self._memory.pop(operation.options.request, None)
+        self._memory.pop(operation.attempt, None)
 
     # ------------------------------------------------------------------------------------ inside
 
@@ -326,13 +339,6 @@ class KvCoordinator:
     def _effects(self) -> list[Effect]:
         out, self._out = self._out, []
         return out
-
-    def _resume(self, now: float, operation: KvOperation, register: bytes) -> None:
-        decoded = versions.decode(register)
-        context = versions.encode_context(decoded[0])
-        operation.register = register
-        operation.reply = (context, len(decoded[1]), {"coordinator": self.number})
-        operation.write(now)
 
     # ------------------------------------------------------------------------------------ memory
 

@@ -74,9 +74,9 @@ class KvOperation:
     """A get (`mints` is False) or a put. Only its `KvCoordinator` drives it."""
 
     __slots__ = (
-        "acked", "answers", "asked", "context", "core", "deadline", "done", "failures",
-        "generation", "hinted", "hints", "mints", "options", "partition", "phase", "plan",
-        "register", "reply", "retry_at", "row", "slow_at", "tokens", "value",
+        "acked", "answers", "asked", "attempt", "call", "context", "core", "deadline", "done",
+        "failures", "generation", "hinted", "hints", "mints", "options", "partition", "phase",
+        "plan", "register", "reply", "retry_at", "row", "slow_at", "tokens", "value",
         "waiting",
     )  # fmt: skip
 
@@ -95,6 +95,8 @@ class KvOperation:
         self.mints = False
         self.value: bytes | None = None
         self.context: bytes | None = None
+        self.call: tuple[bytes, bool] | tuple[()] = ()  # tag and `resent`, if it gets a receipt
+        self.attempt = b""  # the key under which the coordinator remembers the put
         self.register = b""
         self.reply: Any = None  # what DONE will say, once the quotas are met
         self.generation = 0
@@ -219,12 +221,17 @@ class KvOperation:
         self.asked = {}
         self.failures = {}
         self.retry_at = {}  # what the read wanted to ask again must not be sent the mint
-        self._send(self.core.number, MINT, (MINT, self.row, self.context, self.value), 0)
+        self._send(
+            self.core.number, MINT, (MINT, self.row, self.context, self.value, *self.call), 0
+        )
 
     def _on_minted(self, now: float, minted: tuple[bytes, bytes, int]) -> None:
         core = self.core
         self.register, context, siblings = minted
-        self.reply = (context, siblings, {"coordinator": core.number})
+        info = {"coordinator": core.number}
+        if siblings > (self.value is not None):
+            info["siblings"] = siblings
+        self.reply = (context, siblings, info)
         core.minted(now, self)
         if self.done:  # too late for the caller; a resend sends this register
             self.phase = OVER
@@ -377,7 +384,9 @@ class KvOperation:
                     self.failures.pop(node, None)
                     self._get(node)
                 elif self.phase == MINTING:
-                    self._send(node, MINT, (MINT, self.row, self.context, self.value), 0)
+                    self._send(
+                        node, MINT, (MINT, self.row, self.context, self.value, *self.call), 0
+                    )
                 elif node not in self.acked:
                     self._send(node, MERGE, (MERGE, self.row, self.register), 0)
             if self.phase == WRITING:

@@ -13,7 +13,7 @@ from dfs.errors import InvalidArgument
 
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 _NUMBERS = ("n", "r", "w", "pr", "pw")
-_KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request"))
+_KNOWN = frozenset((*_NUMBERS, "level", "eventual", "request", "resent"))
 REQUEST_SIZE = 16
 
 Requirement = tuple[Row, int, int]  # members, copies in all, copies on members
@@ -25,7 +25,7 @@ class QuorumOptions:
     Options with an equal `key` lead to equal plans.
     """
 
-    __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "w")
+    __slots__ = ("eventual", "key", "level", "n", "pr", "pw", "r", "request", "resent", "w")
 
     def __init__(self, given: Mapping[str, Any]) -> None:
         unknown = [name for name in given if name not in _KNOWN]
@@ -53,6 +53,7 @@ class QuorumOptions:
         self.pw: int | None = given.get("pw")
         self.eventual = bool(given.get("eventual", False))
         self.request: bytes = request
+        self.resent = bool(given.get("resent", False))  # an earlier attempt of the put may exist
         numbers = (self.n, self.r, self.w, self.pr, self.pw)
         self.key: Any = None  # the defaults
         if level is not None or self.eventual or numbers != (None,) * 5:
@@ -66,7 +67,7 @@ def defaults_with(request: bytes) -> QuorumOptions:
     """`QuorumOptions({"request": request})`, what almost every put has; `request` is a valid id."""
     options = QuorumOptions.__new__(QuorumOptions)
     options.level = options.n = options.r = options.w = options.pr = options.pw = None
-    options.eventual = False
+    options.eventual = options.resent = False
     options.key = None
     options.request = request
     return options

@@ -34,6 +34,7 @@ from dfs.errors import (
 from dfs.metadata.digests import REGISTERS, Change, Op, OrderedRows
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.actors import Actors
+from dfs.metadata.kv.receipts import WriteOrigin
 from dfs.metadata.kv.regained import RegainedPartitions
 
 PREFIX = b"r"
@@ -45,7 +46,7 @@ HEAD = 4  # bytes of a row before the key: prefix, partition, space
 GET = "g"  # row -> register bytes, b"" if there is none
 MERGE = "m"  # row, register -> None, durable
 HINT = "h"  # row, register, target, written -> None, durable: keep it for node `target`
-MINT = "p"  # row, context, value or None -> (register, context, siblings); own node only
+MINT = "p"  # row, context, value or None[, tag, resent] -> (register, context, siblings); own node
 PURGE = "x"  # row, BLAKE3 of the register -> whether it was that and is gone; own node only
 DISCARD = "d"  # the same for registers that have values: ghosts of what others purged
 SETTLE = "j"  # row, BLAKE3 of the register, another or b"" -> whether it replaced it; own node only
@@ -148,6 +149,7 @@ class KvReplica:
         self.regained = self.regained_class(table, number, cluster_map)
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way
         self._unstored: dict[bytes, bytes | None] = {}
+        self.freed = self.grown = 0  # bytes by which rows have shrunk and grown in the last batch
         self.merges = 0  # requests that changed a row
         self.mints = 0
         self.stale = 0  # requests refused by the fence
@@ -241,10 +243,14 @@ class KvReplica:
             except (TypeError, ValueError, IndexError) as e:
                 replies.append(InvalidArgument(f"malformed request {request!r:.80}: {e}"))
         changes: list[Change] = []
+        self.freed = self.grown = 0
         for row, old in before.items():
             new = overlay[row]
             if new != old:
                 ops.append((row, new))
+                growth = len(new or b"") - len(old or b"")
+                self.freed += max(0, -growth)
+                self.grown += max(0, growth)
                 changes.append((REGISTERS, unpack_from(">H", row, 1)[0], row, old, new))
         if changes:
             ops += self._digests.ops(changes)
@@ -316,8 +322,8 @@ class KvReplica:
             return self._answer(row, self._current(row))
         if kind == MINT:
             self._check_shown(partition)
-            _, _, context, value = request
-            return self._mint(now_us, row, partition, context, value, before)
+            _, _, context, value, *call = request
+            return self._mint(now_us, row, partition, context, value, before, *call)
         if kind == HINT:
             _, _, register, target, written = request
             versions.decode(register)
@@ -376,8 +382,12 @@ class KvReplica:
         context: bytes,
         value: bytes | None,
         before: dict[bytes, bytes | None],
+        tag: bytes = b"",
+        resent: bool = False,
     ) -> tuple[bytes, bytes, int]:
-        seen = versions.decode_context(context)
+        replaces, vector = versions.split_context(context)
+        seen = versions.decode_context(vector)
+        origin = WriteOrigin(tag, resent, replaces) if tag or replaces else None
         if value is not None and (value.__class__ is not bytes or len(value) > versions.MAX_VALUE):
             raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
         old = self._current(row)
@@ -392,13 +402,13 @@ class KvReplica:
                 f"node {self._number} is not a replica of partition {partition}", *replicas
             )
         hlc = actors.tick(now_us, actor, versions.join(own[0], seen))
-        register = versions.put(own, seen, actor, hlc, value)
+        register = versions.put(own, seen, actor, hlc, value, origin)
         if len(register[1]) > self.siblings_max:
             self.siblings_max = len(register[1])
         self.mints += 1
         data = versions.encode(register)
         self._set(row, old, data, before)
-        return data, versions.encode_context(register[0]), len(register[1])
+        return data, versions.context_after(register, context, value, tag), len(register[1])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
         """Refuse a merge into a possibly deleted old row, which would then look recent."""

@@ -2,7 +2,8 @@
 
 Keys come in row order: by partition, which is a hash, and then by key. All nodes can thus be asked
 at once, and each reads its store sequentially. A cursor is the last processed row. One request per
-node covers a window of partitions, and the window doubles until the page is full.
+node covers a window of partitions, and the window doubles until the page is full. A page also ends
+after `PAGE_TIME`, even if it is empty, so that a slow scan makes progress before a timeout.
 
 Keys whose copies differ, or whose partition is moving, are read again with an ordinary get. A scan
 is not a snapshot. A key that exists throughout is returned once, and one that is created or deleted
@@ -17,7 +18,7 @@ from typing import Any
 import trio
 
 from dfs.base.hashing import PARTITIONS
-from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.env import Rpc
 from dfs.errors import DfsError, InvalidArgument, NoQuorum, StaleEpoch
 from dfs.metadata.kv import versions
@@ -29,6 +30,8 @@ WINDOW = 256  # partitions asked for at first
 MAX_LIMIT = 1000  # keys in a page
 PAGE_BYTES = 4 << 20  # of registers in one node's answer
 ATTEMPT = 5.0  # seconds for one node's answer
+PAGE_TIME = 0.5  # seconds
+AT_ONCE = 32  # rows that are read again in parallel
 RETRIES = 5  # of a window, when nodes fail or the map changes
 _YIELD = 64  # partitions that are listed without yielding to other tasks
 
@@ -75,7 +78,8 @@ class Scanner:
         items: list[tuple[bytes, tuple[bytes, ...], bytes]] = []
         window = WINDOW
         size = 0
-        while len(items) < limit and size < PAGE_BYTES:
+        until = trio.current_time() + PAGE_TIME
+        while size < PAGE_BYTES and trio.current_time() < until:
             first = unpack(">H", row[1:3])[0] if row else 0
             if first >= PARTITIONS:
                 return tuple(items), b""
@@ -83,43 +87,74 @@ class Scanner:
             answers, row = await self._window(
                 space, prefix, row, first, last, limit - len(items), options, deadline
             )
-            for found in sorted(answers):
-                values, context = await self._agree(found, answers[found], options, deadline)
-                if values:
-                    items.append((found[4:], values, context))
-                    size += len(found) + sum(len(value) for value in values)
-                    if len(items) == limit:
-                        row = found
-                        break
+            rows = sorted(answers)
+            # The rows of a slow window get some time too, or they would be fetched many times.
+            cut_at = max(until, trio.current_time() + PAGE_TIME / 2)
+            for start in range(0, len(rows), AT_ONCE):
+                batch = {found: answers[found] for found in rows[start : start + AT_ONCE]}
+                agreed = await self._agree(batch, options, deadline)
+                for found in batch:
+                    values, context = agreed[found]
+                    if values:
+                        items.append((found[4:], values, context))
+                        size += len(found) + sum(len(value) for value in values)
+                        if len(items) == limit:
+                            return tuple(items), found[1:]
+                if start + AT_ONCE < len(rows) and trio.current_time() >= cut_at:
+                    return tuple(items), max(batch)[1:]
             window *= 2
         return tuple(items), row[1:]
 
     async def _agree(
-        self, row: bytes, answers: list[bytes], options: QuorumOptions, deadline: float
-    ) -> tuple[tuple[bytes, ...], bytes]:
-        partition = unpack(">H", row[1:3])[0]
-        plan = self._core.plan(partition, options)
-        if any(answer != answers[0] for answer in answers) or plan.joint:
-            if self._number in plan.readers:
-                values, context, _ = await self._read(row, options, deadline)
-                return values, context
-            given: dict[str, Any] = {} if options.level is None else {"level": options.level}
-            for name in ("n", "r", "w", "pr", "pw"):
-                if getattr(options, name) is not None:
-                    given[name] = getattr(options, name)
-            if options.eventual:
-                given["eventual"] = True
-            cluster = self._get_map()
-            (values, context, _), _ = await self._rpc.call(
-                cluster.address(METADATA, self._core.order(plan.readers)[0]),
-                "kv.get",
-                (row[3], row[4:], given),
-                timeout=ATTEMPT,
-                epoch=cluster.epoch,
-            )
-            return values, context
-        register = versions.decode(answers[0])
-        return tuple([x[2] for x in register[1]]), versions.encode_context(register[0])
+        self, copies: dict[bytes, list[bytes]], options: QuorumOptions, deadline: float
+    ) -> dict[bytes, tuple[tuple[bytes, ...], bytes]]:
+        """Return the values and the context of each row."""
+        agreed = {}
+        errors: list[DfsError] = []
+
+        async def read_again(row: bytes, readers: Row) -> None:
+            try:
+                agreed[row] = (await self._get(row, readers, options, deadline))[:2]
+            except DfsError as e:
+                errors.append(e)
+
+        doubtful = []
+        for row, answers in copies.items():
+            plan = self._core.plan(unpack(">H", row[1:3])[0], options)
+            if plan.joint or any(answer != answers[0] for answer in answers):
+                doubtful.append((row, plan.readers))
+            else:
+                register = versions.decode(answers[0])
+                agreed[row] = (
+                    tuple([x[2] for x in register[1]]),
+                    versions.encode_context(register[0]),
+                )
+        if doubtful:
+            async with trio.open_nursery() as nursery:
+                for row, readers in doubtful:
+                    nursery.start_soon(read_again, row, readers)
+        if errors:
+            raise errors[0]
+        return agreed
+
+    async def _get(self, row: bytes, readers: Row, options: QuorumOptions, deadline: float) -> Any:
+        if self._number in readers:
+            return await self._read(row, options, deadline)
+        given: dict[str, Any] = {} if options.level is None else {"level": options.level}
+        for name in ("n", "r", "w", "pr", "pw"):
+            if getattr(options, name) is not None:
+                given[name] = getattr(options, name)
+        if options.eventual:
+            given["eventual"] = True
+        cluster = self._get_map()
+        reply, _ = await self._rpc.call(
+            cluster.address(METADATA, self._core.order(readers)[0]),
+            "kv.get",
+            (row[3], row[4:], given),
+            timeout=ATTEMPT,
+            epoch=cluster.epoch,
+        )
+        return reply
 
     async def _window(
         self,

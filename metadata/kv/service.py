@@ -23,10 +23,12 @@ from dfs.errors import (
     DfsError,
     InvalidArgument,
     NotHome,
+    TooManySiblings,
     Unreachable,
     to_wire,
 )
 from dfs.metadata.kv.coordinator import DONE, SEND, TICK, Effect, KvCoordinator
+from dfs.metadata.kv.format_switch import RECEIPTS, RegisterFormatSwitch
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.outbox import ERROR, Outbox
 from dfs.metadata.kv.quorum import DEFAULTS, REQUEST_SIZE, QuorumOptions, defaults_with
@@ -86,11 +88,14 @@ class KvService:
         self._keeper = get_map if isinstance(get_map, MapKeeper) else None
         self._admit = admit
         current = get_map()
+        self.format = RegisterFormatSwitch(env.rpc, get_map, store)
         self.registers = KvReplica(
             store, number, current, digests=digests, hints=hints, waiting=waiting
         )
         self.replica = KvWriter(self.registers, store, env.clock, self._keeper)
-        self.core = KvCoordinator(number, current, is_up=is_up)
+        self.core = KvCoordinator(
+            number, current, is_up=is_up, keeps_receipts=lambda: self.format.in_use >= RECEIPTS
+        )
         self._outbox = Outbox(
             env.rpc, env.clock, number, get_map, on_reply=self._on_reply,
             observe=self.core.observe, inflight=inflight,
@@ -104,6 +109,8 @@ class KvService:
             "kv.get": self._get,
             "kv.put": self._put,
             "kv.scan": self._scan,
+            "kv.upgrade": self.format.on_upgrade,
+            "reg.format": self.format.on_survey,
             "reg.batch": self._batch,
             "reg.scan": self._scan_rows,
         }
@@ -198,7 +205,7 @@ class KvService:
         clock, core = self._env.clock, self.core
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
-        for node in core.order(tuple(replicas)):
+        for tried, node in enumerate(core.order(tuple(replicas))):
             left = min(ctx.deadline - clock.monotonic(), LONGEST)
             if left <= 0:
                 break
@@ -209,6 +216,12 @@ class KvService:
                 )  # fmt: skip
             except _ELSEWHERE as e:
                 error = e
+                if method == "kv.put" and core.keeps_receipts():
+                    args = (*args[:4], {**args[4], "resent": True})
+            except TooManySiblings as e:
+                if tried:  # The client would conclude that no attempt was applied.
+                    raise Busy(f"the outcome of a forwarded put is unknown: {error}; {e}") from e
+                raise
             else:
                 return result, b""
         raise error

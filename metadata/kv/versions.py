@@ -6,24 +6,33 @@ plain tuples in canonical order, so equal registers have equal bytes. See Almeid
 and accurate causality tracking for eventually consistent stores", DAIS 2014, and Kulkarni et al.
 2014 for hybrid logical clocks.
 
-The encoding is a format byte and the codec tuple (vv, siblings). A context encodes only the vv.
+The encoding is a format byte and a codec tuple. Format 1 is (vv, siblings), and format 2 adds the
+receipts of `receipts.py`. A register has the lowest format that can hold it, and `format_switch.py`
+decides when nodes begin to write a new one. A context of format 1 encodes a vv. One of format 2 has
+the tag of a call, whose value it also covers, in front of a context of format 1.
 """
 
 from typing import Any
 
 from dfs.base import codec
 from dfs.errors import Corrupt, InvalidArgument, RemoteProtocolError, TooManySiblings
+from dfs.metadata.kv import receipts
+from dfs.metadata.kv.receipts import TAG_SIZE, Logs, Sibling, WriteOrigin
 
 Vector = tuple[tuple[bytes, int], ...]  # (actor, hlc), ascending by actor
-Sibling = tuple[bytes, int, bytes]  # actor, hlc, value
-Register = tuple[Vector, tuple[Sibling, ...]]  # siblings: the newest dot first
+Siblings = tuple[Sibling, ...]  # the newest dot first
+Register = tuple[Vector, Siblings] | tuple[Vector, Siblings, Logs]
 
 EMPTY: Register = ((), ())  # never written; has no encoded form but absence
 FORMAT = b"\x01"
+FORMAT_RECEIPTS = b"\x02"
 ACTOR_SIZE = 8
 MAX_HLC = (1 << 63) - 1  # microseconds since 1970; lasts 292,000 years
 MAX_SIBLINGS = 32
 MAX_VALUE = 1 << 20  # bytes of all siblings together
+# A resend has more room. Its earlier attempt may be one of the siblings, and its client cannot
+# change to a newer context.
+RESENT_LIMITS = (8 * MAX_SIBLINGS, 3 * MAX_VALUE)
 
 
 def covers(vector: Vector, actor: bytes, hlc: int) -> bool:
@@ -51,12 +60,28 @@ def _newest_first(sibling: Sibling) -> tuple[int, bytes]:
 def merge(a: Register, b: Register) -> Register:
     """The least register that has seen what either has: a join, in any order, any number of times.
 
-    A sibling stays if both have it, or if the other has not seen its dot.
+    A sibling stays if both have it, or if the other has not seen its dot, unless the receipts show
+    that its call was superseded.
     """
     if a == b or not b[0]:
         return a
     if not a[0]:
         return b
+    merged = _merge_dots(a[:2], b[:2])
+    if len(a) == len(b) == 2:
+        return merged
+    return _with_receipts(merged[0], merged[1], receipts.join(_logs(a), _logs(b)))
+
+
+def _logs(register: Register) -> Logs:
+    return register[2] if len(register) == 3 else ()
+
+
+def _with_receipts(vector: Vector, siblings: Siblings, logs: Logs) -> Register:
+    return (vector, receipts.surviving(siblings, logs), logs) if logs else (vector, siblings)
+
+
+def _merge_dots(a: tuple[Vector, Siblings], b: tuple[Vector, Siblings]) -> Register:
     (seen_a, in_a), (seen_b, in_b) = a, b
     if _follows(seen_a, seen_b, in_b):
         return b
@@ -94,35 +119,47 @@ def _merged(
 
 
 def put(
-    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None
+    register: Register,
+    context: Vector,
+    actor: bytes,
+    hlc: int,
+    value: bytes | None,
+    origin: WriteOrigin | None = None,
 ) -> Register:
     """The register after a write that has seen `context`; value None deletes.
 
     The dot must be new: `hlc` above what register and context have seen of the actor.  Raises
     `TooManySiblings` when another value does not fit beside those that the write has not seen.
     """
-    seen, siblings = register
+    seen, siblings, logs = register[0], register[1], _logs(register)
+    if origin is not None:
+        logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
         by_context = dict(context)
         siblings = tuple(x for x in siblings if x[1] > by_context.get(x[0], 0))
-    vector = join(join(seen, context), ((actor, hlc),))
-    if value is None:
-        return vector, siblings
-    if siblings:
-        if len(siblings) >= MAX_SIBLINGS:
-            raise TooManySiblings(
-                f"the key has {len(siblings)} concurrent values already: get it, then put with "
-                "the context that came with them",
-                len(siblings),
-            )
-        size = len(value) + sum(len(x[2]) for x in siblings)
-        if size > MAX_VALUE:
-            raise TooManySiblings(
-                f"the key's {len(siblings) + 1} concurrent values would have {size} bytes, at most "
-                f"{MAX_VALUE} are kept: get it, then put with the context that came with them",
-                len(siblings),
-            )
-    return vector, tuple(sorted((*siblings, (actor, hlc, value)), key=_newest_first))
+    if value is not None:
+        siblings = tuple(sorted((*siblings, (actor, hlc, value)), key=_newest_first))
+    written = _with_receipts(join(join(seen, context), ((actor, hlc),)), siblings, logs)
+    if value is not None and len(written[1]) > 1:
+        resent = origin is not None and origin.resent
+        _check_room(written[1], *(RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
+    return written
+
+
+def _check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
+    others, size = len(siblings) - 1, sum(len(x[2]) for x in siblings)
+    if others >= most:
+        raise TooManySiblings(
+            f"the key has {others} concurrent values already: get it, then put with the context"
+            " that came with them",
+            others,
+        )
+    if size > most_bytes:
+        raise TooManySiblings(
+            f"the key's {others + 1} concurrent values would have {size} bytes, at most"
+            f" {most_bytes} are kept: get it, then put with the context that came with them",
+            others,
+        )
 
 
 def newest_hlc(register: Register) -> int:
@@ -140,26 +177,49 @@ def is_tombstone(register: Register) -> bool:
 
 def encode(register: Register) -> bytes:
     """The canonical bytes; `EMPTY` has none."""
-    return FORMAT + codec.pack(register)
+    return (FORMAT if len(register) == 2 else FORMAT_RECEIPTS) + codec.pack(register)
 
 
 def decode(data: bytes) -> Register:
     """Decode and validate; raises `Corrupt`, also for another format or another order."""
-    if data[:1] != FORMAT:
+    if data[:1] not in (FORMAT, FORMAT_RECEIPTS):
         raise Corrupt(f"not a KV entry in a known format: starts with {data[:8]!r}")
     try:
-        register: Register = codec.unpack(memoryview(data)[1:])
-        vector, siblings = register
+        fields = codec.unpack(memoryview(data)[1:])
+        if data[:1] == FORMAT:
+            vector, siblings = fields
+        else:
+            vector, siblings, logs = fields
+            receipts.check(logs, dict(vector))
         _check_vector(vector)
         _check_siblings(siblings, dict(vector))
     except (TypeError, ValueError, AttributeError, RemoteProtocolError) as e:
         raise Corrupt(f"malformed KV entry: {e}") from e
+    register: Register = fields
     return register
 
 
 def encode_context(vector: Vector) -> bytes:
     """What a client gets and hands back; a vector that has seen nothing is b""."""
     return FORMAT + codec.pack(vector) if vector else b""
+
+
+def context_after(register: Register, context: bytes, value: bytes | None, tag: bytes) -> bytes:
+    """The context for the client that has written `value` with `context`.
+
+    It must not cover a concurrent value, which the client has not seen. A vector that covers the
+    new dot also covers its actor's earlier ones, so the write is then named by its `tag`, if any.
+    """
+    if all(sibling[2] == value for sibling in register[1]):
+        return encode_context(register[0])
+    return FORMAT_RECEIPTS + tag + split_context(context)[1] if tag else context
+
+
+def split_context(data: bytes) -> tuple[bytes, bytes]:
+    """Split a context into the tag that it names, or b"", and a context of format 1."""
+    if data[:1] == FORMAT_RECEIPTS and len(data) > TAG_SIZE:
+        return data[1 : 1 + TAG_SIZE], data[1 + TAG_SIZE :]
+    return b"", data
 
 
 def decode_context(data: Any) -> Vector:

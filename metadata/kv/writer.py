@@ -11,7 +11,7 @@ waits for the passes of older maps before it reads the rows to push.
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 
 import trio
@@ -19,6 +19,7 @@ from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_resch
 
 from dfs.base.clock import Clock
 from dfs.errors import DfsError
+from dfs.metadata.kv.reclaim import SpaceReclaimer
 from dfs.metadata.kv.replica import GET, KvReplica, Reply, Request
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
@@ -47,6 +48,8 @@ class KvWriter:
         self._store = store
         self._clock = clock
         self._keeper = keeper
+        self._reclaimer = SpaceReclaimer(store, self._spawn)
+        self._nursery: trio.Nursery  # of `run`
         self._waiting: list[tuple[int, Sequence[Request], OnReplies]] = []
         self._writer: Task | None = None  # parked: nothing waits
         self._crowd = 0  # requests of the last pass, 0 if they were few
@@ -84,6 +87,13 @@ class KvWriter:
 
     async def run(self) -> None:
         """Work until cancelled; raises `StoreFailed` when the store does."""
+        async with trio.open_nursery() as self._nursery:
+            await self._write_all()
+
+    def _spawn(self, task: Callable[[], Awaitable[None]]) -> None:
+        self._nursery.start_soon(task)
+
+    async def _write_all(self) -> None:
         while True:
             if not self._waiting:
                 self._writer = current_task()
@@ -122,10 +132,11 @@ class KvWriter:
         with keeper.admitted() if keeper is not None else nullcontext():
             work = [(epoch, request) for epoch, requests, _ in taken for request in requests]
             ops, replies = registers.apply(self._clock.time_ns() // 1000, work)
-            stored = True
+            stored, freed = True, registers.freed
             if ops:
+                ops += self._reclaimer.ops(freed)
                 try:
-                    await self._store.batch(ops)
+                    await self._store.batch(ops, shrinks=freed > registers.grown)
                 except DfsError as e:
                     registers.abandon(ops)
                     stored = False
@@ -135,6 +146,7 @@ class KvWriter:
                     registers.abandon(ops)
                     raise
             registers.stored()
+        self._reclaimer.stored(freed if stored else 0)
         self._crowd = len(work) if len(work) >= SIBLINGS else 0
         self._ended = self._clock.monotonic()
         self.passes += 1

@@ -86,7 +86,7 @@ class Store:
 
     # -- writes
 
-    async def batch(self, ops: Sequence[Op], *, sync: bool = True) -> None:
+    async def batch(self, ops: Sequence[Op], *, sync: bool = True, shrinks: bool = False) -> None:
         """Apply puts and deletes atomically; with `sync` they are durable on return.
 
         An operation is (key, value), (key, None) to delete, or (key, value, expires): such a key is
@@ -96,9 +96,11 @@ class Store:
         applied.
 
         After a full disk, batches with puts raise `DiskFull` until the reserve is restored.
-        Deletes are accepted, and may use the reserve.
+        Deletes are accepted, and may use the reserve. So is a batch that `shrinks`: the caller
+        knows that it replaces values by smaller ones.
         """
         pairs, size, puts = measure(ops)
+        puts = puts and not shrinks
         state = self._state
         if puts and state.reserve.missing:
             raise DiskFull(
@@ -200,6 +202,10 @@ class Store:
         """Flush, salvage what is damaged, and merge everything into one run."""
         await self.flush()
         await self._retried(self._maintenance.merge_all)
+
+    def is_worth_compacting(self, dead: int) -> bool:
+        """Whether `compact` pays, if the caller knows that smaller values hide `dead` bytes."""
+        return self._maintenance.is_worth_compacting(dead)
 
     async def verify(self) -> list[str]:
         """Read every table completely; returns what is wrong, which is then quarantined."""

@@ -225,8 +225,18 @@ class Maintenance:
         sizes = [_Size(r, self._expired()) for r in s.runs]
         if s.reserve.missing and any(r.deletions for r in sizes):
             return policy.everything(sizes)  # the disk is full: whatever gives space back
-        need = LIMITS.level(*s.env.disk.usage()) > DiskLevel.OK
-        return policy.pick(sizes, s.options.fanout, need=need)
+        return policy.pick(sizes, s.options.fanout, need=self._needs_space())
+
+    def is_worth_compacting(self, dead: int) -> bool:
+        """See `Store.is_worth_compacting`."""
+        s = self._s
+        held = sum(t.meta.plain for r in s.runs for t in r.tables)
+        if s.reserve.missing or LIMITS.level(*s.env.disk.usage()) == DiskLevel.FULL:
+            return dead > policy.DEAD_WHEN_FULL * held
+        return policy.is_wasteful(dead, held, need=self._needs_space())
+
+    def _needs_space(self) -> bool:
+        return LIMITS.level(*self._s.env.disk.usage()) > DiskLevel.OK
 
     async def merge_all(self) -> None:
         """Salvage what is damaged and merge everything into one run."""

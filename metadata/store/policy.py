@@ -15,8 +15,10 @@ from typing import NamedTuple, Protocol
 
 DEAD = 0.25  # of all bytes
 DEAD_IN_NEED = 0.1  # the same when the disk is filling up
+DEAD_WHEN_FULL = 0.01  # the same on a full disk, for dead bytes that are known exactly
 DELETIONS = 0.5  # of all entries: reads of ranges have to pass them
 FEW = 1000  # deletions that are not worth a merge
+MUCH = 16 << 20  # dead bytes that are worth one, however few the deletions are
 
 
 class KeyShare(NamedTuple):
@@ -65,12 +67,18 @@ def dead_bytes(shares: Iterable[KeyShare]) -> int:
     return sum(s.bytes * min(s.deletions, s.values) // max(1, s.values) for s in add_up(shares))
 
 
+def is_wasteful(dead: int, held: int, *, need: bool) -> bool:
+    """Whether `dead` of `held` bytes justify a merge of all runs."""
+    return dead > (DEAD_IN_NEED if need else DEAD) * held
+
+
 def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> MergePlan | None:
     """Return the next merge, or None. `need` means that the disk is filling up."""
     shares = add_up(s for r in runs for s in r.shares)
     deletions = sum(s.deletions for s in shares)
-    if deletions > FEW and (
-        dead_bytes(shares) > (DEAD_IN_NEED if need else DEAD) * sum(s.bytes for s in shares)
+    dead = dead_bytes(shares)
+    if (deletions > FEW or dead > MUCH) and (
+        is_wasteful(dead, sum(s.bytes for s in shares), need=need)
         or deletions > DELETIONS * (deletions + sum(s.values for s in shares))
     ):
         return everything(runs)

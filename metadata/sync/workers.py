@@ -165,12 +165,16 @@ class HintDelivery(SyncWorker):
             self._from[node] = self._env.clock.monotonic() + self._env.random.uniform(0, JITTER)
 
     async def run_once(self) -> int:
-        """Deliver to all targets that are up, and return the number of hints delivered."""
+        """Deliver the hints that wait for no down replica, and return their number."""
         sync = self.sync
         await sync.run(sync.hints.expire(sync.now()), self._rest)
         delivered = 0
+        cluster = sync.get_map()
         for target in sync.hints.waiting():
-            if not sync.alive(target):
+            # The hints for a node that was removed or marked out go to the current replicas.
+            if not sync.alive(target) and any(
+                target in members(cluster, p) for p in range(PARTITIONS)
+            ):
                 self._from.pop(target, None)
                 continue
             if self._env.clock.monotonic() < self._from.get(target, 0.0):

@@ -37,6 +37,8 @@ CONSTANTS = {
     ("Key-value store", "Key"): "dfs.client.kv:MAX_KEY",
     ("Key-value store", "Value"): "dfs.metadata.kv.versions:MAX_VALUE",
     ("Key-value store", "Siblings of a key"): "dfs.metadata.kv.versions:MAX_SIBLINGS",
+    ("Key-value store", "Recent puts that a key remembers"): "dfs.metadata.kv.receipts:FIRST_COUNT",
+    ("Key-value store", "Resent puts that a key remembers"): "dfs.metadata.kv.receipts:RESENT_COUNT",
     ("Cluster", "Sessions over the life of a metadata node"): "dfs.metadata.leader.sessionids:MAX_SESSION_IDS",
     ("Cluster", "Partitions"): "dfs.base.hashing:PARTITIONS",
     ("Cluster", "Disks (chunkservers)"): "dfs.cluster.disks:MAX_DISKS",

@@ -287,12 +287,12 @@ _merge, _put = versions.merge, versions.put
 
 
 def _merge_newer(a: Register, b: Register) -> Register:
-    vector, siblings = _merge(a, b)
+    vector, siblings = _merge(a, b)[:2]
     return vector, siblings[:1]
 
 
 def _merge_sees(a: Register, b: Register) -> Register:
-    vector, siblings = _merge(a, b)
+    vector, siblings = _merge(a, b)[:2]
     both = {x[:2] for x in a[1]} & {x[:2] for x in b[1]}
     if a[1] and b[1]:
         siblings = tuple(x for x in siblings if x[:2] in both) or siblings
@@ -300,29 +300,29 @@ def _merge_sees(a: Register, b: Register) -> Register:
 
 
 def _merge_three(a: Register, b: Register) -> Register:
-    vector, siblings = _merge(a, b)
+    vector, siblings = _merge(a, b)[:2]
     return vector, siblings[:3]
 
 
 def _put_nodot(
-    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None
+    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None, origin: Any
 ) -> Register:
-    vector, siblings = _put(register, context, actor, hlc, value)
+    vector, siblings = _put(register, context, actor, hlc, value, origin)[:2]
     if value is None:
         vector = versions.join(register[0], context) or vector
     return vector, siblings
 
 
 def _put_nothing(
-    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None
+    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None, origin: Any
 ) -> Register:
-    return _put(register, (), actor, hlc, value)
+    return _put(register, (), actor, hlc, value, origin)
 
 
 def _put_all(
-    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None
+    register: Register, context: Vector, actor: bytes, hlc: int, value: bytes | None, origin: Any
 ) -> Register:
-    return _put(register, versions.join(register[0], context), actor, hlc, value)
+    return _put(register, versions.join(register[0], context), actor, hlc, value, origin)
 
 
 def _fewer(quotas: tuple[Requirement, ...], holders: Any, hinted: Any) -> bool:

@@ -10,8 +10,8 @@ context came from, and all that those saw.  This causal past is independent of a
                 that saw it.  At weaker levels it may be lost with hints or replicas.
     fresh       A read includes every write that was acknowledged or read before it began.
     dead        A value never returns after a write that saw it was acknowledged, or after a read
-                was answered without it.  A put that is resent to a second coordinator counts as
-                two writes and may return, which is why a client retries the same coordinator first.
+                was answered without it.  These clients resend as those of release 0.3 do, so a
+                resent put may return.  `call_oracle` allows the real client no such exception.
 
 A dot counts from the moment when it is *exposed*, that is, sent or durable.
 """

@@ -70,7 +70,9 @@ class KvRequestServer:
             hints=_HintsNow(node, self.hints),
             waiting=lambda partition: self.pull_first.waiting(partition),
         )
-        self.coordinator = classes.coordinator(self.number, self.map, is_up=self.is_up)
+        self.coordinator = classes.coordinator(
+            self.number, self.map, is_up=self.is_up, keeps_receipts=lambda: world.receipts
+        )
         self.coordinator.wall_us = node.wall_us()
         self.anti = classes.antientropy(
             self.number,

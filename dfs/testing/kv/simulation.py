@@ -34,6 +34,7 @@ from dfs.testing.kv.node import KvSimNode, KvSimProcess
 from dfs.testing.kv.oracle import KvOracle, KvViolation, RecordedWrite
 from dfs.testing.kv.process import KvRequestServer
 
+FORMATS = (versions.FORMAT, versions.FORMAT_RECEIPTS)
 ROUNDS = 60  # of repair without faults
 
 
@@ -58,6 +59,7 @@ class KvSimulation:
         self.random = random = Random(seed)
         self.seed = seed
         self.mutant = mutant
+        self.receipts = mutant is None and seed % 2 == 1  # The mutants know only format 1.
         self.classes = Classes(mutant)
         self.partitions = PARTITIONS
         self.theme = theme = FaultProfile.random(random)
@@ -148,7 +150,7 @@ class KvSimulation:
             if len(item) < 2 or not isinstance(item[0], bytes) or item[0][:1] != b"r":
                 continue
             data = item[1]
-            if isinstance(data, bytes) and data[:1] == versions.FORMAT and len(data) != 32:
+            if isinstance(data, bytes) and data[:1] in FORMATS and len(data) != 32:
                 self.oracle.exposed(item[0], data)
 
     def next_call(self) -> int:

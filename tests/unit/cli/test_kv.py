@@ -8,7 +8,7 @@ from fakecluster import FakeCluster
 
 from dfs.cli.commands import cli
 from dfs.cli.runner import run as run_to_end
-from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, Unreachable
+from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, UnknownMethod, Unreachable
 
 
 @pytest.fixture
@@ -174,6 +174,13 @@ LSM = {
     "flushes": 1, "merges": 0, "frozen_memtables": 0, "pending_merge": 0,
     "quarantined": (), "lost": (),
 }  # fmt: skip
+
+
+def test_upgrade_prints_the_format_or_names_an_older_node(cluster):
+    cluster.answers["kv.upgrade"] = (2,)
+    assert json.loads(run("kv", "upgrade", "--json").stdout) == {"format": 2}
+    cluster.answers["kv.upgrade"] = UnknownMethod("kv.upgrade")
+    assert "node1 runs an older release" in str(run("kv", "upgrade", fails=ConfigError).exception)
 
 
 def test_lsm_shows_every_node_or_one(cluster):

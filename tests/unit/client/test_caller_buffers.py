@@ -101,7 +101,7 @@ async def test_a_chunk_buffer_can_be_reused_before_the_sync():
 async def test_keys_and_values_are_copied_and_measured_in_bytes():
     async with world(lambda *_: (b"context", 1, {})) as w:
         key, value = bytearray(b"key"), array.array("H", b"abcd")
-        entry = await w.kv.put(key, value)
+        entry = await w.kv.put(key, value, context=b"")
         key[:] = b"other"
         assert entry.key == b"key"
         assert w.asked[0][2][1:3] == (b"key", b"abcd")

@@ -11,6 +11,7 @@ import trio
 from dfs.base.hashing import digest, partition_of
 from dfs.client.connect import Cluster
 from dfs.client.kv import BLIND, KV, MAX_VALUE, Entry
+from dfs.client.kv_contexts import seal
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import (
     Busy,
@@ -75,7 +76,9 @@ async def world(answer: Answer, serving: tuple[int, ...] = (1, 2, 3)) -> AsyncIt
 async def test_asks_a_home_and_carries_the_epoch() -> None:
     async with world(lambda *_: ((b"blue", b"red", b"blue"), b"ctx", {"acked": (1, 2)})) as w:
         entry = await w.kv.get(b"colour", level="all")
-        assert entry == Entry(b"colour", (b"blue", b"red"), b"ctx", {"acked": (1, 2)})
+        assert entry == Entry(
+            b"colour", (b"blue", b"red"), seal(b"colour", b"ctx"), {"acked": (1, 2)}
+        )
         assert entry.value == b"blue"
         ((node, method, args, epoch),) = w.asked
         assert node == w.homes(b"colour")[0]
@@ -92,10 +95,10 @@ async def test_goes_to_another_home_with_the_same_request_id() -> None:
             return b"new", 1, {}
 
         w.answer = answer
-        assert (await w.kv.put(b"k", b"v", context=BLIND, w=1)).context == b"new"
+        assert (await w.kv.put(b"k", b"v", context=BLIND, w=1)).context == seal(b"k", b"new")
         assert [node for node, *_ in w.asked] == list(w.homes(b"k")[:2])
         (one, other) = (args for _, _, args, _ in w.asked)
-        assert one == other
+        assert other == (*one[:4], {**one[4], "resent": True})
         assert one[:4] == (0, b"k", b"v", b"")
         assert len(one[4]["request"]) == 16
 
@@ -147,7 +150,7 @@ async def test_final_answers_are_not_tried_elsewhere() -> None:
 
     async with world(answer) as w:
         with pytest.raises(TooManySiblings):
-            await w.kv.put(b"k", b"v")
+            await w.kv.put(b"k", b"v", context=BLIND)
         assert len(w.asked) == 1
 
 
@@ -222,11 +225,52 @@ async def test_a_coordinator_with_a_full_disk_is_not_the_last_word() -> None:
             return b"new", 1, {}
 
         w.answer = answer
-        assert (await w.kv.put(b"k", b"v")).context == b"new"
+        assert (await w.kv.put(b"k", b"v", context=BLIND)).context == seal(b"k", b"new")
 
         def full(*_: Any) -> Any:
             raise DiskFull("no room anywhere")
 
         w.answer = full
         with pytest.raises(DiskFull):
-            await w.kv.put(b"k", b"v")
+            await w.kv.put(b"k", b"v", context=BLIND)
+
+
+async def test_a_context_is_refused_for_another_key_before_anything_is_sent() -> None:
+    async with world(lambda *_: ((b"v",), b"context", {})) as w:
+        context = (await w.kv.get(b"one")).context
+        with pytest.raises(InvalidArgument, match="does not belong to the key b'two'"):
+            await w.kv.delete(b"two", context=context)
+        assert len(w.asked) == 1
+
+
+async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
+    def answer(node: int, method: str, args: Any) -> Any:
+        if method == "kv.get":
+            return (b"old",), b"read", {}
+        if "resent" in args[4]:
+            raise InvalidArgument("unknown option 'resent'")
+        if node == w.homes(b"k")[0]:
+            raise Busy("not now")
+        return b"covers a concurrent value", 2, {}
+
+    async with world(answer) as w:
+        assert (await w.kv.put(b"k", b"v")).context == seal(b"k", b"read")
+        assert [args[3] for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
+
+
+@pytest.mark.parametrize(("first", "reads"), [(TooManySiblings, 3), (Busy, 1)])
+async def test_a_refused_plain_put_reads_again_unless_it_may_be_stored(
+    first: Any, reads: int
+) -> None:
+    errors = [TooManySiblings, first]
+
+    def answer(_node: int, method: str, _args: Any) -> Any:
+        if method == "kv.get":
+            return (), b"read %d" % len(errors), {}
+        if errors:
+            raise errors.pop()("not now")
+        return b"new", 1, {}
+
+    async with world(answer) as w:
+        await w.kv.put(b"k", b"v")
+        assert len({args[3] for _, method, args, _ in w.asked if method == "kv.put"}) == reads

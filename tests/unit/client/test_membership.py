@@ -7,6 +7,7 @@ from fakecluster import FakeCluster
 
 from dfs.base import codec
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.client.kv_contexts import unseal
 from dfs.client.membership import STAGED, Membership
 from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, edit_fields
 from dfs.cluster.map import CHUNK, METADATA
@@ -101,7 +102,7 @@ async def test_edits_of_concurrent_operators_come_together(cluster):
 async def test_siblings_are_superseded_by_what_was_seen_and_no_more(cluster):
     cluster.registers[REGISTER] = (written(Drain("node1")),)
     members = members_of(cluster)
-    seen = (await members.staged()).context
+    seen = unseal(REGISTER[1], (await members.staged()).context)
     await members.stage([SetWeight("node2", CHUNK, 2.0)])
     _, method, args = next(call for call in cluster.asked if call[1] == "kv.put")
     assert (method, args[:2], args[3]) == ("kv.put", REGISTER, seen)
@@ -356,7 +357,7 @@ async def test_edits_of_others_that_come_meanwhile_are_kept(cluster):
 
     cluster.answers["kv.put"] = put
     cluster.answers["map.propose"] = NoQuorum("1 of 3 voters answered")
-    staged = (await members.staged()).context
+    staged = unseal(REGISTER[1], (await members.staged()).context)
     with pytest.raises(NoQuorum):
         await members.begin(2)
     emptied, restored = contexts

@@ -11,7 +11,8 @@ from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
 from dfs.metadata.digests import PartitionDigests
-from dfs.metadata.kv.replica import RAW, partition_of_row, row_of
+from dfs.metadata.kv import versions
+from dfs.metadata.kv.replica import MERGE, RAW, partition_of_row, row_of
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.kv.writer import GATHER, SIBLINGS
 from dfs.metadata.store.engine import Store
@@ -285,3 +286,31 @@ async def test_registers_survive_a_power_loss_of_everything():
         assert (await w.call(0, "kv.get", 0, b"k", {}))[:2] == ((b"v",), context)
         await w.call(0, "kv.put", 0, b"k", b"w", context, {})
         assert (await w.call(1, "kv.get", 0, b"k", {}))[0] == (b"w",)
+
+
+async def test_a_slow_scan_of_differing_rows_returns_each_key_once_in_timely_pages():
+    async with running() as world:
+        keys = sorted(b"k%d" % n for n in range(150))
+        register = versions.encode(versions.put(versions.EMPTY, (), b"an actor", 1, b"v"))
+        await world.kvs[0].submit([(MERGE, row_of(0, key), register) for key in keys])
+        world.network.delay = (0.07, 0.07)
+        found, cursor = [], b""
+        for _ in range(30):
+            items, cursor = await world.call(0, "kv.scan", 0, b"k", cursor, 500, {}, timeout=1.5)
+            found += [item[0] for item in items]
+            if not cursor:
+                break
+        assert (sorted(found), cursor) == (keys, b"")
+
+
+async def test_a_chain_of_puts_replaces_its_own_values_and_keeps_a_concurrent_one():
+    async with running() as world:
+        await world.call(0, "kv.upgrade")
+        await world.call(0, "kv.put", 0, b"cart", b"unseen", b"", {"w": 3})
+        context = b""
+        for n in range(40):
+            options = {"request": b"%16d" % n}
+            context, *_ = await world.call(n % 3, "kv.put", 0, b"cart", b"%d" % n, context, options)
+        assert (await world.call(0, "kv.get", 0, b"cart", {}))[0] == (b"39", b"unseen")
+        await world.call(1, "kv.put", 0, b"cart", None, context, {})
+        assert (await world.call(0, "kv.get", 0, b"cart", {}))[0] == (b"unseen",)

@@ -241,3 +241,16 @@ async def test_a_home_that_left_for_ever_is_not_waited_for_for_ever():
         assert "data that only this node had is lost" in two.repair.last_error
         assert two.store.get(row) is not None
         nursery.cancel_scope.cancel()
+
+
+async def test_hints_for_a_removed_node_go_to_the_current_replicas():
+    async with trio.open_nursery() as nursery:
+        cluster = Cluster(nursery)
+        one, two, three = await cluster.start()
+        cluster.down.add(9)
+        row, register = await one.put(b"k")
+        await one.writer.write([(HINT, row, register, 9, one.sync.now())])
+        assert await one.hints.run_once() == 1
+        assert one.sync.hints.waiting() == []
+        assert two.store.get(row) == three.store.get(row) == register
+        nursery.cancel_scope.cancel()

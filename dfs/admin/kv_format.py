@@ -1,0 +1,18 @@
+"""Switches the key-value store to its newest format, for `dfs kv upgrade`."""
+
+from dfs.client.connect import Cluster
+from dfs.errors import ConfigError, UnknownMethod
+
+TIMEOUT = 10.0  # seconds
+
+
+async def upgrade_format(cluster: Cluster) -> int:
+    """Return the format in use. Raises `DfsError` unless all metadata nodes are up and upgraded."""
+    node = next(node for node in cluster.get_map().nodes if node.metadata_addr)
+    try:
+        (number,), _ = await cluster.rpc.call(node.metadata_addr, "kv.upgrade", timeout=TIMEOUT)
+    except UnknownMethod:  # COMPAT(0.3)
+        raise ConfigError(
+            f"{node.name} runs an older release: upgrade all metadata nodes, then try again"
+        ) from None
+    return int(number)

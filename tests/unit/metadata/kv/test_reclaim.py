@@ -1,0 +1,48 @@
+"""Deleting or shrinking a few large values frees their disk space."""
+
+from random import Random
+
+import pytest
+import trio
+
+from dfs.errors import DiskFull
+from dfs.metadata.store.reserve import Reserve
+from tests.unit.metadata.kv.test_format_switch import restart
+from tests.unit.metadata.kv.test_service import running
+
+KEYS = [b"%d" % n for n in range(6)]
+
+
+async def fill(world):
+    for key in KEYS:
+        await world.call(0, "kv.put", 0, key, Random(key).randbytes(1 << 19), None, {"w": 3})
+
+
+def used(world):
+    return max(total - free for total, free in (disk.usage() for disk in world.disks.values()))
+
+
+@pytest.mark.parametrize("value", [None, b"small"])
+async def test_every_replica_frees_the_space_even_after_a_restart(value):
+    async with running() as world:
+        await fill(world)
+        await world.stores[1].flush()
+        for key in KEYS[1:]:
+            await world.call(0, "kv.put", 0, key, value, None, {"w": 3})
+        assert used(world) > 3 << 20
+        await restart(world, 1)
+        await trio.sleep(20)
+        assert used(world) < 1 << 20
+        values, *_ = await world.call(1, "kv.get", 0, KEYS[0], {})
+        assert values == (Random(KEYS[0]).randbytes(1 << 19),)
+        assert [store.statistics()["merges"] for store in world.stores.values()] == [1, 1, 1]
+
+
+async def test_a_store_that_has_used_its_reserve_accepts_a_delete(monkeypatch):
+    async with running() as world:
+        await fill(world)
+        monkeypatch.setattr(Reserve, "missing", True)
+        with pytest.raises(DiskFull):
+            await world.call(0, "kv.put", 0, b"new", b"v", None, {})
+        await world.call(0, "kv.put", 0, KEYS[0], None, None, {})
+        assert (await world.call(0, "kv.get", 0, KEYS[0], {}))[0] == ()
