@@ -133,6 +133,14 @@ PINS = {
         "heedless": (0, "I3:"),
         "patient": (0, "I5:"),
     },
+    "keys": {
+        "late_context": (0, "K2:"),
+        "second_write": (3, "K3:"),
+        "wide_context": (0, "K2:"),
+        "any_key": (5, "K2:"),
+        "no_retry": (2, "K4:"),
+        "short_receipt": (17, "K3:"),
+    },
     "kv": {
         "allcontext": (0, "covered: "),
         "amnesia": (24, "fresh: "),
