@@ -429,6 +429,7 @@ class MetadataNode:
             "forks": tuple(map(tuple, self.journals.forks.open())),
             "lenient": credential_rollout.is_lenient(self._env.rpc),
             "volumes": tuple(self.homes.status()),
+            "limits": self.homes.limits(),
             "store": statistics,
             "kv": self.kv.statistics(),
             "sync": self.sync.statistics(),

@@ -1,0 +1,89 @@
+"""Clusters pass through the rollovers of their counters, and refuse cleanly at a fixed limit."""
+
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+from click.testing import CliRunner
+
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.cli import check_cmd
+from dfs.client.data import dirty, writeback
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA
+from dfs.errors import InvalidArgument
+from dfs.metadata.store.options import LsmOptions
+from dfs.testing.clusters import scenario_rollovers
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator import limits
+from dfs.testing.simulator.limits import LIMITS, choose_limits, shrunk
+
+
+def test_a_short_run_passes_through_every_kind_of_rollover():
+    trace = scenario_rollovers.trace(1771)
+    assert trace.violations == []
+    assert set(+trace.rollovers) == set(scenario_rollovers.ROLLOVERS)
+
+
+def test_every_limit_exists_and_is_restored():
+    def observed():
+        return (
+            dirty.MAX_DIRTY,
+            writeback.MAX_DIRTY,
+            LsmOptions(5).memtable_bytes,
+            LsmOptions().fanout,
+        )
+
+    before = observed()
+    with shrunk(dict.fromkeys(LIMITS, 2)):
+        assert observed() == (2, 2, 2, 2)
+    assert observed() == before
+    assert set(limits.SCENARIOS) <= set(check_cmd.scenarios())
+    with pytest.raises(LookupError, match="does not exist"), shrunk({"base.ids:GONE": 1}):
+        pass
+
+
+def test_seeds_shrink_each_limit_sometimes_and_within_its_range():
+    chosen = [choose_limits(seed) for seed in range(30)]
+    for name, (low, high) in LIMITS.items():
+        values = [one[name] for one in chosen if name in one]
+        assert 0 < len(values) < len(chosen)
+        assert low <= min(values) <= max(values) <= high
+
+
+def test_the_command_shrinks_limits_and_reports_a_crash_with_its_seed(monkeypatch):
+    toys = {
+        "even": SimpleNamespace(run=lambda _seed, mutant: [f"limit {dirty.MAX_DIRTY}"]),
+        "odd": SimpleNamespace(run=lambda seed, mutant: seed // 0),
+    }
+    monkeypatch.setattr(check_cmd, "scenarios", lambda: toys)
+    monkeypatch.setattr(limits, "SCENARIOS", tuple(toys))
+    monkeypatch.setattr(limits, "choose_limits", lambda seed: {"client.data.dirty:MAX_DIRTY": seed})
+    result = CliRunner().invoke(check_cmd.sim, "--shrink-limits --seeds 2..3")
+    assert result.exit_code == 1
+    assert result.output.startswith("seed 2: even: limit 2\nseed 3: odd: crash: ")
+    result = CliRunner().invoke(check_cmd.sim, "--shrink-limits --seeds 2..99 --seconds 1e-9")
+    assert result.output.endswith("\n1 seeds, 1 violations\n")
+
+
+async def test_a_node_reports_its_session_ids_and_refuses_at_their_end():
+    module = "metadata.leader.sessionids"
+    with shrunk({f"{module}:MAX_SESSION_IDS": 10, f"{module}:COUNTER_BLOCK": 1}):
+        async with make_whole_cluster(Random(1)) as world:
+            cluster = world.connect("client")
+
+            async def open_sessions(count):
+                for _ in range(count):
+                    async with open_session(cluster, SYSTEM_VOLUME):
+                        pass
+
+            async with open_session(cluster, SYSTEM_VOLUME) as session:
+                with pytest.raises(InvalidArgument, match=r"session IDs.*stop it"):
+                    await open_sessions(10)
+                await session.refresh()
+                leader = session.statistics()["owner"]
+                address = world.map.address(METADATA, leader)
+                (status,), _ = await cluster.rpc.call(address, "node.status", (), timeout=5)
+                assert [row[1:] for row in status["limits"]] == [(10, 10), (1, 4096)]
+                world.machines[leader - 1].crash()
+                await open_sessions(1)
