@@ -34,13 +34,14 @@ Ticket = int  # identifies an operation whose caller waits
 class PaxosStep:
     """The time of the current event and its effects so far, shared by all roles of a replica."""
 
-    __slots__ = ("now", "out")
+    __slots__ = ("chosen", "now", "out")
 
     def __init__(self) -> None:
         self.now = 0.0
+        self.chosen = 0  # entries that this event has chosen
         self.out: list[Effect] = []
 
     def end(self) -> list[Effect]:
         """Return the effects, and start a new list."""
-        out, self.out = self.out, []
+        out, self.out, self.chosen = self.out, [], 0
         return out

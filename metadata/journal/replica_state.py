@@ -85,6 +85,7 @@ class ReplicaState:
             out.append((PERSIST, (ENTRY, seq, NO_BALLOT, prev_hash, payload, True)))
         self.pending = None
         self.chosen, self.head = seq, here
+        self.step.chosen += 1
         self._remember(prev_hash, payload)
         if seq == 1:
             self.base = self.base._replace(genesis=payload)
@@ -115,5 +116,6 @@ class ReplicaState:
     def _remember(self, prev_hash: bytes, payload: bytes) -> None:
         self.tail.append((prev_hash, payload))
         self.tail_size += len(payload)
-        while self.tail_size > self.tail_limit and len(self.tail) > 1:
+        # `fetch` cannot read the entries of this event before the caller has stored their records.
+        while self.tail_size > self.tail_limit and len(self.tail) > max(1, self.step.chosen):
             self.tail_size -= len(self.tail.popleft()[1])

@@ -22,6 +22,7 @@ from dfs.metadata.journal.messages import (
     SEND,
 )
 from dfs.metadata.journal.records import ENTRY, NO_HASH, replay
+from dfs.metadata.journal.replica_state import TAIL_BYTES
 from dfs.metadata.journal.thrifty import PROBES
 from dfs.testing.journal.mutants import replica_class
 from dfs.testing.journal.simulation import genesis, operation
@@ -577,3 +578,21 @@ def test_who_owns_nothing_proposes_and_confirms_nothing():
     assert isinstance(b.results[b.propose(0, operation(1))], NotHome)
     assert isinstance(b.results[b.do(0, "confirm")], NotHome)
     assert not b.net
+
+
+def test_a_former_leader_catches_up_on_more_entries_than_it_keeps_in_memory():
+    b = Bench(3, (0, 1, 2), tail_bytes=TAIL_BYTES)
+    b.own(0)
+    b.go({0, 1, 2})
+    ticket = b.propose(0, operation(1))
+    b.go({0, 1}, (ACCEPT,))
+    b.own(1)
+    b.go({1, 2})
+    for payload in (operation(2), entries.encode(entries.DATA, 0, bytes(TAIL_BYTES))):
+        b.propose(1, payload)
+        b.go({1, 2})
+    b.net = [(0, 1, (ANNOUNCE, 4, b.replicas[1].state.head))]
+    b.go({0, 1})
+    assert b.results[ticket] == 2
+    assert b.history[0] == b.history[1]
+    b.agree()
