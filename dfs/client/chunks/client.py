@@ -112,14 +112,14 @@ class ChunkClient:
             pool = ThreadPool(self.threads, name="chunks")
             finalize(self, pool.close)
             offload = pool.run
-        self._offload = offload
+        self.offload = offload
         self._reader = self.reader_class(
             rpc,
             get_map,
             clock,
             random=random,
             host=host,
-            offload=self._offload,
+            offload=self.offload,
             inline=INLINE,
             machine=this_machine() if machine is None else machine,
         )
@@ -195,10 +195,10 @@ class ChunkClient:
         if length <= INLINE:
             pieces, chunk_id, buffers = self._encode(pieces)
         else:
-            pieces, chunk_id, buffers = await self._offload(partial(self._encode, pieces))
+            pieces, chunk_id, buffers = await self.offload(partial(self._encode, pieces))
         if scheme := scheme_in(redundancy):
             fallback_id = with_copies(chunk_id, scheme.copies)
-            stripe: PreparedStripe = await self._offload(
+            stripe: PreparedStripe = await self.offload(
                 PreparedStripe, scheme, buffers, pieces, fallback_id
             )
             return stripe
@@ -216,7 +216,7 @@ class ChunkClient:
         header = chunks.ChunkHeader.parse(encoded)
         redundancy = redundancy_for(setting, header.length)
         if scheme := scheme_in(redundancy):
-            stripe: PreparedStripe = await self._offload(PreparedStripe, scheme, (encoded,))
+            stripe: PreparedStripe = await self.offload(PreparedStripe, scheme, (encoded,))
             return stripe
         return PreparedChunk(with_copies(header.chunk_id, redundancy), (encoded,), ())
 
@@ -263,7 +263,7 @@ class ChunkClient:
         if isinstance(prepared, PreparedStripe):
             return prepared
         scheme = stripe_scheme(prepared.chunk_id)
-        stripe: PreparedStripe = await self._offload(PreparedStripe, scheme, prepared.buffers)
+        stripe: PreparedStripe = await self.offload(PreparedStripe, scheme, prepared.buffers)
         if stripe.chunk_id != prepared.chunk_id:
             raise Corrupt(
                 f"the data of stripe {prepared.chunk_id.hex()[:16]} does not match its id"

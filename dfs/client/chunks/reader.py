@@ -214,10 +214,7 @@ class ChunkReader:
                     self._reads += 1
                     return data
             if not waiting:
-                if all(isinstance(e, NotFound) for e in failures.values()):
-                    for node in chunk_replicas.replicas_of(self._get_map(), chunk_id):
-                        self._report(node, chunk_id)  # No server may know of this loss.
-                raise _failure(self._get_map(), chunk_id, failures)
+                raise self._give_up(chunk_id, failures)
             left = deadline - self._clock.monotonic()
             if left <= 0:
                 for node in waiting:
@@ -239,6 +236,13 @@ class ChunkReader:
             return chunks.decode_range(*wanted)
         plain: Buffer = await self._offload(chunks.decode_range, *wanted)
         return plain
+
+    def _give_up(self, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
+        """Return the error for a chunk that no server has delivered."""
+        if all(isinstance(e, NotFound) for e in failures.values()):
+            for node in chunk_replicas.replicas_of(self._get_map(), chunk_id):
+                self._report(node, chunk_id)  # No server may know of this loss.
+        return _failure(self._get_map(), chunk_id, failures)
 
     def _report(self, node: int, chunk_id: bytes) -> None:
         address = self._get_map().address(CHUNK, node)

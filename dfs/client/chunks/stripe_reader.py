@@ -11,6 +11,7 @@ are asked only if that yields fewer than k fragments.
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 import trio
@@ -39,8 +40,12 @@ class StripeReader:
         get_map: Callable[[], ClusterMap],
         unresponsive: UnresponsiveNodes,
         offload: Callable[..., Awaitable[Any]],
+        *,
+        hedges: bool = True,
     ) -> None:
+        """Without `hedges`, further fragments are requested only after a request has failed."""
         self.degraded_reads = 0
+        self._hedges = hedges
         self._reader = reader
         self._get_map = get_map
         self._unresponsive = unresponsive
@@ -115,7 +120,7 @@ class StripeReader:
             range(len(homes)), key=lambda i: (avoids(CHUNK, homes[i]), i != search.index)
         )
         search.queue.extend(order)
-        pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency))
+        pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency)) if self._hedges else inf
         async with trio.open_nursery() as nursery:
             while not search.complete and not search.invalid and (search.queue or search.running):
                 while search.queue and search.needs_more():

@@ -13,7 +13,7 @@ from dfs.client.links import VolumeLinks
 from dfs.client.registry import SEALED_KEY, Registry, VolumeInfo
 from dfs.client.snapshots import flush_volume, mark_now
 from dfs.errors import DeadlineExceeded, InvalidArgument, NotFound
-from dfs.wire.geo_report import MIRROR, SITE, GeoReport
+from dfs.wire.geo_report import MIRROR, SITE, SOURCE, GeoReport
 
 FIRST_CONTACT = 5.0  # seconds that `current_report` gives a new worker to reach its peers
 WRITE_BACK = 10**9  # ns in which the mounts of another cluster commit the files that were closed
@@ -69,21 +69,46 @@ async def wait_until_sent(
 ) -> list[str]:
     """Wait until `count` sites or mirrors, or all, have what was written here; return their names.
 
-    On a mirror, wait until it has what its source has committed. Raises `DeadlineExceeded`.
+    On a mirror, wait until it has what the writable volume at the start of its chain of sources has
+    committed. Raises `DeadlineExceeded`.
     """
     info = await volumes.find(volume)
     links = require_site(info) if role == SITE else require_links(info)
     if links.paused:
         raise InvalidArgument(f"replication is paused: run `dfs {role} resume {volume}` first")
+    if links.source:
+        await wait_until_received(volumes, info, timeout, progress)
+        return [links.site]
+
+    def routes(report: GeoReport) -> list[tuple[str, str]]:
+        return [(links.site, name) for name, its_role in report.roles().items() if its_role == role]
+
+    if not links.named(role):
+        raise NotFound(f"volume {volume} is linked to no {role}: `dfs {role} add` makes one")
+    return [target for _, target in await _wait(volumes, info, routes, count, timeout, progress)]
+
+
+async def wait_until_received(
+    volumes: Registry, info: VolumeInfo, timeout: float, progress: Progress | None = None
+) -> None:
+    """Wait until a mirror or site has what was committed elsewhere. Raises `DeadlineExceeded`."""
+    links = require_links(info)
 
     def routes(report: GeoReport) -> list[tuple[str, str]]:
         if links.source:
-            return [(links.source, links.site)]
-        return [(links.site, name) for name, its_role in report.roles().items() if its_role == role]
+            return [((_upstream(report) or [links.source])[-1], links.site)]
+        return [(name, links.site) for name, role in report.roles().items() if role == SITE]
 
-    if not (links.source or links.named(role)):
-        raise NotFound(f"volume {volume} is linked to no {role}: `dfs {role} add` makes one")
-    return [target for _, target in await _wait(volumes, info, routes, count, timeout, progress)]
+    await _wait(volumes, info, routes, None, timeout, progress)
+
+
+def _upstream(report: GeoReport) -> list[str]:
+    """A mirror's source, the source of that one, and so on, as far as they are known."""
+    chain = [report.site]
+    for name in chain:
+        links = report.progress[name].links if name in report.progress else {}
+        chain += [other for other, role in links.items() if role == SOURCE and other not in chain]
+    return chain[1:]
 
 
 async def synchronize(
@@ -146,7 +171,13 @@ async def _wait(
             )
         return arrived(report)
     late = {name for route in {*routes(report)} - {*arrived(report)} for name in route}
-    reasons = [f"{name}: {report.errors[name]}" for name in sorted(late) if name in report.errors]
+    chain = _upstream(report)
+    reasons = [f"{n}: {report.errors[n]}" for n in sorted({*late, *chain}) if n in report.errors]
+    reasons += [
+        f"mirror {name} has not reported these changes either, so check its link"
+        for name in chain[:-1]
+        if (report.reached(chain[-1], name) or 0) < since
+    ][-1:]
     raise DeadlineExceeded(
         f"volume {info.name} is not in sync with {', '.join(sorted(late - {links.site}))} after"
         f" {timeout:g} s ({'; '.join(reasons) or 'the transfer is under way'}); `dfs"

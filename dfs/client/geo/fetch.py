@@ -12,16 +12,17 @@ import trio
 
 from dfs.base.ids import redundancy_of
 from dfs.client.backup.sending import chunk_of
-from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data.replication import admit_class
+from dfs.client.geo.peer_reader import PeerReader
 from dfs.client.geo.storage import INCOMING, ClusterTrees, FreshChunks
 from dfs.client.geo.trees import TreeDraft, TreeReader
 from dfs.errors import DfsError, DiskFull, NotFound
 from dfs.volume import items
 
 BATCH_ITEMS, BATCH_ITEM_BYTES, BATCH_CHUNKS, BATCH_CHUNK_BYTES = 8192, 8 << 20, 1000, 128 << 20
-MAX_WINDOW = 32 << 20  # bytes of chunks in flight; halved after a failure, for slow lines
+BATCH_WINDOWS = 32  # A batch is also limited to so many windows of the line, about half a minute.
+MAX_WINDOW = 32 << 20  # bytes of chunks that are being read or stored
 MIN_CHUNK = 256 << 10  # bytes of the window that even a small chunk takes
 
 # Whether to copy an item. It may read the items with smaller keys from the copy.
@@ -32,14 +33,14 @@ class PeerStorage(NamedTuple):
     """Read access to another cluster."""
 
     trees: TreeReader
-    chunks: ChunkClient
+    chunks: PeerReader
 
 
 class TreeFetcher:
     """Fetches the trees of one peer into the tree with the name `name`.
 
-    `why_full` says why the metadata nodes have no room, or "". `count` gets the size of each chunk,
-    and `progressed` is called after each batch.
+    `why_full` says why the metadata nodes have no room, or "". `progressed` is called after each
+    batch.
     """
 
     def __init__(
@@ -47,7 +48,6 @@ class TreeFetcher:
         store: ClusterTrees,
         peer: str,
         why_full: Callable[[], str],
-        count: Callable[[int], None],
         progressed: Callable[[], None],
     ) -> None:
         self.name = INCOMING + peer
@@ -55,8 +55,7 @@ class TreeFetcher:
         self._store = store
         self._progressed = progressed
         self._why_full = why_full
-        self._count = count
-        self._window = MAX_WINDOW
+        self._known_bytes = 0  # of the last batch
         self._reached = b""  # the last key of an interrupted pass
 
     async def fetch(
@@ -92,6 +91,8 @@ class TreeFetcher:
         copy, last = store.open(have), b""
         needed: dict[bytes, int] = {}  # chunk ID -> length
         count = size = chunk_bytes = 0
+        on_line = BATCH_WINDOWS * peer.chunks.line.window.size
+        limit = min(BATCH_CHUNK_BYTES, on_line + self._known_bytes)
         async for key, _, value in store.differences(have, root, self._reached, peer.trees):
             if value is not None and wanted is not None and not await wanted(copy, key):
                 continue
@@ -107,12 +108,15 @@ class TreeFetcher:
             elif value is not None and key == items.COPIES_KEY:
                 await admit_class(store.volumes.cluster, items.decode_copies(value))
             many_items = count >= BATCH_ITEMS or size >= BATCH_ITEM_BYTES
-            if many_items or len(needed) >= BATCH_CHUNKS or chunk_bytes >= BATCH_CHUNK_BYTES:
+            if many_items or len(needed) >= BATCH_CHUNKS or chunk_bytes >= limit:
                 last = key
                 break
         if count:
             fresh = FreshChunks(store.volumes, store.chunks)
-            await self._copy(peer, {c: needed[c] for c in await fresh.lacking([*needed])}, fresh)
+            lacking = await fresh.lacking([*needed])
+            await self._copy(peer, {c: needed[c] for c in lacking}, fresh)
+            # Chunks that are here already cost the line nothing, and do not open its window.
+            self._known_bytes = chunk_bytes - sum(needed[c] for c in lacking)
             new_root, nodes = await copy.build()
             await store.save({self.name: new_root}, nodes, fresh)
             self.failing = False
@@ -130,21 +134,17 @@ class TreeFetcher:
                 await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
             except DfsError as e:
                 errors.append(e)
-            else:
-                self._count(len(encoded))
-                self._window = min(self._window + share // 8, MAX_WINDOW)
             in_flight -= share
             freed.unpark_all()
 
         async with trio.open_nursery() as nursery:
             for chunk_id, length in chunks.items():
                 share = max(length, MIN_CHUNK)
-                while in_flight and in_flight + share > self._window:
+                while in_flight and in_flight + share > MAX_WINDOW:
                     await freed.park()
                 if errors:
                     break
                 in_flight += share
                 nursery.start_soon(copy_one, chunk_id, share)
         if errors:
-            self._window //= 2
             raise errors[0]

@@ -5,7 +5,7 @@ them again from what is stored.
 """
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
@@ -17,13 +17,15 @@ from dfs.client.capacity import ClusterWatch
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
+from dfs.client.geo.line import LineWindow, PeerLine
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.mirror import MirrorRole
+from dfs.client.geo.peer_reader import PeerReader
 from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.roles import FetchedOffer, VolumeRole
 from dfs.client.geo.settings import change_links, load_credential
 from dfs.client.geo.site import SiteRole
-from dfs.client.geo.storage import TIMEOUT, ClusterTrees
+from dfs.client.geo.storage import ClusterTrees
 from dfs.client.geo.trees import TreeReader
 from dfs.client.geo.worker_session import close_dead_sessions
 from dfs.client.links import VolumeLinks
@@ -34,7 +36,7 @@ from dfs.wire.geo_report import MIRROR, OPPOSITE, SITE, SOURCE, GeoReport
 log = logging.getLogger(__name__)
 
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
-POLL, POLL_PAUSED = 0.5, 3.0  # seconds between requests for a peer's offer
+POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
 ABANDON = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
 
@@ -56,7 +58,10 @@ class VolumeReplicator:
         report: GeoReport,
         actor: SiteActor,
         access: ClusterAccess,
+        windows: dict[bytes, LineWindow],
     ) -> None:
+        """`windows` is shared by all volumes, and keyed by the ID of the other cluster."""
+        self._windows = windows
         self._store = store
         self._links = links
         self._report = report
@@ -124,9 +129,9 @@ class VolumeReplicator:
     # ------------------------------------------------------------------ links
 
     async def _follow(self, role: VolumeRole, name: str) -> None:
-        store, count = self._store, partial(self._count, name)
+        store = self._store
         clear_error = partial(note_error, self._report, store.info.name, name)
-        fetcher = TreeFetcher(store, name, lambda: self._why_full, count, clear_error)
+        fetcher = TreeFetcher(store, name, lambda: self._why_full, clear_error)
         while True:
             try:
                 file = await load_credential(self._cluster, store.info.volume_id, name)
@@ -157,14 +162,10 @@ class VolumeReplicator:
     async def _poll(self, role: VolumeRole, name: str, peer: Cluster, fetcher: TreeFetcher) -> None:
         store, (its_role, volume) = self._store, self._links.peers[name]
         reports = ReportReader(peer, bytes.fromhex(volume))
-        chunks = self._access.chunks(peer, store.info.params)
-
-        async def load(hashes: Sequence[bytes]) -> Mapping[bytes, bytes]:
-            nodes = await peer.blobs.get_many(hashes, timeout=TIMEOUT)
-            self._count(name, sum(map(len, nodes.values())))
-            return nodes
-
-        storage = PeerStorage(TreeReader(load, store.nodes, store.salt), chunks)
+        window = self._windows.setdefault(peer.get_map().cluster_id, LineWindow())
+        line = PeerLine(peer, window, partial(self._count, name))
+        reader = PeerReader(line, store.nodes, store.chunks.offload)
+        storage = PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)
         while True:
             offer = await reports.read()
             self._check(name, offer)
@@ -174,7 +175,8 @@ class VolumeReplicator:
             if not fetcher.failing:
                 note_error(self._report, store.info.name, name, *_troubles(offer, self._links.site))
             offers = its_role != MIRROR and offer.checkpoint and not offer.paused
-            if offers and await role.fetch(offer, storage, fetcher):
+            fetch = partial(role.fetch, offer, storage, fetcher)
+            if offers and await self._keeping_contact(name, reports, fetch):
                 self._offers.append(fetched := FetchedOffer(offer, fetcher.name))
                 self._wake.set()
                 await fetched.done.wait()
@@ -183,6 +185,32 @@ class VolumeReplicator:
                 await store.commit({}, {fetcher.name: EMPTY})  # Another peer has brought the rest.
             fetcher.failing = False
             await trio.sleep(POLL_PAUSED if offer.paused else POLL)
+
+    async def _keeping_contact(
+        self, name: str, reports: ReportReader, fetch: Callable[[], Awaitable[bool]]
+    ) -> bool:
+        """Run a fetch, which can take hours, and keep learning the peer's progress meanwhile."""
+
+        async def listen() -> None:
+            while True:
+                await trio.sleep(POLL_FETCHING)
+                try:
+                    self._check(name, offer := await reports.read())
+                    self._learn_progress(offer)
+                except DfsError as e:  # The fetch may succeed without the peer's worker.
+                    log.debug("volume %s, %s: no report: %s", self._store.info.name, name, e)
+
+        result: bool | DfsError
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(listen)
+            try:
+                result = await fetch()
+            except DfsError as e:
+                result = e
+            nursery.cancel_scope.cancel()
+        if isinstance(result, DfsError):
+            raise result
+        return result
 
     def _check(self, name: str, offer: GeoReport) -> None:
         """Raise an error unless both ends agree about the link."""

@@ -7,6 +7,7 @@ import trio
 
 from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
 from dfs.client.connect import Cluster
+from dfs.client.geo.line import LineWindow
 from dfs.client.geo.merge.records import ACTOR_SIZE
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.replicator import ClusterAccess, VolumeReplicator, note_error
@@ -57,6 +58,7 @@ class GeoWorker:
         self._address = address
         self._access = access
         self._nodes = NodeCache(CACHE_BYTES)
+        self._windows: dict[bytes, LineWindow] = {}
         self._served: dict[bytes, _Served] = {}
 
     async def run(self) -> None:
@@ -107,7 +109,7 @@ class GeoWorker:
             with trio.CancelScope() as served.attempt:
                 try:
                     await VolumeReplicator(
-                        store, links, served.report, served.actor, self._access
+                        store, links, served.report, served.actor, self._access, self._windows
                     ).run()
                 except* Fenced as group:
                     log.info("volume %s: %s", info.name, next(iter(leaves(group))))

@@ -1,0 +1,162 @@
+"""Bulk requests to another cluster, over a line of unknown bandwidth.
+
+Within a cluster, a late reply means a slow server, so readers ask a second one. Between clusters it
+usually means a full line, on which a second request only doubles the traffic. Requests are
+therefore small, and only as many are in flight as the line delivers in about a second. Each reply
+is then a sign of progress, and a server is given up only when that progress stops.
+"""
+
+import contextlib
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Any, NamedTuple
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.env import Buffer, Priority
+from dfs.errors import DeadlineExceeded, DfsError, Unreachable
+from dfs.rpc.client import was_interrupted
+
+MIN_REQUEST, MAX_REQUEST = 128 << 10, 1 << 20  # bytes that one request asks for
+MAX_IN_FLIGHT = 32 << 20  # bytes
+QUEUE_DELAY = 0.75  # seconds that a reply may wait behind others before the window shrinks
+PATIENCE = 15.0  # seconds without progress after which a server counts as silent
+RPC_TIMEOUT = 3600.0  # seconds; only a backstop, because `PATIENCE` ends a request much earlier
+
+
+class LineWindow:
+    """Limits the bytes in flight from one cluster, for all volumes together.
+
+    As in LEDBAT (RFC 6817), the window follows the queueing delay. The queue thus stays short for
+    new connections, status requests and other users of the line.
+    """
+
+    def __init__(self) -> None:
+        self.size = MIN_REQUEST
+        # A transfer holds `turn` while it sends its requests, so that an interruption leaves few
+        # chunks incomplete. `entrance` keeps new transfers from queueing before the begun ones.
+        self.turn, self.entrance = trio.Lock(), trio.Lock()
+        self._in_flight = 0
+        self._fastest = inf
+        self._freed = trio.lowlevel.ParkingLot()
+
+    @property
+    def request_size(self) -> int:
+        """How many bytes the next request should ask for."""
+        return min(max(self.size // 8, MIN_REQUEST), MAX_REQUEST)
+
+    async def acquire(self, size: int) -> None:
+        """Wait until the window is open, and take `size` bytes of it."""
+        while self._in_flight >= self.size:
+            await self._freed.park()
+        self._in_flight += size
+
+    def release(self, size: int) -> None:
+        """Return what `acquire` took."""
+        self._in_flight -= size
+        self._freed.unpark_all()
+
+    def measured(self, size: int, seconds: float) -> None:
+        """Adapt to a reply of `size` bytes, before its request is released."""
+        self._fastest = min(self._fastest, seconds)
+        if seconds > self._fastest + QUEUE_DELAY:
+            self.size = max(self.size - size, MIN_REQUEST)
+        elif 2 * self._in_flight >= self.size:  # An unused window says nothing about the line.
+            self.size = min(self.size + size, MAX_IN_FLIGHT)
+
+
+class LineRequest(NamedTuple):
+    """The arguments of a request, the expected bytes of its reply, and the reply's consumer."""
+
+    args: tuple[Any, ...]
+    size: int
+    take: Callable[[Any, Buffer], None]
+
+
+class PeerLine:
+    """Sends requests to the servers of `peer`. `count` gets the data bytes of every reply."""
+
+    def __init__(self, peer: Cluster, window: LineWindow, count: Callable[[int], None]) -> None:
+        self.peer = peer
+        self.window = window
+        self._count = count
+        self._running: dict[trio.CancelScope, str] = {}  # the address of each request, oldest first
+        self._silent: dict[str, str] = {}  # address -> why it is not asked until it answers a ping
+        self._probed: set[str] = set()
+
+    async def transfer(
+        self, address: str, method: str, requests: Iterator[LineRequest], *, begun: bool = False
+    ) -> None:
+        """Send requests to one server as the window allows, and raise the first `DfsError`.
+
+        `begun` says that they continue an earlier transfer, and so go before new ones.
+        """
+        window = self.window
+        errors: list[DfsError] = []
+
+        async def call(request: LineRequest) -> None:
+            try:
+                request.take(*await self._call(address, method, request.args))
+            except DfsError as e:
+                errors.append(e)
+            finally:
+                window.release(request.size)
+
+        entrance = contextlib.nullcontext() if begun else window.entrance
+        async with trio.open_nursery() as nursery, entrance, window.turn:
+            for request in requests:
+                await window.acquire(request.size)
+                if errors:
+                    window.release(request.size)
+                    break
+                nursery.start_soon(call, request)
+        if errors:
+            raise errors[0]
+
+    async def _call(self, address: str, method: str, args: tuple[Any, ...]) -> tuple[Any, Buffer]:
+        if address not in self._silent:
+            sent, epoch = trio.current_time(), self.peer.get_map().epoch
+            with trio.move_on_at(sent + PATIENCE) as scope:
+                self._running[scope] = address
+                try:
+                    result, data = await self.peer.rpc.call(
+                        address, method, args, timeout=RPC_TIMEOUT, priority=Priority.BULK,
+                        epoch=epoch,
+                    )  # fmt: skip
+                    self._note_progress(scope)
+                except Unreachable as e:
+                    if not was_interrupted(e):  # Each attempt to connect could take seconds.
+                        self._silent[address] = str(e)
+                    raise
+                finally:
+                    del self._running[scope]
+                self.window.measured(len(data), trio.current_time() - sent)
+                self._count(len(data))
+                return result, data
+            self._silent[address] = f"{address} has sent no reply for {PATIENCE:g} s"
+            self.window.size = MIN_REQUEST
+        self._probe(address)
+        raise Unreachable(self._silent[address])
+
+    def _note_progress(self, answered: trio.CancelScope) -> None:
+        """Give more time to the requests that may have been waiting behind this reply."""
+        deadline, is_later = trio.current_time() + PATIENCE, False
+        for scope, address in self._running.items():
+            is_later |= scope is answered
+            if is_later or address == self._running[answered]:
+                scope.deadline = deadline
+
+    def _probe(self, address: str) -> None:
+        """Find out in the background whether a silent server is back."""
+
+        def answered(answer: tuple[Any, Buffer] | DfsError) -> None:
+            self._probed.discard(address)
+            if not isinstance(answer, Unreachable | DeadlineExceeded):
+                self._silent.pop(address, None)
+
+        if address not in self._probed:
+            self._probed.add(address)
+            self.peer.rpc.request(
+                address, "ping", timeout=PATIENCE, on_reply=answered, priority=Priority.BULK
+            )

@@ -1,0 +1,131 @@
+"""Mirrors and sites behind a slow line, on which the simulator counts every byte."""
+
+import contextlib
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.ids import Scheme
+from dfs.client.geo import control, line
+from dfs.client.registry import Registry
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import DeadlineExceeded
+from dfs.testing.geo.site_cluster import make_sites
+from dfs.wire.geo_report import MIRROR, SITE
+from tests.sim.test_geo import sent, write
+from tests.tiers import tiered
+
+MIB = 1 << 20
+RATE = 250_000  # bytes per second, which is 2 Mbit/s
+full = pytest.mark.full
+
+
+class SlowLine:
+    """Makes all replies of a site to other sites wait in one queue of unlimited length."""
+
+    def __init__(self, site):
+        self.rate = RATE
+        self.bytes = 0  # of chunks and tree nodes
+        self.longest_queue = 0  # seconds
+        self.hung = set()  # the endpoints whose data is lost
+        self.senders = []  # of the data, in order
+        self._free_at = 0
+        self._network = network = site.world.network
+        self._deliver, network._post = network._post, self._post
+
+    def _post(self, source, target, label, *message):
+        if not target.name.startswith("from "):
+            self._deliver(source, target, label, *message)
+        elif source.name not in self.hung or label.startswith("geo."):
+            now, (*_, meta, data) = trio.current_time(), message
+            self.bytes += len(data)
+            self.senders += [source.name] if data else []
+            self._free_at = max(self._free_at, now) + (len(meta) + len(data)) / self.rate
+            self.longest_queue = max(self.longest_queue, self._free_at - now)
+            self._network.timers.at(self._free_at, self._deliver, source, target, label, *message)
+
+    async def carried(self, size):
+        with trio.fail_after(120):
+            while self.bytes < size:  # noqa: ASYNC110 - nothing announces it
+                await trio.sleep(0.05)
+
+
+@contextlib.asynccontextmanager
+async def copying(files, role=MIRROR, *, seed=1, coded=False):
+    """Begin the first copy from a cluster of three nodes, and check it after the block."""
+    async with make_sites(Random(seed), {"a": 3, "b": 3 if coded else 1}) as (a, b):
+        if coded:
+            await write_coded(a, files)
+        else:
+            await write(a, **files)
+        slow = SlowLine(a)
+        await a.add(b, role)
+        yield a, b, slow
+        await sent(a, role, 300)
+        assert (await b.files()).items() >= files.items()
+
+
+@pytest.mark.parametrize(
+    ("role", "count", "size", "coded"),
+    [
+        (MIRROR, 1, 2 * MIB + 1, False),
+        pytest.param(SITE, 3, 3 * MIB, False, marks=full),
+        pytest.param(MIRROR, 2, MIB + 1, True, marks=full),
+        pytest.param(MIRROR, 300, 4000, False, marks=full, id="in tree nodes"),
+    ],
+)
+async def test_data_crosses_a_slow_line_once_and_the_status_counts_it(role, count, size, coded):
+    files = {f"f{n}": Random(n).randbytes(size) for n in range(count)}
+    async with copying(files, role, coded=coded) as (a, b, slow):
+        await sent(a, role, 10 + 1.2 * count * size / RATE)
+        assert count * size < slow.bytes < 1.06 * count * size
+        assert (await b.operate(control.current_report)).fetched_bytes["a"] == slow.bytes
+        assert slow.longest_queue < 2.5
+
+
+@pytest.mark.parametrize("seed", tiered(range(30), default=0, full=2))
+async def test_a_source_node_that_stops_replying_costs_one_timeout(seed):
+    random = Random(seed)
+    files = {f"f{n}": random.randbytes(MIB // 4) for n in range(12)}
+    files |= {f"small{n}": random.randbytes(4000) for n in range(50)}
+    async with copying(files, seed=seed) as (a, _, slow):
+        await slow.carried(random.randrange(MIB // 2, 2 * MIB) if seed % 2 else 1)
+        slow.hung.add(slow.senders[-1])  # a chunkserver, or at first a metadata node
+        await sent(a, MIRROR, 25 + line.PATIENCE)
+        assert slow.bytes < 3.7 * MIB
+
+
+@full
+async def test_a_line_that_suddenly_becomes_slow_repeats_nothing():
+    async with copying({"f": Random(1).randbytes(24 * MIB)}) as (_, _, slow):
+        slow.rate = 1000 * RATE
+        await slow.carried(15 * MIB)
+        slow.rate = RATE
+    assert slow.longest_queue > line.PATIENCE
+    assert slow.bytes < 1.03 * 24 * MIB
+
+
+@full
+async def test_a_long_fetch_does_not_hide_the_progress_of_the_other_direction():
+    async with copying({"f": Random(1).randbytes(4 * MIB)}, SITE) as (a, b, slow):
+        await slow.carried(MIB // 4)
+        await write(b, note=b"hello")
+        await sent(b, SITE, 10)
+        assert slow.bytes < 4 * MIB
+        assert "note" in await a.files()
+
+
+@full
+async def test_wait_at_a_second_mirror_needs_the_changes_of_the_first_source():
+    async with make_sites(Random(1), {"a": 1, "b": 1, "c": 1}) as (a, b, c):
+        await a.add(b, MIRROR)
+        await b.add(c, MIRROR)
+        await sent(c, MIRROR)
+        a.cut_off()
+        await write(a, file=b"new")
+        with pytest.raises(DeadlineExceeded, match=r"not in sync with a .*mirror b has not"):
+            await sent(c, MIRROR, 8)
+        a.cut_off(cut=False)
+        assert await sent(c, MIRROR) == ["c"]
+        assert await c.files() == {"file": b"new"}
