@@ -1,5 +1,6 @@
 """`dfs send` and `dfs receive`, which back up volumes and move them between clusters."""
 
+import contextlib
 import os
 import sys
 from functools import partial
@@ -110,6 +111,7 @@ def send(
     from dfs.client.backup.source import source
     from dfs.client.backup.target import chunk_client
     from dfs.client.diagnosis import reached
+    from dfs.client.geo.staleness import catch_up
 
     if snapshot and at:
         raise click.UsageError("--snapshot and --at cannot be used together")
@@ -128,16 +130,21 @@ def send(
             destination(output, part_size, into) as where,
             reached(cluster_file(cluster_path)) as cluster,
             registry(cluster) as volumes,
-            source(
+            contextlib.AsyncExitStack() as stack,
+        ):
+            token = resume or where.token
+            if not token and (stale := await catch_up(volumes, volume, current=not wanted)):
+                warn(stale.warning)
+            pinned = source(
                 volumes,
                 volume,
                 at=wanted,
                 since=base,
-                resume=resume or where.token,
+                resume=token,
                 by=session_name(cluster),
                 lasting=lambda: bool(resume) or where.lasting,
-            ) as found,
-        ):
+            )
+            found = await stack.enter_async_context(pinned)
             head = where.continued(found.head)
             for name in found.silent:
                 warn(f"a mount did not sync in time, so its last writes may be missing: {name}")

@@ -240,7 +240,7 @@ def add(
             recipients=normalize_recipients(recipients),
             grace=grace,
         )
-        await runner.add(policy, overwrite=replace, adopt=adopt)
+        await runner.add(policy, overwrite=replace, adopt=adopt, warn=warn)
         return policy
 
     policy = _with_runner(cluster_path, work)

@@ -60,7 +60,8 @@ def read_all(fd):
 
 def read_xattrs(file):
     """The extended attributes of a path or descriptor, without that of the S3 gateway."""
-    return {name: os.getxattr(file, name) for name in os.listxattr(file) if name != "user.dfs.s3"}
+    names = set(os.listxattr(file)) - {"user.dfs.s3", "user.dfs.s3.content"}
+    return {name: os.getxattr(file, name) for name in sorted(names)}
 
 
 def expect_names(what, root, tree, *, links=True):

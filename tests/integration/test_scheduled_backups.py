@@ -18,6 +18,7 @@ from dfs.client.backup.s3 import BucketStore
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.errors import AlreadyExists, ConfigError, Forbidden, Unreachable
+from tests.s3gateway import REGION, GatewayProcess, add_user
 
 pytestmark = pytest.mark.full
 KILLER = Path(__file__).parents[1] / "killedbackup.py"
@@ -191,3 +192,36 @@ def test_a_linked_volume_restores_as_an_ordinary_one(seoul, busan, tmp_path, kin
     seoul.write(kind, {"c": b"3"})
     assert seoul.read(kind) == {"a": b"1", "b": b"2", "c": b"3"}
     seoul.assert_sound(kind)
+
+
+@pytest.mark.mount
+def test_a_target_in_the_volume_itself_is_refused(seoul, busan, tmp_path, monkeypatch):
+    for site, volume in ((seoul, "own"), (seoul, "neighbor"), (busan, "own")):
+        site.dfs("volume", "create", volume)
+    target = tmp_path / "target"
+    target.mkdir()
+    seoul.dfs("backup", "add", "own", "--name", "moved", "--to", target)
+    with seoul.mounted("own") as mount:
+        assert "volume own itself" in seoul.refused("backup", "add", "own", "--to", mount)
+        assert os.listdir(mount) == []
+        assert "of this cluster" in seoul.dfs("backup", "add", "neighbor", "--to", mount).stderr
+        assert busan.dfs("backup", "add", "own", "--to", mount).stderr == ""
+        target.rename(tmp_path / "aside")
+        target.symlink_to(mount)
+        assert "itself" in seoul.json("backup", "run", "moved", check=False)[0]["error"]
+    for site, policy in ((seoul, "moved"), (seoul, "neighbor"), (busan, "own")):
+        site.dfs("backup", "remove", policy)
+    key, secret = add_user(seoul, "archivist", "--admin")
+    with GatewayProcess(seoul) as gateway:
+        env = {name: value for name, value in seoul.env.items() if not name.startswith("AWS_")}
+        env |= {"AWS_ENDPOINT_URL": gateway.url, "AWS_REGION": REGION}
+        env |= {"AWS_ACCESS_KEY_ID": key, "AWS_SECRET_ACCESS_KEY": secret}
+        monkeypatch.setattr(seoul, "env", env)
+        assert "itself" in seoul.refused("backup", "add", "own", "--to", "s3://own/backups")
+
+
+def test_send_refuses_an_empty_mirror_that_is_behind(seoul, busan, tmp_path):
+    with linked("mirror", seoul, busan) as volume:
+        busan.dfs("mirror", "pause", volume)
+        assert "first copy" in busan.refused("send", volume, "-o", tmp_path / "stream")
+        assert not (tmp_path / "stream").exists()

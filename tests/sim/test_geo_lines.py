@@ -8,16 +8,17 @@ import trio
 
 from dfs.base.ids import Scheme
 from dfs.client.geo import control, line
-from dfs.client.registry import Registry
-from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DeadlineExceeded
+from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE
+from tests.redundancy import classes_of
 from tests.sim.test_geo import sent, write
 from tests.tiers import tiered
 
 MIB = 1 << 20
 RATE = 250_000  # bytes per second, which is 2 Mbit/s
+SCHEME = Scheme(2, 1)
 full = pytest.mark.full
 
 
@@ -55,10 +56,14 @@ class SlowLine:
 async def copying(files, role=MIRROR, *, seed=1, coded=False):
     """Begin the first copy from a cluster of three nodes, and check it after the block."""
     async with make_sites(Random(seed), {"a": 3, "b": 3 if coded else 1}) as (a, b):
+        async with a.mount() as volume:
+            if coded:
+                volume.fs.session.params["copies"] = SCHEME.redundancy()
+            for name, data in files.items():
+                await volume.write_bytes(name, data)
         if coded:
-            await write_coded(a, files)
-        else:
-            await write(a, **files)
+            async with a.mount("ro") as volume:
+                assert await classes_of(volume.fs, "f0") == {str(SCHEME)}
         slow = SlowLine(a)
         await a.add(b, role)
         yield a, b, slow
@@ -75,7 +80,12 @@ async def copying(files, role=MIRROR, *, seed=1, coded=False):
         pytest.param(MIRROR, 300, 4000, False, marks=full, id="in tree nodes"),
     ],
 )
-async def test_data_crosses_a_slow_line_once_and_the_status_counts_it(role, count, size, coded):
+async def test_data_crosses_a_slow_line_once_and_the_status_counts_it(
+    role, count, size, coded, monkeypatch
+):
+    if coded:
+        map_of = site_cluster._map_of
+        monkeypatch.setattr(site_cluster, "_map_of", lambda *a: map_of(*a).with_scheme(SCHEME))
     files = {f"f{n}": Random(n).randbytes(size) for n in range(count)}
     async with copying(files, role, coded=coded) as (a, b, slow):
         await sent(a, role, 10 + 1.2 * count * size / RATE)

@@ -18,6 +18,7 @@ from dfs.admin.backups.catalog import (
 from dfs.admin.backups.contents import SILENT, ByteProgress
 from dfs.admin.backups.job import RunOutcome, back_up, check_owner
 from dfs.admin.backups.locking import locked
+from dfs.admin.backups.own_storage import check_target
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
 from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
 from dfs.base.formatting import printable
@@ -49,12 +50,18 @@ class BackupRunner:
         self._progress = progress
 
     async def add(
-        self, policy: BackupPolicy, *, overwrite: bool = False, adopt: bool = False
+        self,
+        policy: BackupPolicy,
+        *,
+        overwrite: bool = False,
+        adopt: bool = False,
+        warn: Callable[[str], None] = log.warning,
     ) -> None:
         """Prepare the target and store a policy.
 
         Raises `AlreadyExists` for a known name unless `overwrite` is set, and `WrongCluster` for a
-        target that belongs to another volume unless `adopt` is set.
+        target that belongs to another volume unless `adopt` is set. Raises `InvalidArgument` for a
+        target in the volume itself.
         """
         async with locked(self._volumes, f"policy {policy.name}"):
             status = await self._table.get(policy.name)
@@ -63,7 +70,7 @@ class BackupRunner:
                     f"backup policy {policy.name} exists: change it with --replace, or add a second"
                     " policy with --name"
                 )
-            continues = await self._prepare(policy, adopt=adopt) if policy.target else True
+            continues = await self._prepare(policy, warn, adopt=adopt) if policy.target else True
             old = status.policy if status else None
             if old and (old.volume_id, old.target) != (policy.volume_id, policy.target):
                 await self._release(old)
@@ -72,7 +79,9 @@ class BackupRunner:
                 await self._table.record(policy.name, RunRecord())
             await self._table.put(policy)
 
-    async def _prepare(self, policy: BackupPolicy, *, adopt: bool) -> bool:
+    async def _prepare(
+        self, policy: BackupPolicy, warn: Callable[[str], None], *, adopt: bool
+    ) -> bool:
         """Make the policy the owner of its folder. Return whether the folder has backups."""
         store = self._open_store(policy.target, policy.name)
         cluster_id = self._cluster.get_map().cluster_id.hex()
@@ -90,6 +99,7 @@ class BackupRunner:
             return replace(empty, chains=found.chains, pending=found.pending) if found else empty
 
         await owned()  # A refused command must not fence the owner's runner.
+        await check_target(self._volumes, policy, store, warn)
         await store.create()
         writer = await CatalogWriter.claim(store, self._cluster.random)
         await writer.commit(catalog := await owned())
@@ -207,6 +217,7 @@ class BackupRunner:
         await source.check_volume()
         if policy.target:
             store, random = self._open_store(policy.target, policy.name), self._cluster.random
+            await check_target(self._volumes, policy, store, outcome.warnings.append)
             await back_up(
                 policy, source, store, outcome, random=random, progress=progress, full=full
             )

@@ -15,13 +15,15 @@ from dfs.client.backup import parts
 from dfs.client.backup.sending import StreamSender, differences
 from dfs.client.backup.source import SendSource, source
 from dfs.client.backup.target import MakeChunks
+from dfs.client.geo.staleness import catch_up
 from dfs.client.history.restore_points import SNAPSHOT
 from dfs.client.registry import Registry
 from dfs.client.snapshots import create_snapshot, flush_volume
 from dfs.client.states import State
-from dfs.errors import Corrupt, VolumeNotFound
+from dfs.errors import Busy, Corrupt, VolumeNotFound
 from dfs.volume.tree import EMPTY
 from dfs.volume.view import Txn
+from dfs.wire.geo_report import MIRROR
 
 BATCH = 200  # snapshots deleted in one transaction
 
@@ -95,6 +97,15 @@ class PolicySnapshots:
     async def create(self, taken: Collection[str]) -> State:
         """See `SnapshotSource`."""
         volumes, policy = self._volumes, self._policy
+        if stale := await catch_up(volumes, policy.volume):
+            newest = (await self.existing())[-1:]
+            # Repeating one old state would expire all earlier ones, and look like success.
+            if stale.role == MIRROR and newest and newest[0].root == stale.root:
+                raise Busy(
+                    f"mirror {policy.volume} is behind and has received nothing since"
+                    f" {newest[0].name}, so it is not backed up again: {stale.reason}"
+                )
+            self._warn(stale.warning)
         for mount in await flush_volume(volumes, policy.volume):
             self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
         used = {*taken, *(state.name for state in await _all_snapshots(volumes, policy))}

@@ -58,9 +58,9 @@ class VolumeReplicator:
         report: GeoReport,
         actor: SiteActor,
         access: ClusterAccess,
-        windows: dict[bytes, LineWindow],
+        windows: Mapping[bytes, LineWindow],
     ) -> None:
-        """`windows` is shared by all volumes, and keyed by the ID of the other cluster."""
+        """`windows` has a window for the ID of any other cluster, which all volumes share."""
         self._windows = windows
         self._store = store
         self._links = links
@@ -162,7 +162,7 @@ class VolumeReplicator:
     async def _poll(self, role: VolumeRole, name: str, peer: Cluster, fetcher: TreeFetcher) -> None:
         store, (its_role, volume) = self._store, self._links.peers[name]
         reports = ReportReader(peer, bytes.fromhex(volume))
-        window = self._windows.setdefault(peer.get_map().cluster_id, LineWindow())
+        window = self._windows[peer.get_map().cluster_id]
         line = PeerLine(peer, window, partial(self._count, name))
         reader = PeerReader(line, store.nodes, store.chunks.offload)
         storage = PeerStorage(TreeReader(reader.load_nodes, store.nodes, store.salt), reader)

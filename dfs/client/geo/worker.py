@@ -1,6 +1,7 @@
 """The geo-replication worker of a cluster, which serves all volumes that have links."""
 
 import logging
+from collections import defaultdict
 from dataclasses import dataclass, field, replace
 
 import trio
@@ -58,7 +59,7 @@ class GeoWorker:
         self._address = address
         self._access = access
         self._nodes = NodeCache(CACHE_BYTES)
-        self._windows: dict[bytes, LineWindow] = {}
+        self._windows: dict[bytes, LineWindow] = defaultdict(LineWindow)
         self._served: dict[bytes, _Served] = {}
 
     async def run(self) -> None:

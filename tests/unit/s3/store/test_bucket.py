@@ -208,14 +208,14 @@ async def test_the_etag_follows_the_content():
         assert (info.etag[-2:], info.headers, info.checksums) == ("-1", {}, {})
 
 
-async def test_a_record_on_another_inode_keeps_only_its_headers():
+async def test_a_record_on_other_content_keeps_only_its_headers():
     """Another site, a restore and `cp -a` all copy the record and count `dataver` anew."""
     async with open_bucket(new_home()) as bucket:
         fs, first = bucket.fs, await put(bucket, b"k", b"aaa", color="red")
         await write_path(fs, b"copy", b"bbb")
         old, new = await resolve(fs, b"k"), await resolve(fs, b"copy")
-        value = await fs.getxattr(old.ino, records.OBJECT_XATTR)
-        await fs.setxattr(new.ino, records.OBJECT_XATTR, value)
+        for name in (records.OBJECT_XATTR, records.CONTENT_XATTR):
+            await fs.setxattr(new.ino, name, await fs.getxattr(old.ino, name))
         await fs.setattr(new.ino, mtime=old.mtime)
         info = await bucket.head(b"copy")
         assert (info.headers, info.checksums) == (first.headers, {})
@@ -259,6 +259,10 @@ async def test_the_stored_formats_are_stable():
         assert [value.hex() for value in values] == golden.read_text().split()
         assert records.describe(txn, b"k", attr) == (b"k", 6, 7, *record)
         assert records.read_upload(txn, ROOT_INO, "id") == begun
+        txn.put(items.group(ROOT_INO, items.EXTENT) + bytes(8), b"extent")
+        records.write_object(txn, attr, record, 0)
+        mark = get_xattr(txn, ROOT_INO, b"user.dfs.s3.content")
+        assert mark.hex() == golden.with_name("s3-content-v1.txt").read_text().strip()
 
 
 @pytest.mark.parametrize("target", ["same", "clone", "unrelated"])

@@ -1,0 +1,89 @@
+"""Backups and S3 objects at the receiving end of a link."""
+
+import contextlib
+from functools import partial
+from random import Random
+
+import pytest
+import trio
+from objectstores import MemoryStore
+
+from dfs.admin.backups.catalog import read_catalog
+from dfs.admin.backups.policies import BackupPolicy
+from dfs.admin.backups.runner import BackupRunner
+from dfs.client.geo import staleness
+from dfs.client.paths import resolve, write_path
+from dfs.client.registry import open_registry
+from dfs.s3.store.bucket import Bucket
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites
+from dfs.wire.geo_report import MIRROR, SITE
+from tests.sim.test_geo import linked, sent, write
+from tests.unit.s3.store.support import get, put, upload
+
+pytestmark = pytest.mark.full
+
+
+@pytest.mark.parametrize("role", [MIRROR, SITE])
+async def test_a_copy_that_is_behind_is_never_backed_up_silently(role, monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    monkeypatch.setattr(staleness, "CATCH_UP", 8)
+    async with (
+        make_sites(Random(1), {"a": 1, "b": 1}) as (a, b),
+        open_registry(b.connect()) as volumes,
+    ):
+        await write(a, first=b"1")
+        a.cut_off()
+        await a.add(b, role)
+        store, chunks = MemoryStore(), partial(chunk_client, volumes.cluster)
+        runner = BackupRunner(volumes, chunks, open_store=lambda *_: store)
+        volume_id = (await volumes.find(VOLUME)).volume_id.hex()
+        await runner.add(BackupPolicy("p", VOLUME, volume_id, 0, 0, 3600, 2, "memory", 1))
+
+        async def back_up():
+            return (await runner.run(force=True))[0]
+
+        assert "first copy" in (await back_up()).error
+        assert not (await read_catalog(store)).backups
+
+        a.cut_off(cut=False)
+        await sent(a, role)
+        await write(a, second=b"2")
+        current = await back_up()
+        assert (current.result, current.warnings) == ("full", [])
+        assert "second" in await b.files()  # The run has waited for it.
+
+        await write(a, third=b"3")
+        await sent(a, role)
+        a.cut_off()
+        behind = await back_up()
+        assert behind.result == "full"
+        assert f"this {role} is behind" in behind.warnings[0]
+        if role == MIRROR:
+            assert "has received nothing" in (await back_up()).error
+            kept = [backup.name for backup in (await read_catalog(store)).backups]
+            assert kept == [current.name, behind.name]
+
+
+@contextlib.asynccontextmanager
+async def bucket_at(site):
+    async with site.world.filesystem(site.connect(), VOLUME, delegate=False) as fs:
+        yield Bucket(fs), fs
+
+
+async def test_objects_and_uploads_keep_their_etags_at_another_site():
+    large = Random(1).randbytes(100_000)
+    objects = {b"empty": b"", b"small": b"hello", b"large": large, b"edited": large}
+    async with linked() as (a, b), bucket_at(a) as (here, fs), bucket_at(b) as (there, _):
+        stored = {key: await put(here, key, data, color="red") for key, data in objects.items()}
+        begun = await upload(here, b"multipart", large)
+        edited = await resolve(fs, b"edited")
+        await write_path(fs, b"edited", large[::-1])
+        await fs.setattr(edited.ino, mtime=edited.mtime)
+        await sent(a)
+        assert (await there.head(b"edited")).etag != stored.pop(b"edited").etag
+        assert {key: await there.head(key) for key in stored} == stored
+        completed = await there.uploads.complete(*begun)
+        await sent(b)
+        assert await here.head(b"multipart") == completed
+        assert await get(here, b"multipart") == large
