@@ -27,6 +27,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from geoclusters import scrape, sites_on
 from localcluster import end_in_order, wait_gone
+from netcluster import run
 from wire import Distant
 
 import dfs
@@ -179,11 +180,13 @@ class MeasuredLink:
         time.sleep(SETTLE)
         with opened(self.there, self.volume, "ro") as reader:
             self.there.dfs(self.kind, "resume", self.volume)
-            began = time.monotonic()
+            began, traffic = time.monotonic(), growth(received_bytes, self.workers[1:])
             while not (reader.exists("/large") and reader.stat("/large").size == mib * MIB):
                 assert time.monotonic() < began + LIMIT, "the file does not arrive"
                 time.sleep(0.1)
             yield f"A file of {mib} MiB: MiB/s", [mib / (time.monotonic() - began)]
+            yield f"A file of {mib} MiB: seconds", [time.monotonic() - began]
+            yield f"A file of {mib} MiB: received from the network, MiB", traffic(1 / MIB)
 
     def remove(self):
         for site in self.sites:
@@ -211,6 +214,7 @@ def main():
     parser.add_argument("--changes", type=int, default=8, help="single changes to measure")
     parser.add_argument("--idle", type=int, default=20, help="seconds; 0 skips it")
     parser.add_argument("--mib", type=int, default=256, help="of the large file; 0 skips it")
+    parser.add_argument("--mbit", type=float, default=0, help="limits the line in each direction")
     args = parser.parse_args()
     end_in_order()
     network, filled = Distant(["seoul", "virginia"], args.round_trip / 2000), 0
@@ -218,6 +222,9 @@ def main():
         tempfile.TemporaryDirectory(prefix="dfs-bench-") as base,
         sites_on(network, Path(base)) as sites,
     ):
+        for site in sites if args.mbit else ():
+            limit = f"qdisc add dev eth0 root tbf rate {args.mbit}mbit burst 32k latency 5s"
+            run("tc", "-n", site.netns(site.name), *limit.split())
         sites[0].dfs("volume", "create", "v")
         print("| Link | Files | Measurement | Result |\n|---|---|---|---|")
         for files in sorted(map(int, args.files.split(","))):

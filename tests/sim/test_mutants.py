@@ -233,7 +233,7 @@ PINS = {
     "sites": {
         "trees_collected": (2, "liveness: volume v is not in sync"),
         "no_chunks": (1, "G4:"),
-        "mirror_in_parts": (1, "G4: the mirror"),
+        "mirror_in_parts": (0, "G4: the mirror"),
     },
     "stripes": {
         "copy-only": (0, "F2:"),
