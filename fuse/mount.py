@@ -264,7 +264,7 @@ async def serve(
 
     `governor` runs beside the mount and limits its memory.
 
-    Raises `ConfigError` if mounting fails, and `FsError` if dirty data could not be committed.
+    Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
     """
     # Catch signals from before mounting until the last commit, or one could leave a dead mount.
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
@@ -303,6 +303,8 @@ async def serve(
             await fs.shut_down()
         if limit.cancelled_caught:
             raise FsError("written data could not be committed before the unmount", errno.EIO)
+        if lost := fs.files.errors.report.summary():  # A program may have ignored its error.
+            raise FsError(lost, errno.EIO)
 
 
 def _health_problem(fs: FileSystem) -> str:

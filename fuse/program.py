@@ -12,6 +12,7 @@ from typing import Any
 import trio
 
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
+from dfs.admin.mount_outcome import MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
@@ -127,7 +128,10 @@ class ReadyNotifier:
 
 
 async def mount(
-    arguments: argparse.Namespace, ready: ReadyNotifier, handoff: SupervisorHandoff | None = None
+    arguments: argparse.Namespace,
+    ready: ReadyNotifier,
+    handoff: SupervisorHandoff | None = None,
+    outcome: MountOutcome | None = None,
 ) -> None:
     """Mount the volume and serve it.  With `--survive`, `handoff` comes from the supervisor."""
     read_only = arguments.read_only or arguments.at is not None
@@ -187,9 +191,12 @@ async def mount(
                 clear_privileges=False,
                 kernel_times=arguments.exclusive,
                 copy_writes=False,  # the transport never reuses the buffer of a write
+                durable_close=arguments.durable_close,
                 warm=True,
                 make=make if recovery is None else recovery.wrap_factory(make),
             ) as volume:
+                if outcome is not None:
+                    _publish_losses(volume.fs, outcome)
                 governor = memory_governor(volume, recovery)
                 disk_cache = None
                 if arguments.cache_dir:
@@ -200,6 +207,13 @@ async def mount(
                     await serve(volume.fs, options, on_ready, recovery, governor, disk_cache)
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
+
+
+def _publish_losses(fs: FileSystem, outcome: MountOutcome) -> None:
+    """Keep `outcome` up to date, because a lazy unmount reads it while the process still runs."""
+    errors = fs.files.errors
+    outcome.set(errors.report.summary())
+    errors.listeners.append(lambda _ino: outcome.set(errors.report.summary()))
 
 
 def _detach() -> ReadyNotifier:
@@ -245,18 +259,23 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
     tune_allocator()
     prepare_for_budget()
     timeslice.set_timeslice(timeslice.SHORT)
+    outcome = MountOutcome()
     try:
-        trio.run(mount, arguments, ready, handoff)
+        trio.run(mount, arguments, ready, handoff, outcome)
     except BaseException as e:
         if is_interrupt(e):  # it arrived before the mount could handle signals
             raise
         causes = list(leaves(e))
         if all(isinstance(cause.__cause__, VolumeDeleted) for cause in causes):
+            outcome.set("")
             return 0  # the volume was deleted on purpose, so no data was lost
         if not all(isinstance(cause, DfsError) for cause in causes):
             log.exception("mount failed")
         message = "; ".join(str(cause) or type(cause).__name__ for cause in causes)
         ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
+        outcome.set(message)
         return 1
+    finally:
+        outcome.close()
     return 0

@@ -121,6 +121,11 @@ MOUNT_OPTIONS = (
         "Make this mount the only writer of the volume, and turn on the kernel's writeback cache."
         " Intended for databases.",
     ),
+    _switch(
+        "durable-close",
+        "Make close wait until the file is durable, as fsync does. This slows down writing many"
+        " small files.",
+    ),
     _switch("xattrs", "Support extended attributes."),
     _switch("acls", "Store and enforce POSIX ACLs. Implies --xattrs."),
     _switch(

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir, stop
+from dfs.admin.mount_outcome import open_outcomes
 from dfs.admin.mount_users import (
     MountCopy,
     copies,
@@ -47,16 +48,19 @@ def unmount(path: Path, *, lazy: bool = False) -> None:
     mount = _volume_mount(path)
     servers = _servers(mount)
     logs = [log for log in map(_log, servers) if log is not None]
-    _run_umount(mount, servers, lazy=lazy)
-    if not _wait_for_exit(mount, servers, lazy=lazy):
-        return
-    for log, before in logs:
+    with open_outcomes([*servers, *(pid for each in servers for pid in servers_of(each))]) as files:
+        _run_umount(mount, servers, lazy=lazy)
+        exited = _wait_for_exit(mount, servers, lazy=lazy)
+        errors = [file.read().decode(errors="replace") for file in files]
+    # A supervisor, a process that it has started since, and older releases only write to the log.
+    for log, before in logs if exited else ():
         said = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
         if said.startswith("error: "):
-            raise DfsError(
-                f"{path} is unmounted, but its last writes did not reach the cluster: "
-                f"{said.removeprefix('error: ')}"
-            )
+            errors.append(said.removeprefix("error: "))
+    for error in filter(None, errors):
+        raise DfsError(
+            f"{path} is unmounted, but its last writes did not reach the cluster: {error}"
+        )
 
 
 def unmount_all(directory: ClusterDir) -> None:

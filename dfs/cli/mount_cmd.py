@@ -249,6 +249,9 @@ def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> JsonObject
     elsewhere, for example in a container, the mount process keeps running and the command
     reports that. The command also cleans up a mount whose process has died.
 
+    If the mount has lost acknowledged changes at any time, the command unmounts it, names the
+    files and exits with status 1.
+
     With --lazy, the command does not wait for open files. The mount process keeps committing
     writes to them until the last one is closed.
     """

@@ -37,6 +37,7 @@ from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
 from dfs.client.posix.namespace import Caller, Namespace
+from dfs.client.reintegration.reintegrator import Reintegrator
 from dfs.client.session.change_recorder import ChangeRecorder
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError
@@ -72,6 +73,7 @@ class FileSystem:
       writes late and sets the times itself.
     - `copy_writes`: `write` and `append` copy mutable buffers. A caller that turns this off must
       pass flat byte buffers and never change them afterwards.
+    - `durable_close`: `flush` of a writable handle also waits until the changes are durable.
     - `capacity`: returns the cluster's (total, free) bytes for `statfs`.
     - `recorder`, `purge_after`: for crash recovery; see `ChangeRecorder` and `OrphanPurger.run`.
     """
@@ -85,6 +87,7 @@ class FileSystem:
         clear_privileges: bool = True,
         kernel_times: bool = False,
         copy_writes: bool = True,
+        durable_close: bool = False,
         hash_bits: int = items.HASH_BITS,
         capacity: Callable[[], tuple[int, int]] = lambda: (0, 0),
         recorder: ChangeRecorder | None = None,
@@ -92,6 +95,7 @@ class FileSystem:
     ) -> None:
         self.session = session
         self.read_only = session.mode != "rw"
+        self.durable_close = durable_close
         self.loss: BaseException | None = None  # the last error that `shut_down` raised
         self.quota = Quota(session.params, session)
         self.namespace = Namespace(session.params["salt"], bits=hash_bits, quota=self.quota)
@@ -107,6 +111,7 @@ class FileSystem:
             clear_privileges=clear_privileges,
             kernel_times=kernel_times,
         )
+        self._reintegrator = Reintegrator(session, self.files, self.namespace, chunks)
         self.ranges = RangeOperations(session, self.files)
         self.locks = FileLocks(session, self.files, self.handles)
         self._writeback = self.files.writeback
@@ -147,18 +152,22 @@ class FileSystem:
             if secret is not None:
                 self._encrypted = True
                 self._commits.disable_inline()
-        async with trio.open_nursery() as nursery:
-            await nursery.start(self.files.run)
-            if not self.read_only:
-                self.session.on_flush(self._writeback.commit_all)
-                nursery.start_soon(self.files.orphans.run, self._purge_after)
-            task_status.started()
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.files.run)
+                if not self.read_only:
+                    self.session.on_flush(self._writeback.commit_all)
+                    nursery.start_soon(self.files.orphans.run, self._purge_after)
+                task_status.started()
+        finally:
+            self._reintegrator.report_unfinished()
 
     async def shut_down(self) -> None:
         """Commit all dirty files. Tries all of them, then raises the first error.
 
         The caller cannot retry after an unmount. If the metadata disks are full, this therefore
-        waits for space, until the session's deadline has passed since the first call.
+        waits for space, until the session's deadline has passed since the first call. It also
+        raises EIO for lost changes that no call has reported.
         """
         clock = self.session.cluster.clock
         if self._shutdown_deadline is None:
@@ -169,6 +178,7 @@ class FileSystem:
                     await self._writeback.flush_all()
                 finally:
                     await self.session.commit_pending()
+                self._errors.raise_unreported()
             except FsError as e:
                 self.loss = e
                 disks_full = e.errno == errno.ENOSPC and self.session.disk_full_reason
@@ -240,6 +250,9 @@ class FileSystem:
         self._require_writable(ino)
         if size is not None:
             h = None if through is None else self.handles.file(through)
+            if h is not None and h.loss_unreported:
+                self._errors.raise_handle_loss(h)
+            self._errors.raise_inode_loss(ino)
             check = partial(self.locks.check, h) if h else None
             await self.files.truncator.truncate(ino, size, check)
             if mode is uid is gid is atime is mtime is ctime is None:
@@ -573,8 +586,11 @@ class FileSystem:
             raise fs_error(errno.EISDIR)
         if not attr.nlink and not self.files.is_open(ino):  # it may be purged at any moment
             raise fs_error(errno.ESTALE, f"inode {ino:x} was unlinked")
-        file = self.files.open(ino)
-        handle = self.handles.add(FileHandle(file, readable=readable, writable=writable))
+        if truncate:
+            self._errors.raise_inode_loss(ino)
+        h = FileHandle(self.files.open(ino), readable=readable, writable=writable)
+        h.loss_unreported = writable and ino in self._errors.lost_inodes
+        handle = self.handles.add(h)
         if truncate:  # even an empty file, because its times change
             try:
                 await self.files.truncator.truncate(ino, 0)
@@ -710,19 +726,21 @@ class FileSystem:
     async def flush(self, handle: int, *, owner: int | None = None) -> None:
         """Commit the file's writes for close(2), and raise any write error.
 
-        Under the write lease the commit may be only local; use `fsync` for durability. `owner` is
-        the closing process, whose fcntl(2) locks on the file are released.
+        Under the write lease the commit may be only local, unless `durable_close` is set. `owner`
+        is the closing process, whose fcntl(2) locks on the file are released.
         """
         h = self.handles.file(handle)
         if owner is not None:
             await self.locks.descriptor_closed(h, owner)
         h.end_append()
-        if not self._commits.commit_nowait(h.file):
-            try:
+        try:
+            if not self._commits.commit_nowait(h.file):
                 await self._writeback.flush(h.file)
-            except FsError:
-                self._errors.mark_handle_reported(h)
-                raise
+            if self.durable_close and h.writable:
+                await self._sync_session(h.file.ino)
+        except FsError:
+            self._errors.mark_handle_reported(h)
+            raise
         if h.loss_unreported and h.writable:
             self._errors.raise_handle_loss(h)
 

@@ -224,8 +224,6 @@ class Volume:
         self._filesystem = fs
         self.chunks = chunks
         self._caller = Caller(os.geteuid(), os.getegid())
-        self._losses = 0  # sessions that ended with changes that had not reached the replicas
-        fs.session.on_fenced(self._count_loss)
 
     @property
     def fs(self) -> FileSystem:
@@ -233,16 +231,14 @@ class Volume:
         self._guard.check()
         return self._filesystem
 
-    def _count_loss(self, _held: bool, inodes: set[int]) -> None:
-        self._losses += bool(inodes)
-
     @contextlib.asynccontextmanager
     async def _committed(self) -> AsyncIterator[None]:
         """Commit the changes made in the block; under the write lease they are only local."""
-        losses = self._losses
+        report = self.fs.files.errors.report
+        losses = report.count
         yield
         await self.fs.session.sync()
-        if self._losses != losses:
+        if report.count != losses:
             raise FsError("the session was lost: check whether the change took effect", errno.EIO)
 
     @contextlib.asynccontextmanager

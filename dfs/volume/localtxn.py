@@ -1,7 +1,7 @@
 """Transactions that the leader does not validate: reads, and writes under the write lease.
 
-Such a transaction cannot conflict, so it records no reads, and stores its writes as final values
-instead of effects. Operations use it exactly like a `Txn`.
+Such a transaction cannot conflict, so it stores its writes as final values instead of effects.
+Operations use it exactly like a `Txn`.
 """
 
 from collections.abc import Sequence
@@ -14,18 +14,20 @@ from dfs.volume.view import Txn, View
 
 
 class LocalTxn(Txn):
-    """A transaction that records only its `changes` by key and the `ranges` deleted before them.
+    """A transaction that records its `changes` by key and the `ranges` deleted before them.
 
     A change of None is a deletion. `size` is the bytes written. A patch may raise `Missing`.
+    `seen` has the values that `get` found in the view, which reveal conflicts after a lost lease.
     """
 
-    __slots__ = ("changes", "ranges", "size")
+    __slots__ = ("changes", "ranges", "seen", "size")
 
     def __init__(self, view: View) -> None:
         """Begin on the view's current state, which must not change until the operation ends."""
         self.view = view
         self.changes: dict[bytes, bytes | None] = {}
         self.ranges: list[tuple[bytes, bytes]] = []
+        self.seen: dict[bytes, bytes | None] = {}
         self.size = 0
 
     def get(self, key: bytes) -> bytes | None:
@@ -35,7 +37,8 @@ class LocalTxn(Txn):
             return changes[key]
         if self.ranges and any(start <= key < end for start, end in self.ranges):
             return None
-        return self.view._overlay.get(key)
+        value = self.seen[key] = self.view._overlay.get(key)
+        return value
 
     def final_effects(self) -> list[Effect]:
         """The changes as the effects that a commit carries."""

@@ -59,6 +59,12 @@ class View:
         self._overlay = Overlay(self._tree_get, seq)
         self._window = ConflictWindow(seq, WINDOW)
 
+    def copy(self) -> "View":
+        """Return a view of the current state, with its local changes, for reading only."""
+        other = View(self.nodes, self.root, self.seq, self.salt)
+        other._overlay.absorb(self._overlay)
+        return other
+
     # ----------------------------------------------------------------------- following
 
     def apply_entry(self, seq: int, entry: Buffer) -> list[bytes]:

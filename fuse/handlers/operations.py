@@ -655,9 +655,9 @@ class Operations(binding.Operations):
         """FLUSH, sent by each close(2): commit the file's buffered writes.
 
         An exclusive mount disables it with ENOSYS. There, close(2) still writes the dirty pages and
-        reports their errors, and RELEASE starts the commit.
+        reports their errors, and RELEASE starts the commit. `--durable-close` needs the request.
         """
-        if self._exclusive:
+        if self._exclusive and not self._fs.durable_close:
             raise _ENOSYS
         await self._fs.flush(fh)
         if self._appends:

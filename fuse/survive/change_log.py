@@ -211,6 +211,8 @@ class LoggedChanges(ChangeRecorder):
             await self._replay_writes(fs, pieces)  # first, so that these files report the loss
             durable = dict(sent).get(WITNESSED, 0)
             lost = inodes_of(k for n, (*_, items) in operations if n > durable for k, _ in items)
+            known = (item for _, (*_, items) in operations for item in items)
+            fs.files.errors.report_losses(lost, "the previous mount process died", known)
             fs.session.report_inherited_loss(lost, dirty=bool(operations) or fs.session.exclusive)
         for ino, upto in committed.items():  # while the commit records still cover them
             self._drop_writes(ino, upto)

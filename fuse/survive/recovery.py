@@ -38,6 +38,7 @@ from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.lock_log import LoggedLocks
+from dfs.fuse.survive.loss_log import LoggedLosses
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
@@ -87,6 +88,7 @@ class MountRecovery:
 
         def make_recorded(*args: Any, **options: Any) -> FileSystem:
             fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
+            LoggedLosses(self.log, fs.files.errors)
             self.handles.reopen(fs)
             self._inodes = LoggedInodes(self.log, fs)
             return fs

@@ -111,7 +111,9 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     wait_until(lambda: names <= set(os.listdir(two)), timeout=5, what="the names elsewhere")
     cluster.umount(two)
     cluster.mounts.remove(two)
-    cluster.umount(one)
+    refused = cluster.dfs("umount", one, check=False)
+    assert refused.returncode == 1
+    assert "changes were lost in /held" in refused.stderr
     cluster.mounts.remove(one)
     assert ": sound" in cluster.dfs("fsck", "v").stdout
 

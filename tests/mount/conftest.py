@@ -48,11 +48,12 @@ class Sides:
             self._mounts[key] = self.cluster.mount(volume, where, *options)
         return self._mounts[key]
 
-    def umount(self, volume, *options, which=0):
-        """Take one of them away again."""
+    def umount(self, volume, *options, which=0, check=True):
+        """Unmount one of them, and return the result of the command."""
         where = self._mounts.pop((volume, options, which))
-        self.cluster.umount(where)
+        result = self.cluster.dfs("umount", where, check=check)
         self.cluster.mounts.remove(where)
+        return result
 
     def reference(self, options="noatime"):
         """A tmpfs mounted so."""

@@ -213,7 +213,9 @@ def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
         fcntl.flock(theirs, fcntl.LOCK_EX)
         assert os.pread(theirs.fileno(), 9, 0) == b"new!r"
     sides.umount("stopped", which=1)
-    sides.umount("stopped")
+    result = sides.umount("stopped", check=False)
+    # The write is lost unless it was committed just before the process was stopped.
+    assert result.returncode == ("changes were lost in /file" in result.stderr)
 
 
 # ------------------------------------------------------------------ programs

@@ -53,6 +53,7 @@ MODES = {
     "failing_delegated": {"fails": True, "delegates": True},
     "lost": {"fails": True, "loses": True},
     "lost_delegated": {"fails": True, "loses": True, "delegates": True},
+    "lost_discarded": {"fails": True, "loses": True, "delegates": True, "discards": True},
     "lost_limited": {"fails": True, "loses": True, "delegates": True, "quota": True},
 }
 OPS = {
@@ -164,6 +165,8 @@ class Crowd:
 
     def fenced(self, held, _inos):
         assert self.loses, "the session was lost for no reason"
+        if self.fs.session.stranded is not None:
+            return  # No other client writes, so every change must survive.
         for model in self.models:
             left = self.disk.content(model.ino)
             if all(left != c for c, _ in model.states) and model.cutting is None:
@@ -514,7 +517,10 @@ async def run(seed, mode):
             mode=settings.get("mode", "rw"),
             delegate=home.delegates,
             kernel_times=False,
+            flush=not settings.get("discards"),  # It would report the losses of closed files.
         ) as fs:
+            if settings.get("discards"):  # as after a conflict or a rollback
+                fs.session.set_reintegrator(None)
             if fails:
                 fs.rpc.lose_request, fs.rpc.lose_answer = 0.05, 0.05
             await Crowd(home, fs, rnd, **settings).run()
@@ -674,7 +680,7 @@ MUTANTS = {
     cuts_beside_commits: ("failing", 8, "check_size: assert size in seen"),
     cuts_what_is_dirty_only: ("shared", 1, "check_size: assert size in seen"),
     does_not_wait_for_cuts: ("shared", 32, "check_disk: assert content in possible"),
-    commits_what_was_dropped: ("lost_delegated", 7, "quiet: assert content in"),
+    commits_what_was_dropped: ("lost_discarded", 7, "quiet: assert content in"),
     spends_errors: ("lost", 44, "assert not model.owed"),
     counts_twice: ("limited", 207, "there is room"),
     does_not_reserve: ("limited", 136, "more than the limit"),

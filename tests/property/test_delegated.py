@@ -9,6 +9,7 @@ that was made durable or a later one.
 import contextlib
 import hashlib
 import logging
+from functools import partial
 
 import pytest
 import trio
@@ -21,7 +22,7 @@ from dfs.client.session import write_lease
 from dfs.errors import FsError
 from dfs.testing.client.lease_mutants import broken
 from dfs.testing.client.posix_model import DIR, LNK, REG
-from dfs.volume import items
+from dfs.volume import entries, items
 from dfs.volume.check import check
 from tests.conftest import run_seeded
 from tests.pinned import expect_violation
@@ -149,10 +150,10 @@ def small_batches(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def holder(bits, latency):
+async def holder(bits, latency, **options):
     home = new_home()
     home.delegates = True
-    async with filesystem(home, hash_bits=bits, delegate=True) as fs:
+    async with filesystem(home, hash_bits=bits, delegate=True, **options) as fs:
         for i in range(5):  # enough to be given the delegation, and it leaves nothing
             await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o700)
             await fs.rmdir(ROOT_INO, b"warm%d" % i)
@@ -180,17 +181,23 @@ async def run(steps, bits, latency):
         assert left <= {items.USAGE}, "orphans were left"
 
 
-async def run_revoked(steps, bits, latency):
-    async with holder(bits, latency) as (home, fs):
+async def run_revoked(steps, bits, latency, *, rolled_back=False):
+    """Others see a prefix at first. The holder then adds the rest, except after a rollback."""
+    async with holder(bits, latency, flush=not rolled_back) as (home, fs):
         pair = Delegated(home, fs)
         for step in steps:
             await pair.step(*step)
         fs.rpc.lose_answer = fs.rpc.lose_request = 0.0
+        fs.rpc.down = {1, 2, 3}
         home.revoke(VOLUME)
+        if rolled_back:
+            home.volumes[VOLUME].params[entries.TIMELINE] = 1
         home.delegates = False
         async with filesystem(home, seed=1, hash_bits=bits, mode="ro") as cold:
             found = await tree_of(cold)
             assert found in pair.states[pair.floor :], "not a prefix of what was done"
+            found = found if rolled_back else pair.states[-1]
+            fs.rpc.down = set()
             await trio.sleep(5)
             for _, handle in pair.handles:
                 with contextlib.suppress(FsError):
@@ -199,11 +206,12 @@ async def run_revoked(steps, bits, latency):
             await fs.session.refresh()
             assert await tree_of(fs) == found
             await cold.session.refresh()
-            assert await tree_of(cold) == found, "something of before the revocation came after it"
+            assert await tree_of(cold) == found
         if bits == items.HASH_BITS:
             assert not check(volume_items(home).items(), PARAMS["salt"]).problems
 
 
+run_rolled_back = partial(run_revoked, rolled_back=True)
 latencies = st.sampled_from([0.0005, 0.02, 0.1])
 
 
@@ -214,9 +222,9 @@ def test_does_what_the_oracle_does(steps, bits, latency):
 
 
 @quick
-@given(histories, st.sampled_from([63, 63, 2]), latencies)
-def test_what_a_revocation_leaves_is_a_prefix(steps, bits, latency):
-    run_seeded(run_revoked, steps, bits, latency)
+@given(histories, st.sampled_from([63, 63, 2]), latencies, st.booleans())
+def test_a_revocation_leaves_a_prefix_until_the_holder_returns(steps, bits, latency, rolled_back):
+    run_seeded(run_rolled_back if rolled_back else run_revoked, steps, bits, latency)
 
 
 # ------------------------------------------------------------------------------------ mutants
@@ -232,8 +240,8 @@ MUTANTS = {
     "newest_first": ([*MANY, ("pause", 3, 0, 0, 0)], run_revoked),
     "early_sync": ([made(0), ("fsyncdir", 0, 0, 0, 0)], run_revoked),
     "returned_first": ([*MANY, ("look", 0, 0, 0, 0)], run),
-    "view_kept": ([made(0)], run_revoked),
-    "data_kept": ([*OPEN, ("behind", 0, 0, 0, 1)], run_revoked),
+    "view_kept": ([made(0)], run_rolled_back),
+    "data_kept": ([*OPEN, ("behind", 0, 0, 0, 1)], run_rolled_back),
     "late_values": ([*MANY, ("pause", 3, 0, 0, 0)], run_revoked),
 }
 

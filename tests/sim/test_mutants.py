@@ -220,6 +220,14 @@ PINS = {
         "deaf": (0, "s not (3,) are out"),
         "forever": (0, "s not () are out"),
     },
+    "reintegration": {
+        "discard": (0, "R1:"),
+        "overwrite": (1, "R2:"),
+        "repeat": (0, "R4:"),
+        "repeat_own": (6, "R4:"),
+        "unfenced": (11, "R6:"),
+        "silent": (1, "R5:"),
+    },
     "rollback": {
         "delegated": (12, "not serializable: other effects"),
         "beside_others": (0, "rolled back by a session that is not alone"),

@@ -10,6 +10,7 @@ from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
 from dfs.volume import extents, holes, items
 from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.localtxn import LocalTxn
 from dfs.volume.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn
 
@@ -121,7 +122,7 @@ class FileContents:
         if start < end:
             old, end = _first_extents(txn, ino, start, end)
             data = -extents.shared([extents.Extent(start, end - start, None)], old)
-            txn.extend(extents.plan_punch(ino, old, start, end))
+            _punch(txn, ino, old, start, end)
         size = max(inode.size, min_size)
         if start < end or size != inode.size:
             self._changed(txn, ino, inode, size, now, data)
@@ -144,7 +145,7 @@ class FileContents:
         length = stop - at
         end = start + length
         parts = [e.part(max(e.offset, start), min(e.end, end)) for e in found if e.offset < end]
-        txn.extend(extents.plan_punch(ino, old, at, at + length))
+        _punch(txn, ino, old, at, at + length)
         txn.extend([e._replace(offset=e.offset - start + at).put(ino) for e in parts])
         size = max(inode.size, at + length)
         data = sum([e.length for e in parts])
@@ -186,6 +187,12 @@ class FileContents:
             drop_capabilities(txn, ino, inode)
         patch_inode(txn, ino, *changes)
         self._namespace.charge(txn, size - inode.size, 0, admitted=admitted)
+
+
+def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
+    if old and isinstance(txn, LocalTxn):  # Reintegration recognises a new hole by its range.
+        txn.delete_range(items.extent_key(ino, start), items.extent_key(ino, end))
+    txn.extend(extents.plan_punch(ino, old, start, end))
 
 
 def _regular(txn: Txn, ino: int) -> Inode:

@@ -20,9 +20,14 @@ BRIEF = 1.0  # seconds to wait for a withdrawal; the leader completes it without
 async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
     """End an open session."""
     try:
-        await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
+        await fence(router, volume, sid)
     except DfsError as e:
         log.debug("session %x at volume %s may stay open: %s", sid, volume.hex(), e)
+
+
+async def fence(router: VolumeRouter, volume: bytes, sid: int) -> None:
+    """End a session unless it has ended. Raises `DfsError` if it may still commit."""
+    await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
 
 
 async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:

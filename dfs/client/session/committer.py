@@ -146,6 +146,8 @@ class Committer:
         """
         lease = self._lease
         if not lease.volatile:
+            if self._state.stranded is not None:
+                return False
             then(True)
             return True
         now = self.synced_at = self._clock.monotonic()
@@ -182,6 +184,8 @@ class Committer:
         """As `sync_with_callback`, but True is reported when the changes are in the journal."""
         lease = self._lease
         if not lease.batches:
+            if self._state.stranded is not None:
+                return False
             then(True)
             return True
         self.synced_at = self._clock.monotonic()
@@ -242,15 +246,24 @@ class Committer:
         self._wakeup.unpark_all()
 
     async def _commit_through_task(self) -> None:
-        """The general path: wait until the task has committed the newest batch."""
-        if not self._lease.batches:
-            return
-        waiter = ResultWaiter()
-        self._lease.batches[-1].waiters.append(waiter)
-        self._wakeup.unpark_all()
-        deadline = self._state.deadline
+        """The general path: wait until the task has committed the newest batch.
+
+        If the session is lost, wait for the reintegration, and fail unless it kept every change.
+        """
+        state, deadline = self._state, self._state.deadline
+        incomplete = state.incomplete_reintegrations
         with trio.move_on_after(deadline):
-            await waiter.wait()
+            while self._lease.batches:
+                waiter = ResultWaiter()
+                self._lease.batches[-1].waiters.append(waiter)
+                self._wakeup.unpark_all()
+                if await waiter.wait():
+                    return
+            while state.stranded is not None:
+                await self._lease.wait_change()
+            state.check()
+            if state.incomplete_reintegrations != incomplete:
+                raise FsError("the session was lost, together with some changes", errno.EIO)
             return
         raise FsError(f"written data did not reach a quorum within {deadline:g} s", errno.EIO)
 
@@ -382,7 +395,7 @@ class Committer:
         lease = self._lease
         txns = (((), (), batch.effects),)
         batch.request = self._request(batch.last_op, txns, batch.oldest, lease.epoch)
-        lease.in_flight = batch
+        lease.in_flight, lease.last_sent = batch, max(lease.last_sent, batch.last_op)
         lease.recorder.batch_sending(batch.number, batch.last_op)
         return batch.request
 

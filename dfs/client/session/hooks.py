@@ -26,6 +26,7 @@ class SessionHooks:
         self.flush_steps: list[Callable[[], Awaitable[None]]] = []  # Session.on_flush
         self.lease_recall: OnRecall | None = None  # Session.on_lease_recall
         self.before_commit: BeforeCommit | None = None  # Session.before_commit
+        self.reintegrate: Callable[[], Awaitable[bool]] | None = None  # Session.set_reintegrator
         self.renew_chunks: Renew | None = None  # Session.set_chunk_renewer
         self.open_orphans: Callable[[], tuple[int, ...]] | None = None  # set_open_orphans_source
 

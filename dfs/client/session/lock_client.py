@@ -106,6 +106,7 @@ class LockClient:
         self._send_wakeup = trio.lowlevel.ParkingLot()
         self._poll_wakeup = trio.lowlevel.ParkingLot()
         self._poll = trio.CancelScope()
+        state.lease.holds_locks = lambda: bool(self._local.table)
         state.hooks.opened.append(self._on_opened)
         state.hooks.fenced.append(self._on_fenced)
         state.hooks.write_lease_stopped.append(self._end_loan)

@@ -31,6 +31,7 @@ from dfs.client.session.old_names import OldSessionNames
 from dfs.client.session.open_orphans import OpenOrphans, query_open_orphans
 from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.state import SessionState
+from dfs.client.session.stranded import StrandedChanges
 from dfs.client.session.transactions import Change, TransactionRunner
 from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
@@ -140,6 +141,17 @@ class Session(OldSessionNames):
         """COMPAT(0.1): see `SessionState.lose`."""
         self._state.lose(why, generation)
 
+    def end_on_loss(self) -> None:
+        """Let all operations fail when the session is lost, instead of replacing it."""
+        self._state.single_use = True
+        if self.over or self.generation > 1:
+            raise FsError("the session was lost as soon as it was open", errno.EIO)
+
+    @property
+    def stranded(self) -> StrandedChanges | None:
+        """The changes under a lost write lease that wait for reintegration."""
+        return self._state.stranded
+
     @property
     def sid(self) -> ids.SessionId:
         """The session's ID, which changes when a lost session is replaced."""
@@ -170,6 +182,7 @@ class Session(OldSessionNames):
 
         `discard` means that no buffered data may be committed, because the session held a write
         lease or will not be replaced. `inos` are the inodes whose acknowledged changes are lost.
+        If `stranded` is set, the reintegrator decides about both instead.
         """
         self._state.hooks.fenced.append(fn)
 
@@ -189,6 +202,10 @@ class Session(OldSessionNames):
     def before_commit(self, fn: BeforeCommit) -> None:
         """Await `fn(keys)` briefly before keys that witnesses hold are sent to the journal."""
         self._state.hooks.before_commit = fn
+
+    def set_reintegrator(self, fn: Callable[[], Awaitable[bool]]) -> None:
+        """Await `fn()` for `stranded` before the next open; it returns whether nothing was lost."""
+        self._state.hooks.reintegrate = fn
 
     def set_chunk_renewer(self, fn: Renew) -> None:
         """Await `fn({chunk ID: length})` when a commit is delayed; it returns the new GC epoch."""
@@ -548,6 +565,11 @@ class Session(OldSessionNames):
         """Wait until all local changes are in the journal; raises the errors of `sync`."""
         self._state.check()
         await self._committer.commit_pending()
+
+    @property
+    def volatile_inodes(self) -> set[int]:
+        """The inodes with local changes that are not durable yet."""
+        return self._lease.volatile_inodes()
 
     @property
     def seconds_since_sync(self) -> float:

@@ -20,6 +20,7 @@ from dfs.volume import entries
 from dfs.volume.leases import LeaseTable
 
 if TYPE_CHECKING:
+    from dfs.client.session.stranded import StrandedChanges
     from dfs.volume.view import View
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,7 @@ class SessionPhase(Enum):
     |---------|------------------|---------------------------------------------------------|
     | OPENING | `begin`          | OPEN                                                    |
     | OPENING | `start_closing`  | CLOSED                                                  |
-    | OPEN    | `lose`           | OPENING, or ENDED if the session is exclusive           |
+    | OPEN    | `lose`           | OPENING, or ENDED if it is exclusive or `single_use`    |
     | OPEN    | `start_closing`  | CLOSING                                                 |
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
     | any     | `volume_deleted` | ENDED                                                   |
@@ -73,6 +74,9 @@ class SessionState:
         # Written by the methods of this class, which any task may call.
         self._enter(SessionPhase.OPENING)
         self.end_reason = ""
+        self.single_use = False  # see `Session.end_on_loss`
+        self.stranded: StrandedChanges | None = None  # in OPENING, until `reintegrate` returns
+        self.incomplete_reintegrations = 0
         self._deletion: VolumeDeleted | None = None
         self._gc_cycle = 0  # the newest one known to have begun in the volume
         # Written when the `Watcher` opens a session.
@@ -100,7 +104,7 @@ class SessionState:
 
     def begin(self, sid: SessionId, params: dict[str, Any], view: "View") -> None:
         """Record that the leader has opened a session."""
-        rolled_back = self.generation > 0 and _timeline(params) != _timeline(self.params)
+        rolled_back = self.generation > 0 and timeline_of(params) != timeline_of(self.params)
         self.params, self.view = params, view
         self.note_gc_cycle(params.get("round", 0))
         self.open_sessions.forget()
@@ -122,7 +126,7 @@ class SessionState:
             self._enter(SessionPhase.CLOSING if self.active else SessionPhase.CLOSED)
 
     def lose(self, why: str, generation: int = 0) -> None:
-        """Record that the session is lost, together with the changes that were not durable.
+        """Record that the session is lost. Changes that were not durable are stranded or lost.
 
         The call has no effect if `generation` is given and names an earlier session.
         """
@@ -133,6 +137,8 @@ class SessionState:
         self.freshness.invalidate()
         if self.exclusive:
             self._end("the exclusive session has ended: mount again")
+        elif self.single_use:
+            self._end(f"the session has ended: {why}")
         self.freshness.limit = FRESH_SECONDS
         self.router.leader = None
         discard = self.lease.epoch > 0 or self.exclusive
@@ -140,13 +146,28 @@ class SessionState:
             "the session was lost, together with changes that were not yet on stable storage",
             errno.EIO,
         )
-        self.hooks.notify_fenced(discard, self.lease.lose(error))
+        if discard and self.hooks.reintegrate and self.recovery.redone and not self.end_reason:
+            self.stranded = self.lease.strand(self.sid, self.view)
+        self.hooks.notify_fenced(discard, self.lease.lose(None if self.stranded else error))
+
+    async def reintegrate(self) -> None:
+        """Settle the stranded changes, which must precede the next open. Raises `DfsError`."""
+        if self.stranded is not None and self.hooks.reintegrate is not None:
+            if not await self.hooks.reintegrate():
+                self.incomplete_reintegrations += 1
+            self._forget_stranded()
+
+    def _forget_stranded(self) -> None:
+        self.stranded = None
+        self.lease.recorder.batches_lost()
+        self.lease.notify_change()
 
     def volume_deleted(self, error: VolumeDeleted) -> None:
         """Record that the volume was deleted; all uncommitted changes are discarded."""
         log.warning("%s: all further reads and writes fail", error)
         self._deletion = error
         self._end(str(error))
+        self._forget_stranded()
         self.hooks.notify_fenced(True, set())
 
     def _end(self, why: str) -> None:
@@ -184,6 +205,6 @@ class SessionState:
             raise self.router.no_quorum(self.deadline)
 
 
-def _timeline(params: dict[str, Any]) -> int:
+def timeline_of(params: dict[str, Any]) -> int:
     """The volume's timeline, which changes with every rollback."""
     return int(params.get(entries.TIMELINE, 0))

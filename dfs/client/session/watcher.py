@@ -192,7 +192,9 @@ class Watcher:
                 if state.phase is not SessionPhase.OPENING:
                     await trio.sleep_forever()
                 try:
-                    await self.open()
+                    await state.reintegrate()
+                    if state.phase is SessionPhase.OPENING:
+                        await self.open()
                 except VolumeDeleted as e:
                     state.volume_deleted(e)
                 except DfsError as e:

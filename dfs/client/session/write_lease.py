@@ -6,7 +6,7 @@ later. All its write leases share one sequence of operations, and one commit epo
 The lease lasts `LEASE_SECONDS` from the *sending* of the last confirmed request that named this
 session as the holder. The leader waits longer, by its own clock, before it revokes the lease. A
 holder that was suspended or partitioned therefore finds its lease expired and asks the leader. If
-the session was fenced, it loses a suffix of its operations.
+the session was fenced, a suffix of its operations is stranded (`dfs.client.reintegration`).
 
 Operations are numbered and collected in *batches*. A batch ends between two operations, so the
 journal always holds a prefix of them. An operation is *volatile* until the journal or a majority of
@@ -17,13 +17,14 @@ batch or intent spans such a point, because other sessions may change the same i
 """
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from dfs.client.session.change_recorder import ChangeRecorder
+from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import DfsError
 from dfs.volume import commitsize
 from dfs.volume.effects import CHARGE, DELETE, DELETE_RANGE, PUT, Charge, Effect
@@ -60,14 +61,15 @@ class LeaseBatch:
 
     __slots__ = (
         "charges", "effects", "keys", "last_op", "number", "oldest", "ranges", "ready", "request",
-        "since", "size", "waiters", "witnessed",
+        "seq", "since", "size", "waiters", "witnessed",
     )  # fmt: skip
 
-    def __init__(self, number: int, since: float) -> None:
-        """Start an empty batch at the monotonic time `since`."""
+    def __init__(self, number: int, since: float, seq: int = 0) -> None:
+        """Start an empty batch at the monotonic time `since`, after journal entry `seq`."""
         self.number = number
         self.last_op = 0  # also the number of its commit request
         self.since = since
+        self.seq = seq
         self.keys: dict[bytes, object] = {}
         self.ranges: list[tuple[bytes, bytes]] = []  # deleted key ranges
         self.charges: list[Charge] = []  # under subtree leases, instead of the item USAGE
@@ -114,9 +116,10 @@ class WriteLease:
 
     __slots__ = (
         "_changed", "_charges", "_committed", "_last_batch", "_last_op_with_chunk", "_open",
-        "added_usage", "batches", "committed_batches", "epoch", "gate", "in_flight", "last_durable",
-        "last_journaled", "last_op", "partial", "pending_bytes", "recalled", "recorder",
-        "returning", "sync_waiters", "volatile", "volatile_bytes", "volatile_oldest", "wanted",
+        "added_usage", "batches", "committed_batches", "epoch", "gate", "holds_locks", "in_flight",
+        "last_durable", "last_journaled", "last_op", "last_sent", "partial", "pending_bytes",
+        "recalled", "recorder", "returning", "sync_waiters", "volatile", "volatile_bytes",
+        "volatile_oldest", "wanted",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -134,9 +137,10 @@ class WriteLease:
         self.in_flight: LeaseBatch | None = None  # the first batch, once it has been sent
         self.committed_batches = 0
         # Operation numbers. Commit requests without the lease also count in `last_op`.
-        self.last_op = self.last_durable = self.last_journaled = 0
+        self.last_op = self.last_sent = self.last_durable = self.last_journaled = 0
         self.sync_waiters: deque[tuple[int, SyncCallback]] = deque()  # by the awaited operation
-        self.volatile: deque[tuple[LocalTxn, int, float, int]] = deque()  # size, time, number
+        # Each with its size, time and number, and whether a file lock was held.
+        self.volatile: deque[tuple[LocalTxn, int, float, int, bool]] = deque()
         self.volatile_bytes = 0
         self.volatile_oldest = 0  # a lower bound for the GC epochs of their chunks, or 0
         self._last_op_with_chunk = 0
@@ -144,6 +148,7 @@ class WriteLease:
         self._last_batch = 0
         self._changed = trio.lowlevel.ParkingLot()
         self.recorder = ChangeRecorder()
+        self.holds_locks: Callable[[], bool] = bool  # set by `LockClient`
 
     @property
     def held(self) -> bool:
@@ -163,7 +168,7 @@ class WriteLease:
     def grant(self, epoch: int, *, partial: bool = False) -> None:
         """Record that the session has become a holder."""
         self.epoch, self.partial = epoch, partial
-        self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
+        self.last_sent = self.last_journaled = self.last_durable = self._last_op_with_chunk = 0
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
@@ -174,14 +179,27 @@ class WriteLease:
         self.wanted = self.recalled = self.returning = False
         self._changed.unpark_all()
 
-    def lose(self, error: DfsError) -> set[int]:
-        """Drop the lease and all batches; returns the inodes whose volatile changes are lost."""
-        lost = inodes_of(key for txn, *_ in self.volatile for key in txn.changes)
+    def volatile_inodes(self) -> set[int]:
+        """The inodes that the volatile operations change."""
+        return inodes_of(key for txn, *_ in self.volatile for key in txn.changes)
+
+    def strand(self, sid: int, view: View) -> StrandedChanges:
+        """Return the volatile operations of a session that is about to `lose` them."""
+        found = [StrandedOperation(n, txn, size, lock) for txn, size, _, n, lock in self.volatile]
+        since = self.batches[0].seq if self.batches else view.seq
+        return StrandedChanges(sid, view.copy(), found, self.last_sent, since, self.holds_locks())
+
+    def lose(self, error: DfsError | None) -> set[int]:
+        """Drop the lease and all batches; returns the inodes that had volatile changes.
+
+        Without an `error` the changes are stranded, and waiters go on to wait for reintegration.
+        """
+        lost = self.volatile_inodes()
         for batch in self.batches:
             for waiter in batch.waiters:
-                waiter.resolve(error)
+                waiter.resolve(error or False)
         while self.sync_waiters:
-            self.sync_waiters.popleft()[1](error)
+            self.sync_waiters.popleft()[1](error or False)
         self.volatile.clear()
         self.batches.clear()
         self._charges.clear()
@@ -189,7 +207,8 @@ class WriteLease:
         self.pending_bytes = self.volatile_bytes = self.volatile_oldest = 0
         self._last_op_with_chunk = 0
         self._open = self.in_flight = None
-        self.recorder.batches_lost()
+        if error is not None:
+            self.recorder.batches_lost()
         self.end()
         return lost
 
@@ -217,7 +236,7 @@ class WriteLease:
         batch = self._open
         if batch is None:
             self._last_batch += 1
-            batch = self._open = LeaseBatch(self._last_batch, now)
+            batch = self._open = LeaseBatch(self._last_batch, now, view.seq)
             self.batches.append(batch)
         for start, end in ranges:
             for key in view.changed_between(start, end):
@@ -228,7 +247,7 @@ class WriteLease:
         batch.size += size
         self.pending_bytes += size
         batch.last_op = self.last_op = self.last_op + 1
-        self.volatile.append((txn, size, now, self.last_op))
+        self.volatile.append((txn, size, now, self.last_op, self.holds_locks()))
         self.volatile_bytes += size
         if oldest:
             self._last_op_with_chunk = self.last_op
@@ -335,8 +354,9 @@ class WriteLease:
         """Return the effects of all volatile operations, which the caller sends to witnesses."""
         self.recorder.batch_sending(self._last_batch, self.batches[-1].last_op)
         self.batches[-1].witnessed = True
+        self.last_sent = self.batches[-1].last_op
         effects: list[Effect] = []
-        for txn, _, _, _ in self.volatile:
+        for txn, _, _, _, _ in self.volatile:
             effects += txn.final_effects()
         if self._charges and self._charges[-1][0] > self.last_durable:
             due = takewhile(lambda charge: charge[0] > self.last_durable, reversed(self._charges))

@@ -22,6 +22,7 @@ class JournalAudit:
         self.items: dict[bytes, bytes] = {}
         self.table = LeaseTable()
         self.created: dict[bytes, int] = {}  # name -> the first entry that contains it
+        self.creator: dict[bytes, int] = {}  # name -> the session of that entry
         self.most_writers = self.read_grants = 0
 
     def get(self, key: bytes) -> bytes | None:
@@ -63,6 +64,7 @@ class JournalAudit:
             if change[0] == effects.PUT and change[1][8] == items.ENTRY:
                 for name, _, _ in items.decode_entries(change[2]):
                     self.created.setdefault(name, seq)
+                    self.creator.setdefault(name, sid)
 
     def _holders(self, inos: Iterable[int]) -> set[int]:
         rows = self.table.by_root

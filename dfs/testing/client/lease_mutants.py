@@ -84,11 +84,11 @@ def _view_kept() -> list[Patch]:
 
 
 def _data_kept() -> list[Patch]:
-    def on_fenced(self: WriteErrors, _held: bool, lost: set[int]) -> None:
-        real(self, False, lost)
+    def fail_next_calls(self: WriteErrors, inos: set[int], **_: bool) -> None:
+        real(self, inos, drop_dirty=False)
 
-    real = WriteErrors.record_loss
-    return [(WriteErrors, "record_loss", on_fenced)]
+    real = WriteErrors.fail_next_calls
+    return [(WriteErrors, "fail_next_calls", fail_next_calls)]
 
 
 def _late_values() -> list[Patch]:

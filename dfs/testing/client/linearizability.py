@@ -13,12 +13,13 @@ operations, including lookups.  The search may therefore drop the rest of a sess
 it is volatile.  The dropped operations must still give their results in sequence from the state in
 which they are dropped, and no later operation of another session may have returned before the last
 of them was called.  The checker does not compare a session's suffixes across partitions.
+If the client survived the loss, it may apply each dropped change once, after `stranded_at`.
 """
 
 import errno
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 UNKNOWN = object()  # the result of an operation that did not return one
@@ -48,6 +49,7 @@ class RecordedCall:
     returned: float
     session: Any = None
     volatile: bool = False
+    stranded_at: float | None = None  # when the client began to reintegrate the call's session
 
     @property
     def names(self) -> tuple[bytes, ...]:
@@ -171,7 +173,15 @@ class _Search:
     """The search in one partition.  A set of operations is an integer with one bit for each."""
 
     def __init__(self, part: Sequence[RecordedCall], limit: int) -> None:
-        self.part = part
+        late = {
+            id(op): replace(op, result=UNKNOWN, called=op.stranded_at)
+            for op in part
+            if op.volatile and op.result == OK and op.stranded_at is not None
+        }
+        self.part = part = sorted((*part, *late.values()), key=lambda op: op.called)
+        bits = {id(op): 1 << i for i, op in enumerate(part)}
+        # What each step uses up: a change that takes effect in time is not applied again later.
+        self.used = [bits[id(op)] | bits[id(late.get(id(op), op))] for op in part]
         self.limit = limit
         self.certain = sum(1 << i for i, op in enumerate(part) if op.result is not UNKNOWN)
         self.sessions: dict[Any, int] = {}  # session -> its operations with results
@@ -227,7 +237,7 @@ class _Search:
             for i in self._possible(left):
                 op = self.part[i]
                 if op.result is not UNKNOWN and apply(state, op.what) == (state, op.result):
-                    left &= ~(1 << i)
+                    left &= ~self.used[i]
                     again = True
         return left, state
 
@@ -237,7 +247,7 @@ class _Search:
             op = self.part[i]
             after, result = apply(state, op.what)
             if after != state and op.result in (UNKNOWN, result):
-                found.append((left & ~(1 << i), after))
+                found.append((left & ~self.used[i], after))
         return found
 
     def _losses(self, left: int, state: State) -> list[tuple[int, State]]:

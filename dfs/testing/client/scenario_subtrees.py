@@ -133,7 +133,8 @@ class _Run:
             yield "S5: two sessions had one lock"
         newest: dict[int, float] = {}  # session -> the entry of its last name so far
         for _, name, done in self.names:
-            seq = audit.created.get(name, math.inf)
+            # A name that was reintegrated later does not count as committed by its session.
+            seq = audit.created[name] if audit.creator.get(name) == done.session else math.inf
             if seq < newest.get(done.session, 0):
                 yield f"S3: {name!r} overtook an earlier operation of its session"
             if seq == math.inf and (done.session in alive or done.synced_at < math.inf):

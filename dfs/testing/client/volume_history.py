@@ -83,7 +83,7 @@ class Diary:
     async def sync(self, fs: FileSystem, do: Callable[[], Awaitable[Any]]) -> None:
         count = self.acknowledged
         await do()
-        if fs.session.generation == self.session[1]:
+        if fs.session.generation == self.session[1] and not fs.session.over:
             self.durable = max(self.durable, count)
 
     def judge(self, final: Listing | None) -> list[str]:
@@ -138,6 +138,7 @@ def _after(state: Listing, op: tuple[Any, ...]) -> Listing:
 class _Lineage:
     ops: list[int] = field(default_factory=list)  # indexes into the history
     durable: int = 0  # number of `ops` that are durable
+    stranded_at: float | None = None
 
 
 class Arena:
@@ -189,15 +190,21 @@ class Arena:
         lineage = self._lineages.setdefault(session, _Lineage())
         count = len(lineage.ops)
         await do()
-        if fs.session.generation == session[1]:
+        if fs.session.generation == session[1] and not fs.session.over:
             lineage.durable = max(lineage.durable, count)
+
+    def note_fenced(self, fs: FileSystem, client: str) -> None:
+        """Record that a live client has lost its session."""
+        lineage = self._lineages.get((client, fs.session.generation))
+        if lineage is not None and fs.session.stranded is not None:
+            lineage.stranded_at = trio.current_time()
 
     def history(self) -> list[RecordedCall]:
         """Return all operations, with those that can be lost marked as volatile."""
         found = list(self._history)
         for lineage in self._lineages.values():
             for i in lineage.ops[lineage.durable :]:
-                found[i] = replace(found[i], volatile=True)
+                found[i] = replace(found[i], volatile=True, stranded_at=lineage.stranded_at)
         return found
 
     def judge(self) -> list[str]:

@@ -38,6 +38,7 @@ class VolumeWorkload:
         self.ino = 0  # of the diary's directory
         self.names: list[bytes] = []  # in the diary's directory
         self.count = 0
+        fs.session.on_fenced(lambda *_: arena.note_fenced(fs, client))
 
     # ---------------------------------------------------------------------- own diary
 

@@ -8,6 +8,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.testing.client.fake_cluster import FakeLeader
+from dfs.volume import effects, entries, items
 
 VOLUME = b"v" * 16
 PARAMS = {"salt": b"s" * 16, "n": 3, "w": 2, "class": "strict", "name": "test"}
@@ -17,6 +18,14 @@ def new_home(**params):
     home = FakeLeader()
     home.create(VOLUME, {**PARAMS, **params})
     return home
+
+
+def revoke_and_change(home, *inos):
+    """Revoke the write lease, and let another client touch these files, so that they conflict."""
+    home.revoke(VOLUME)
+    touch = ((items.F_CTIME, effects.ADD, 7),)
+    changes = tuple((effects.PATCH, items.inode_key(ino), touch) for ino in inos)
+    home.volumes[VOLUME].append(entries.DATA, ((1, 1, (True,), changes),))
 
 
 @contextlib.asynccontextmanager

@@ -100,7 +100,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
     If it did not notice, it would write that into the file as it was.
     """
     if blind:
-        monkeypatch.setattr("dfs.client.session.state._timeline", lambda _: 0)
+        monkeypatch.setattr("dfs.client.session.state.timeline_of", lambda _: 0)
     async with make_whole_cluster(Random(3)) as world:
         await world.create_volume("v")
         async with (

@@ -12,7 +12,7 @@ from dfs.client.paths import read_path, walk
 from dfs.client.volume import File, Volume
 from dfs.errors import FsError
 from tests.unit.client.session.test_write_lease import delegating, holder
-from tests.unit.client.support import VOLUME, filesystem
+from tests.unit.client.support import VOLUME, filesystem, revoke_and_change
 
 
 async def write_and_raise(volume):
@@ -76,8 +76,8 @@ async def test_a_change_that_is_lost_before_the_sync_is_reported(monkeypatch):
         volume = Volume(fs, None)
         await volume.write_bytes("old", b"old")
 
-        async def lose_the_session(_ino):
-            home.revoke(VOLUME)
+        async def lose_the_session(ino):
+            revoke_and_change(home, ino)
             await trio.sleep(3)
 
         monkeypatch.setattr(fs.files, "check_unlinked", lose_the_session)

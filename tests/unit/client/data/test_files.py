@@ -12,7 +12,14 @@ from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
 from tests.pinned import violates
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
+from tests.unit.client.support import (
+    VOLUME,
+    filesystem,
+    new_home,
+    read_file,
+    revoke_and_change,
+    write_file,
+)
 
 MIB = 1 << 20
 
@@ -613,7 +620,7 @@ async def test_data_given_up_while_its_chunks_are_sent_is_not_committed_after_al
             assert caught.value.errno == errno.EIO
 
         async def lose():
-            home.revoke(VOLUME)
+            revoke_and_change(home, ino)
 
         await meanwhile(sync, lose)
         home.chunks.delay = 0.0

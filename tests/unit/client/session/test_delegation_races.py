@@ -10,7 +10,15 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import FsError, Unreachable
 from dfs.testing.client.lease_mutants import broken
-from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
+from tests.unit.client.support import (
+    VOLUME,
+    filesystem,
+    names,
+    new_home,
+    read_file,
+    revoke_and_change,
+    write_file,
+)
 
 
 async def hold(fs, name=b"warm%d"):
@@ -164,10 +172,11 @@ async def test_a_late_fence_does_not_end_the_next_session():
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
         answered = delay(fs, "vol.commit", 2.0)
-        await fs.mkdir(ROOT_INO, b"lost", 0o755)
+        await fs.mkdir(ROOT_INO, b"late", 0o755)
         volume = home.volumes[VOLUME]
         volume.epoch += 1  # to the home, the commit comes after the revocation
         await answered.wait()
+        del fs.rpc.call  # Only that answer is late.
         volume.epoch -= 1
         home.revoke(VOLUME)
         await trio.sleep(1)
@@ -210,11 +219,12 @@ async def test_fsync_tells_once_that_closed_files_and_names_were_lost():
         await fs.session.commit_pending()
         ino = await write_file(fs, attr.ino, b"kept", b"old")
         await fs.session.commit_pending()
-        home.revoke(VOLUME)
+        revoke_and_change(home, ino)
         await write_back(fs, ino, b"new")  # acknowledged, closed, and lost
-        await write_file(fs, attr.ino, b"lost", b"")
+        await fs.link(ino, attr.ino, b"lost")
         await trio.sleep(3)
-        assert await names(fs, attr.ino) == [b"kept"]
+        kept, copy = await names(fs, attr.ino)
+        assert (kept, copy[:15]) == (b"kept", b"lost.recovered-")
         handle = await fs.opendir(attr.ino)
         with pytest.raises(FsError) as e:
             await fs.fsyncdir(handle)
@@ -239,10 +249,10 @@ async def test_everybody_who_has_something_open_is_told_that_changes_of_it_were_
         directories = [await fs.opendir(ROOT_INO) for _ in range(2)]
         files = [await fs.open(ino, writable=True) for _ in range(4)]
         reader = await fs.open(ino)
-        home.revoke(VOLUME)
+        revoke_and_change(home, ino)
         for at, handle in enumerate(files):
             await fs.write(handle, at, b"x")
-        await fs.mkdir(ROOT_INO, b"lost", 0o755)
+        await fs.link(ino, ROOT_INO, b"lost")
         await trio.sleep(3)
         steps = [(fs.fsyncdir, handle) for handle in directories]
         steps += zip((fs.fsync, fs.flush, fs.fsync), files, strict=False)

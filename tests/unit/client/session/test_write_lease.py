@@ -13,7 +13,15 @@ from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.overlay import Overlay
-from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
+from tests.unit.client.support import (
+    VOLUME,
+    filesystem,
+    names,
+    new_home,
+    read_file,
+    revoke_and_change,
+    write_file,
+)
 
 
 def delegating(**params):
@@ -153,7 +161,7 @@ async def test_every_state_in_the_journal_is_a_prefix_of_what_was_done():
     assert len(sizes) > 2  # it went out in parts
 
 
-async def test_who_was_fenced_loses_what_it_did_not_send_and_says_so():
+async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others():
     home = delegating()
     async with holder(home, flush=False) as fs:
         kept, kept_handle = await fs.create(ROOT_INO, b"kept", 0o644)
@@ -162,8 +170,8 @@ async def test_who_was_fenced_loses_what_it_did_not_send_and_says_so():
         await fs.write(kept_handle, 0, b"lost")
         await fs.flush(kept_handle)  # acknowledged here
         await fs.write(kept_handle, 4, b"dirty")
-        lost, handle = await fs.create(ROOT_INO, b"lost", 0o644)
-        home.revoke(VOLUME)
+        new, handle = await fs.create(ROOT_INO, b"new", 0o644)
+        revoke_and_change(home, kept.ino)
         fs.rpc.down = set()
         await trio.sleep(3)
         with pytest.raises(FsError) as e:
@@ -171,10 +179,7 @@ async def test_who_was_fenced_loses_what_it_did_not_send_and_says_so():
         assert e.value.errno == errno.EIO
         await fs.fsync(kept_handle)  # told once
         assert (await fs.getattr(kept.ino)).size == 0
-        with pytest.raises(FsError) as e:
-            await fs.getattr(lost.ino)
-        assert e.value.errno == errno.ESTALE
-        assert b"lost" not in await names(fs, ROOT_INO)
+        assert (await fs.lookup(ROOT_INO, b"new")).ino == new.ino
         await write_file(fs, ROOT_INO, b"after", b"z")
         await fs.release(handle)
 
@@ -182,7 +187,7 @@ async def test_who_was_fenced_loses_what_it_did_not_send_and_says_so():
 async def test_a_sync_is_answered_without_a_task():
     home = delegating()
     async with holder(home, flush=False) as fs:
-        _, handle = await fs.create(ROOT_INO, b"log", 0o644)
+        attr, handle = await fs.create(ROOT_INO, b"log", 0o644)
         await fs.write(handle, 0, b"line")
         told = []
         assert fs.fsync_with_callback(handle, told.append)
@@ -196,7 +201,7 @@ async def test_a_sync_is_answered_without_a_task():
         fs.rpc.down = {1, 2, 3}
         await fs.write(handle, 4, b"lost")
         assert fs.fsync_with_callback(handle, told.append)
-        home.revoke(VOLUME)
+        revoke_and_change(home, attr.ino)
         fs.rpc.down = set()
         await trio.sleep(5)
         assert told == [True, True, False]
@@ -227,7 +232,7 @@ async def test_a_commit_that_waits_does_not_outlive_the_delegation(early):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sync)
             await trio.sleep(1)
-            home.revoke(VOLUME)
+            revoke_and_change(home, attr.ino)
             fs.rpc.down = set()
         assert errors == [errno.EIO]
         await fs.fsync(handle)

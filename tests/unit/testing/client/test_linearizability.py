@@ -267,3 +267,11 @@ def test_stale_looks_are_found():
     refused = sum(not linear(*history) for history in wrong)
     assert len(wrong) > 20
     assert refused > len(wrong) * 0.5  # the others overlap what they do not see
+
+
+@pytest.mark.parametrize(("stranded_at", "allowed"), [(4, True), (8, False), (None, False)])
+def test_a_lost_change_appears_only_after_its_client_has_returned(stranded_at, allowed):
+    create = RecordedCall("x", ("create", A, 1), OK, 0, 1, "s", True, stranded_at)
+    found = op("y", ("lookup", A), 1, 5, 6)
+    assert linear(create, op("y", ("lookup", A), "ENOENT", 2, 3), found) == allowed
+    assert not linear(create, op("y", ("unlink", A), OK, 2, 3), found), "applied twice"

@@ -1,0 +1,243 @@
+"""Merging stranded operations into a volume that other clients may have changed. It does no I/O.
+
+An operation has the values of the items before and after it. It is applied, as a whole, if its
+names and files are still as it found them. Directories only have to exist, because their counters
+and times commute. README.md has the rules and their reasons.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.posix.attributes import patch_inode
+from dfs.client.posix.namespace import Namespace
+from dfs.client.session.stranded import StrandedOperation
+from dfs.volume import effects as fx
+from dfs.volume import extents, items
+from dfs.volume.items import DIR, REG, Inode
+from dfs.volume.view import Txn
+
+_COUNTERS = (items.F_SIZE, items.F_NLINK)
+_TIMES = (items.F_ATIME, items.F_MTIME, items.F_CTIME)
+
+
+class InodeChange(NamedTuple):
+    """An inode before and after an operation. None means that it does not exist."""
+
+    ino: int
+    before: Inode | None
+    after: Inode | None
+
+    def fields(self) -> Iterator[tuple[int, int, int]]:
+        """The (position, old value, new value) of each changed field."""
+        if self.before is not None and self.after is not None:
+            pairs = zip(self.before.fields(), self.after.fields(), strict=True)
+            yield from ((at, old, new) for at, (old, new) in enumerate(pairs, 1) if old != new)
+
+
+def find_inode(txn: Txn, ino: int) -> Inode | None:
+    """Return an inode, or None if it does not exist."""
+    return _decode(txn.get(items.inode_key(ino)))
+
+
+def _decode(value: bytes | None) -> Inode | None:
+    return None if value is None else Inode.decode(value)
+
+
+def same_version(one: Inode | None, other: Inode | None) -> bool:
+    """Whether two inodes are equal, apart from the access time, which readers change."""
+    if one is None or other is None:
+        return one is other
+    return all(at == items.F_ATIME for at, _, _ in InodeChange(0, one, other).fields())
+
+
+def inode_changes(op: StrandedOperation) -> list[InodeChange]:
+    """The inodes that an operation changes."""
+    return [
+        InodeChange(int.from_bytes(key[:8]), _decode(op.txn.seen.get(key)), _decode(value))
+        for key, value in op.txn.changes.items()
+        if key[8] == items.INODE
+    ]
+
+
+def subjects(op: StrandedOperation) -> set[int]:
+    """The inodes of an operation, without the directories in which it only changes names."""
+    parents = {int.from_bytes(key[:8]) for key in op.txn.changes if key[8] == items.ENTRY}
+    return {
+        ino
+        for ino, before, after in inode_changes(op)
+        if before is None or before.kind != DIR or (ino not in parents and before != after)
+    }
+
+
+def written_extents(op: StrandedOperation) -> dict[int, list[extents.Extent]]:
+    """The extents that an operation writes, by inode and in order."""
+    found = defaultdict(list)
+    for key, value in op.txn.changes.items():
+        if key[8] == items.EXTENT and value is not None:
+            found[int.from_bytes(key[:8])].append((key, value))
+    return {ino: extents.decode(sorted(pairs)) for ino, pairs in found.items()}
+
+
+def is_housekeeping(op: StrandedOperation) -> bool:
+    """Whether an operation only rearranges extents, sets access times or purges orphans."""
+    kinds = (items.INODE, items.EXTENT, items.ORPHAN, items.USAGE)
+    return all(key[8] in kinds for key in op.txn.changes) and all(
+        same_version(before, after) or (after is None and before is not None and not before.nlink)
+        for _, before, after in inode_changes(op)
+    )
+
+
+def left_its_mark(txn: Txn, op: StrandedOperation) -> bool:
+    """Whether the volume proves that an operation was committed."""
+    return any(
+        (current := find_inode(txn, ino)) is not None
+        and not same_version(before, after)
+        and (before is None or same_version(current, after))
+        for ino, before, after in inode_changes(op)
+    )
+
+
+def left_no_mark(txn: Txn, op: StrandedOperation) -> bool:
+    """Whether the volume proves that an operation was not committed."""
+    return any(
+        before is not None
+        and not same_version(before, after)
+        and same_version(find_inode(txn, ino), before)
+        for ino, before, after in inode_changes(op)
+    )
+
+
+def merge(
+    txn: Txn, namespace: Namespace, operations: Sequence[StrandedOperation], barred: Iterable[int]
+) -> set[int]:
+    """Apply operations in order, and return the numbers of those that are rejected.
+
+    An operation on or below an inode in `barred` is rejected. A rejection bars more inodes.
+    """
+    rejected, barred = set(), set(barred)
+    for op in operations:
+        changes = inode_changes(op)
+        if op.locked or _is_barred(txn, changes, barred) or conflicts(txn, op, changes):
+            rejected.add(op.number)
+            barred |= subjects(op)
+        else:
+            _apply(txn, namespace, op, changes)
+    return rejected
+
+
+def _ancestry(txn: Txn, ino: int) -> set[int]:
+    found = {ROOT_INO}
+    while ino not in found:
+        found.add(ino)
+        ino = inode.parent if (inode := find_inode(txn, ino)) else ROOT_INO
+    return found
+
+
+def _is_barred(txn: Txn, changes: list[InodeChange], barred: set[int]) -> bool:
+    # Ancestors count, because a rejected chmod may have been meant to protect what follows it.
+    return bool(barred) and any(not barred.isdisjoint(_ancestry(txn, c.ino)) for c in changes)
+
+
+def conflicts(txn: Txn, op: StrandedOperation, changes: list[InodeChange]) -> bool:
+    """Whether an operation would overwrite or depend on something that has changed since."""
+    unchanged = set()
+    for change in changes:
+        ino, before, after = change
+        current = find_inode(txn, ino)
+        if same_version(current, before):
+            unchanged.add(ino)
+        elif current is None or before is None or before.kind != DIR:
+            return True
+        if current is None or current.kind != DIR:
+            continue
+        if after is None and txn.scan(items.group(ino, items.ENTRY), limit=1):
+            return True
+        for at, old, new in change.fields():
+            if at not in (*_COUNTERS, *_TIMES) and current.fields()[at - 1] not in (old, new):
+                return True
+            if at == items.F_PARENT and ino in _ancestry(txn, new):
+                return True
+    for key in op.txn.changes:
+        ino, kind, _ = items.split_key(key)
+        # Every change of these items also changes an inode, which was compared above.
+        implied = kind in (items.INODE, items.EXTENT, items.ORPHAN, items.USAGE) or (
+            kind in (items.XATTR, items.SYMLINK) and ino in unchanged
+        )
+        if not implied and txn.get(key) != op.txn.seen.get(key):
+            return True
+    return False
+
+
+def _apply(
+    txn: Txn, namespace: Namespace, op: StrandedOperation, changes: list[InodeChange]
+) -> None:
+    orphaned = set()
+    for change in changes:
+        ino, before, after = change
+        if after is None and before is not None and before.kind == REG:
+            orphaned.add(ino)  # Another client may have opened the file since.
+            patch_inode(txn, ino, (items.F_NLINK, fx.SET, 0))
+            txn.put(items.orphan_key(ino), items.ORPHAN_VALUE)
+        else:
+            _apply_inode(txn, change)
+            count = (after is not None) - (before is not None)
+            namespace.charge(txn, _bytes(after) - _bytes(before), count, admitted=True)
+    for start, end in op.txn.ranges:
+        ino, kind, _ = items.split_key(start)
+        if ino not in orphaned:
+            if kind == items.EXTENT:
+                _punch(txn, ino, start, end)
+            else:
+                txn.delete_range(start, end)
+    # Compaction moves the borders of extents and leaves the inode alone, so writes are planned
+    # again. An extent that the operation deletes lies in one of its ranges or new extents.
+    for ino, new in written_extents(op).items():
+        old = _extents_near(txn, ino, new[0].offset, new[-1].end)
+        txn.extend(extents.plan_write(ino, old, new))
+    for key, value in op.txn.changes.items():
+        if key[8] not in (items.INODE, items.EXTENT, items.USAGE):
+            txn.extend([(fx.DELETE, key) if value is None else (fx.PUT, key, value)])
+
+
+def _bytes(inode: Inode | None) -> int:
+    return inode.size if inode is not None and inode.kind == REG else 0
+
+
+def _apply_inode(txn: Txn, change: InodeChange) -> None:
+    ino, after, current = change.ino, change.after, find_inode(txn, change.ino)
+    if after is None:
+        txn.delete(items.inode_key(ino))
+        xattrs = items.group(ino, items.XATTR)
+        txn.delete_range(xattrs, items.group_end(xattrs))
+    elif current is None or current.kind != DIR:
+        txn.put(items.inode_key(ino), after.encode())
+    else:
+        patch: list[fx.Change] = [(items.F_SIZE, fx.ADD, 0)]  # Leases must see every change.
+        for at, old, new in change.fields():
+            if at in _COUNTERS:
+                patch.append((at, fx.ADD, new - old))
+            elif at not in _TIMES:
+                patch.append((at, fx.SET, new))
+            elif (time := current.fields()[at - 1]) == old:
+                patch.append((at, fx.LAST, new))
+            else:  # The time must change, or caches of the listing would stay valid.
+                patch.append((at, fx.LAST, min(max(new, time + 1), fx.INT_MAX)))
+        patch_inode(txn, ino, *patch)
+
+
+def _punch(txn: Txn, ino: int, first_key: bytes, end_key: bytes) -> None:
+    start = items.suffix_u64(first_key) if len(first_key) > items.GROUP_SIZE else 0
+    if len(end_key) == items.GROUP_SIZE:
+        txn.extend(extents.plan_truncate(ino, _extents_near(txn, ino, start, start), start))
+    else:
+        end = items.suffix_u64(end_key)
+        txn.extend(extents.plan_punch(ino, _extents_near(txn, ino, start, end), start, end))
+
+
+def _extents_near(txn: Txn, ino: int, start: int, end: int) -> list[extents.Extent]:
+    """The extents that begin in a range, and the one before them."""
+    low, high = extents.bounds(ino, start, end)
+    first = items.extent_key(ino, start)
+    return extents.decode([*txn.scan_range(low, first)[-1:], *txn.scan_range(first, high)])

@@ -1,0 +1,330 @@
+"""A client loses its write lease with closed files pending, and returns.
+
+The writer changes two directory trees while its requests, or only the replies, are lost. A rival
+then takes over, and changes one of the trees. In some runs the leader drops the journal entries of
+that time, and in some the writer is cut off again while it reintegrates. The checks compare what
+the programs of both clients saw with the final volume, in addition to those of `lease_audit`:
+
+    R1  Every file that the writer closed is in the volume, unless the rival saw and changed it.
+    R2  Every file that the rival wrote has the rival's content.
+    R3  Nothing that the rival removed comes back.
+    R4  A tree that the rival left alone is exactly as the writer left it, and reports no error.
+    R5  A file that lacks the writer's changes is reported, and only its owner can read the copy.
+    R6  Nothing that was written under a lost lock appears in place after the rival has taken over.
+"""
+
+import errno
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any, NamedTuple
+from unittest import mock
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.data.write_errors import WriteErrors
+from dfs.client.filesystem import FileSystem
+from dfs.client.reintegration import merge, replay
+from dfs.client.session.committer import Committer
+from dfs.client.session.session import Session
+from dfs.client.session.stranded import StrandedOperation
+from dfs.errors import FsError
+from dfs.metadata.leader.replica import VolumeReplica
+from dfs.testing.client.lease_audit import JournalAudit
+from dfs.testing.clusters.whole_cluster import WholeCluster, make_whole_cluster
+from dfs.testing.simulator.seeded import run_seeded
+from dfs.volume import entries
+
+NAME = "reintegration"
+MUTANTS = {
+    "discard": "the changes under a lost lease are discarded, as in release 0.3",
+    "overwrite": "operations are applied without a check for conflicts",
+    "repeat": "operations that the lost session had committed are applied again",
+    "repeat_own": "operations that an interrupted reintegration had committed are applied again",
+    "unfenced": "operations under a lost lock are applied",
+    "silent": "rejected changes are not reported",
+}
+NAMES = (b"a", b"b", b"c", b"d", b"e")
+REFUSALS = (errno.ENOENT, errno.EEXIST, errno.ENOTEMPTY, errno.EISDIR, errno.ENOTDIR, errno.EINVAL)
+
+
+class _Node(NamedTuple):
+    """What a program sees under a path."""
+
+    ino: int
+    parent: int
+    mode: int
+    content: bytes | None  # None for a directory
+
+
+_Tree = dict[tuple[bytes, ...], _Node]
+
+
+@dataclass
+class ReintegrationTrace:
+    """The results of one run."""
+
+    violations: list[str] = field(default_factory=list)
+    subtree_lease: bool = False
+    interruptions: int = 0
+    copies: int = 0
+
+
+async def _walk(fs: FileSystem, top: int, path: tuple[bytes, ...] = ()) -> _Tree:
+    found = {}
+    for name, _, attr in await fs.list(top, 0, 1000):
+        content = None
+        if attr.is_dir:
+            found.update(await _walk(fs, attr.ino, (*path, name)))
+        else:
+            handle = await fs.open(attr.ino, refreshed=True)
+            content = bytes(await fs.read(handle, 0, attr.size))
+            await fs.release(handle)
+        found[*path, name] = _Node(attr.ino, top, attr.mode, content)
+    return found
+
+
+def _contents(tree: _Tree) -> dict[int, bytes]:
+    return {node.ino: node.content for node in tree.values() if node.content is not None}
+
+
+async def _change(fs: FileSystem, top: int, random: Random) -> None:
+    """Make one random change below a directory."""
+    await trio.sleep(random.choice((0.001, 0.001, 0.02)))
+    directories = [top]
+    for directory in directories:
+        directories += [attr.ino for _, _, attr in await fs.list(directory) if attr.is_dir]
+    here, there = ((random.choice((top, *directories)), random.choice(NAMES)) for _ in range(2))
+    attr, choice = await fs.find(*here), random.random()
+    try:
+        if attr is None and choice < 0.2:
+            await fs.mkdir(*here, 0o755)
+        elif attr is None or (choice < 0.5 and attr.is_file):
+            await _write(fs, here, random)
+        elif choice < 0.7:
+            await fs.rename(*here, *there, random.choice((0, 0, 2)))
+        elif choice < 0.75:
+            await fs.setattr(attr.ino, mode=random.choice((0o750, 0o775)))
+        elif choice < 0.8 and attr.is_file:
+            await fs.link(attr.ino, *there)
+        else:
+            await (fs.rmdir if attr.is_dir else fs.unlink)(*here)
+    except FsError as e:
+        if e.errno not in REFUSALS:
+            raise
+
+
+async def _write(fs: FileSystem, place: tuple[int, bytes], random: Random) -> None:
+    attr, handle = await fs.create(*place, 0o644, exclusive=False, truncate=random.random() < 0.2)
+    at, choice = random.randint(0, attr.size), random.random()
+    if choice < 0.15:
+        await fs.clear(handle, at, at + 3000)
+    elif choice < 0.3:
+        await fs.setattr(attr.ino, size=at)
+    data = random.randbytes(random.choice((8, 8, 3000, 20_000)))
+    await (fs.append(handle, data) if choice < 0.7 else fs.write(handle, at, data))
+    await fs.flush(handle)
+    await fs.release(handle)
+
+
+class _Run:
+    """One loss of the lease, and what both clients saw."""
+
+    def __init__(self, world: WholeCluster, writer: FileSystem, rival: FileSystem) -> None:
+        self.world, self.writer, self.rival, self.random = world, writer, rival, world.random
+        self.trace = ReintegrationTrace()
+        self.top = self.private = self.contested = 0
+        self.closed: _Tree = {}  # as the writer left it
+        self.before_lock: _Tree | None = None
+        self.seen: set[tuple[int, bytes]] = set()  # the versions that the rival has read
+        self.rival_wrote: dict[int, bytes] = {}
+        self.rival_removed: set[int] = set()
+        self.interrupted = False
+
+    def cut_off(self) -> None:
+        """Drop the replies of the metadata nodes to the writer, and sometimes its requests too."""
+        both = self.random.random() < 0.4
+        for machine in self.world.machines:
+            self.world.network.block(machine.names()[0], "writer")
+            if both:
+                self.world.network.block("writer", machine.names()[0])
+
+    async def play(self) -> None:
+        await self._get_lease()
+        await self._write_while_cut_off()
+        await self._let_rival_work()
+        interruptions, real = self.random.choice((0, 0, 1, 2)), Committer.submit
+
+        def submit(committer: Committer, submission: Any) -> None:
+            ours = committer._state.cluster is self.writer.session.cluster
+            due = self.trace.interruptions < interruptions and not self.interrupted
+            if ours and due and self.writer.session.over and self.random.random() < 0.4:
+                self.interrupted = True
+                self.cut_off()
+            real(committer, submission)
+
+        with mock.patch.object(Committer, "submit", submit), trio.fail_after(600):
+            self.world.network.heal()
+            while self.writer.session.generation == 1:
+                await trio.sleep(0.5)
+                if self.interrupted:
+                    await trio.sleep(self.writer.session.deadline + 5)
+                    await self._let_rival_work()
+                    self.trace.interruptions += 1
+                    self.interrupted = False
+                    self.world.network.heal()
+        await self.rival.session.refresh()
+        self.trace.violations += self._judge(await _walk(self.rival, self.top))
+
+    async def _get_lease(self) -> None:
+        fs, shared = self.writer, self.random.random() < 0.5
+        await trio.sleep(2)  # An idle rival does not prevent a lease on the whole volume.
+        self.top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
+        self.private = (await fs.mkdir(self.top, b"private", 0o755)).ino
+        self.contested = (await fs.mkdir(self.top, b"contested", 0o755)).ino
+        elsewhere = (await self.rival.mkdir(ROOT_INO, b"elsewhere", 0o755)).ino if shared else 0
+        steps = 0
+        while (steps := steps + 1) < 15 or not fs.session.has_write_lease(self.top):
+            if shared:
+                await self.rival.setattr(elsewhere, mtime=steps)
+            await _change(fs, self.random.choice((self.private, self.contested)), self.random)
+            await trio.sleep(0.1)
+
+    async def _write_while_cut_off(self) -> None:
+        fs, random = self.writer, self.random
+        attr, handle = await fs.create(self.top, b"lock", 0o644)
+        claim = LockClaim(handle, flock=True)
+        while not fs.session.locks.answers_locally(attr.ino):  # It is lent with a stable lease.
+            await _change(fs, self.private, random)
+            await fs.lock(handle, claim)
+            await fs.unlock(handle, claim)
+            await trio.sleep(0.3)
+        self.trace.subtree_lease = not fs.session.commits_locally
+        self.cut_off()
+        lock_at = random.randrange(150)
+        for step in range(random.randint(5, 40)):
+            if step == lock_at:
+                self.before_lock = await _walk(fs, self.top)
+                await fs.lock(handle, claim)
+            await _change(fs, random.choice((self.private, self.contested)), random)
+            if random.random() < 0.1:
+                fs.session.start_sync()
+        await fs.release(handle)
+        self.closed = await _walk(fs, self.top)
+        await trio.sleep(0.2)
+        self.world.network.isolate("writer")
+
+    async def _let_rival_work(self) -> None:
+        fs, random = self.rival, self.random
+        await fs.session.refresh()
+        tree = await _walk(fs, self.top)
+        before = _contents(tree)
+        self.seen |= before.items()
+        if random.random() < 0.3:  # It consumes everything, as the reader of a spool does.
+            for path, node in tree.items():
+                if path[0] == b"contested" and path[1:]:
+                    await (fs.rmdir if node.content is None else fs.unlink)(node.parent, path[-1])
+        for _ in range(random.choice((0, 3, 10))):
+            await _change(fs, self.contested, random)
+        after = _contents(await _walk(fs, self.top))
+        self.rival_removed |= before.keys() - after.keys()
+        self.rival_wrote |= dict(after.items() - before.items())
+        for step in range(3 if random.random() < 0.3 else 0):  # Checkpoints trim the journal.
+            await fs.setattr(ROOT_INO, mtime=step)
+            await fs.session.commit_pending()
+            args = (fs.session.volume, entries.SAME)
+            await fs.session._state.router.ask("vol.mark", args, timeout=5)
+            await trio.sleep(1)
+
+    def _judge(self, final: _Tree) -> Iterator[str]:
+        contents, reported = _contents(final), self.writer.files.errors.lost_inodes
+        touched = self.rival_removed | self.rival_wrote.keys()
+        taken = {content for ino, content in self.seen if ino in touched}
+        known = {ino for ino, _ in self.seen} | touched | _contents(self.closed).keys()
+        for path, node in final.items():
+            if node.content and node.ino not in known and b".recovered-" in b"".join(path):
+                self.trace.copies += 1
+                if node.mode & 0o077:
+                    yield f"R5: other users can read {path}"
+        for path, (ino, _, _, content) in self.closed.items():
+            if content is None or (ino, content) in self.seen:
+                continue
+            if content not in (*contents.values(), *taken):
+                yield f"R1: the content of {path} is gone"
+            if contents.get(ino) != content and not reported.get(ino):
+                yield f"R5: the loss of {path} is not reported"
+            before_lock = (
+                content if self.before_lock is None else _contents(self.before_lock).get(ino)
+            )
+            if before_lock != content == contents.get(ino):
+                yield f"R6: {path} was written under a lost lock"
+        for ino, content in self.rival_wrote.items():
+            if ino not in self.rival_removed and contents.get(ino) != content:
+                yield f"R2: the rival's file {ino:x} was overwritten or removed"
+        for ino in sorted(self.rival_removed & contents.keys()):
+            yield f"R3: file {ino:x} has come back"
+        for path in sorted(self.closed.keys() | final.keys()) if self.before_lock is None else ():
+            if path[0] == b"private" and (
+                final.get(path) != self.closed.get(path) or final[path].ino in reported
+            ):
+                yield f"R4: {path} differs or reports an error"
+
+
+def _broken(mutant: str | None) -> AbstractContextManager[Any]:
+    resolve = replay.StrandedReplay._resolve_sent
+
+    async def forget(self: replay.StrandedReplay, sent: replay.SentOperations, *args: Any) -> None:
+        if (sent.rejected is None) != (mutant == "repeat"):
+            await resolve(self, sent, *args)
+
+    patches: dict[str, tuple[object, str, Callable[..., Any] | bool]] = {
+        "discard": (Session, "set_reintegrator", lambda *_: None),
+        "overwrite": (merge, "conflicts", lambda *_: False),
+        "repeat": (replay.StrandedReplay, "_resolve_sent", forget),
+        "repeat_own": (replay.StrandedReplay, "_resolve_sent", forget),
+        "unfenced": (StrandedOperation, "locked", False),
+        "silent": (WriteErrors, "report_loss", lambda *_, **__: None),
+    }
+    return mock.patch.object(*patches[mutant]) if mutant else nullcontext()
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    return trace(seed, mutant=mutant).violations
+
+
+def trace(seed: int, *, mutant: str | None = None) -> ReintegrationTrace:
+    journals: dict[bytes, dict[int, bytes]] = {}
+    on_chosen, random = VolumeReplica._on_chosen, Random(seed)
+
+    def record(self: VolumeReplica, seq: int, entry: bytes) -> None:
+        journals.setdefault(self.volume, {})[seq] = entry
+        on_chosen(self, seq, entry)
+
+    with (
+        _broken(mutant),
+        mock.patch.object(VolumeReplica, "_on_chosen", record),
+        mock.patch("dfs.metadata.leader.tail.TAIL_BYTES", 1000),
+        mock.patch.object(replay, "GROUP", random.choice((1, 7, replay.GROUP))),
+    ):
+        return run_seeded(_main, random, journals, seed=seed)
+
+
+async def _main(random: Random, journals: dict[bytes, dict[int, bytes]]) -> ReintegrationTrace:
+    async with make_whole_cluster(random, delay=(0.0005, 0.002)) as world:
+        await world.create_volume("v")
+        with trio.CancelScope() as clients:
+            async with (
+                world.filesystem(world.connect("writer"), "v", deadline=5.0) as writer,
+                world.filesystem(world.connect("rival"), "v") as rival,
+            ):
+                played = _Run(world, writer, rival)
+                await played.play()
+                journal, salt = journals[rival.session.volume], rival.session.params["salt"]
+                played.trace.violations += JournalAudit().violations(journal, salt)
+                clients.cancel()
+                await trio.lowlevel.checkpoint()
+    del played.trace.violations[10:]
+    return played.trace

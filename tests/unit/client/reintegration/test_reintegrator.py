@@ -1,0 +1,266 @@
+"""A client that loses its write lease applies, saves or reports every acknowledged change."""
+
+import contextlib
+import errno
+import struct
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.contents import scan_extents
+from dfs.client.posix import acl
+from dfs.client.posix.namespace import Caller
+from dfs.client.reintegration import conflict_copies, reintegrator
+from dfs.errors import FsError
+from dfs.volume import entries, extents
+from dfs.volume.check import check
+from tests.property.fileoracle import Disk
+from tests.unit.client.session.test_write_lease import delegating, holder
+from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, read_file, write_file
+
+LARGE = b"x" * 50_000  # needs a chunk
+
+
+class Outage:
+    """A holder that cannot reach the leader. It has committed the file /top/old."""
+
+    def __init__(self, home, fs, top, old):
+        self.home, self.fs, self.top, self.old = home, fs, top, old
+
+    @contextlib.asynccontextmanager
+    async def takeover(self):
+        """Revoke the lease and yield another client. The holder returns afterwards."""
+        self.home.revoke(VOLUME)
+        async with filesystem(self.home, seed=2) as other:
+            yield other
+            await other.session.close()
+        self.fs.rpc.down = set()
+        await trio.sleep(5)
+
+    async def files(self, top=None):
+        """The contents by name, with `~` for the suffix of a copy."""
+        found = {}
+        for name, _, attr in await self.fs.list(top or self.top):
+            stem, copy, _ = name.decode().partition(".recovered-")
+            content = await (self.files(attr.ino) if attr.is_dir else read_file(self.fs, attr.ino))
+            found[stem + "~" * bool(copy)] = content
+        return found
+
+    async def copy_in(self, directory):
+        (attr,) = [a for name, _, a in await self.fs.list(directory) if b".recovered-" in name]
+        return attr
+
+
+@contextlib.asynccontextmanager
+async def outage(**options):
+    home = delegating()
+    async with holder(home, flush=False, **options) as fs:
+        top = (await fs.mkdir(ROOT_INO, b"top", 0o750, Caller(7, 8))).ino
+        old = await write_file(fs, top, b"old", b"old")
+        await disconnect(fs)
+        yield Outage(home, fs, top, old)
+        disk = Disk(home)
+        disk.look()
+        assert not check(sorted(disk.items.items()), PARAMS["salt"]).problems
+
+
+async def disconnect(fs):
+    fs.rpc.down = set()
+    await fs.session.commit_pending()
+    fs.rpc.down = {1, 2, 3}
+
+
+async def put(fs, ino, data, at=None):
+    handle = await fs.open(ino, writable=True)
+    try:
+        await (fs.append(handle, data) if at is None else fs.write(handle, at, data))
+        await fs.flush(handle)
+    finally:
+        await fs.release(handle)
+
+
+async def test_closed_and_open_files_survive_beside_the_files_of_another_client():
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"new", LARGE)
+        await put(o.fs, o.old, b"er")
+        _, handle = await o.fs.create(o.top, b"open", 0o644)
+        await trio.sleep(13)
+        await o.fs.write(handle, 0, b"buffered")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(o.fs.fsync, handle)
+            async with o.takeover() as other:
+                await write_file(other, o.top, b"b", b"b")
+        assert await o.files() == {"old": b"older", "new": LARGE, "open": b"buffered", "b": b"b"}
+        await o.fs.shut_down()
+
+
+@pytest.mark.parametrize("call", ["append", "truncate", "open with truncation"])
+async def test_a_conflict_is_saved_and_reported_in_every_way(call, caplog):
+    async with outage() as o:
+        await put(o.fs, o.old, b" ours")
+        async with o.takeover() as other:
+            await put(other, o.old, b" theirs")
+        assert "lost changes to /top/old (saved as /top/old.recovered-" in caplog.text
+        with pytest.raises(FsError, match="changes were lost in /top/old"):
+            await o.fs.shut_down()
+        attempt = {
+            "append": lambda: put(o.fs, o.old, b"!"),
+            "truncate": lambda: o.fs.setattr(o.old, size=0),
+            "open with truncation": lambda: o.fs.open(o.old, writable=True, truncate=True),
+        }[call]
+        with pytest.raises(FsError) as caught:
+            await attempt()
+        assert caught.value.errno == errno.EIO
+        assert await o.files() == {"old": b"old theirs", "old~": b"old ours"}
+        await attempt()
+        await o.fs.shut_down()
+
+
+async def test_a_name_that_both_created_reports_the_loss_and_a_long_one_is_shortened():
+    async with outage() as o:
+        name = "x" + "é" * 127
+        await write_file(o.fs, o.top, name.encode(), b"ours")
+        async with o.takeover() as other:
+            theirs = await write_file(other, o.top, name.encode(), b"theirs")
+        with pytest.raises(FsError):
+            await put(o.fs, theirs, b"more")
+        assert sorted((await o.files()).values()) == [b"old", b"ours", b"theirs"]
+
+
+async def test_copies_from_a_removed_directory_are_open_to_no_further_user():
+    async with outage() as o:
+        ino = await write_file(o.fs, o.top, b"new", b"secret")
+        await o.fs.setattr(ino, uid=9, mode=0o4755)
+        rules = [(1, 7, -1), (2, 4, 5), (4, 4, -1), (16, 4, -1), (32, 4, -1)]
+        shared = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *rule) for rule in rules)
+        await o.fs.setxattr(ino, acl.ACCESS, shared)
+        await o.fs.setxattr(ino, b"user.note", b"kept")
+        await o.fs.symlink(o.top, b"link", b"new")
+        async with o.takeover() as other:
+            await other.unlink(o.top, b"old")
+            await other.rmdir(ROOT_INO, b"top")
+        top = await o.copy_in(ROOT_INO)
+        assert (top.mode, top.uid, top.gid) == (0o750, 7, 8)
+        copy = await o.fs.lookup(top.ino, b"new")
+        assert (copy.mode, copy.uid, await o.fs.listxattr(copy.ino)) == (0o700, 9, [b"user.note"])
+        assert await read_file(o.fs, copy.ino) == b"secret"
+        assert await o.fs.readlink((await o.fs.lookup(top.ino, b"link")).ino) == b"new"
+
+
+async def test_a_file_is_not_created_below_a_directory_whose_chmod_was_rejected():
+    async with outage() as o:
+        inner = (await o.fs.mkdir(o.top, b"inner", 0o755)).ino
+        await o.fs.setattr(o.top, mode=0o700)
+        await write_file(o.fs, inner, b"key", b"secret")
+        async with o.takeover() as other:
+            await other.setattr(o.top, mode=0o755)
+        assert await o.files(inner) == {"key~": b"secret"}
+        assert (await o.copy_in(inner)).mode == 0o600
+
+
+async def test_opposite_moves_of_two_directories_make_no_loop():
+    async with outage() as o:
+        a, b = [(await o.fs.mkdir(o.top, name, 0o755)).ino for name in (b"a", b"b")]
+        await disconnect(o.fs)
+        await o.fs.rename(o.top, b"a", b, b"a")
+        async with o.takeover() as other:
+            await other.rename(o.top, b"b", a, b"b")
+        assert await o.files() == {"old": b"old", "a": {"b": {}}}
+
+
+async def test_writes_and_holes_apply_to_a_file_that_another_client_has_compacted():
+    async with outage() as o:
+        for at, letter in enumerate(b"abc"):
+            await put(o.fs, o.old, bytes([letter]) * 3000, 3000 * at)
+        await disconnect(o.fs)
+        await put(o.fs, o.old, b"!", 0)
+        await o.fs.clear(await o.fs.open(o.old, writable=True), 3000, 6000)
+        async with o.takeover() as other:
+            seen = await other.session.read(lambda txn: scan_extents(txn, o.old, 0, 9000))
+            new = [extents.inline(0, await read_file(other, o.old))]
+            replace = other.files.contents.replace
+            assert await other.session.transact(lambda txn: replace(txn, o.old, seen, new))
+        assert await o.files() == {"old": b"!" + b"a" * 2999 + bytes(3000) + b"c" * 3000}
+
+
+async def test_a_removed_file_stays_readable_for_a_client_that_has_opened_it_meanwhile():
+    async with outage() as o:
+        await o.fs.unlink(o.top, b"old")
+        async with o.takeover() as other:
+            handle = await other.open(o.old)
+            o.fs.rpc.down = set()
+            await trio.sleep(20)
+            assert await names(other, o.top) == []
+            assert await other.read(handle, 0, 9) == b"old"
+        await trio.sleep(20)
+        with pytest.raises(FsError, match="Stale"):
+            await o.fs.getattr(o.old)
+
+
+async def test_a_sparse_file_is_saved_in_several_steps(monkeypatch):
+    monkeypatch.setattr(conflict_copies, "PAGE", 2)
+    async with outage() as o:
+        for at in range(1, 6):
+            await put(o.fs, o.old, LARGE, at * 60_000)
+        await o.fs.setattr(o.old, size=500_000)
+        content = await read_file(o.fs, o.old)
+        async with o.takeover() as other:
+            await other.unlink(o.top, b"old")
+        assert await o.files() == {"old~": content}
+
+
+async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kept(caplog):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"old.gz", LARGE)
+        await o.fs.unlink(o.top, b"old")
+        await put(o.fs, await write_file(o.fs, o.top, b"log", b"start"), LARGE)
+        await write_file(o.fs, o.top, b"small", b"inline")
+        async with o.takeover():
+            o.home.chunks.stored.clear()
+            o.home.chunks.durable.clear()
+        partly = b"start" + bytes(len(LARGE))
+        assert await o.files() == {"old": b"old", "small": b"inline", "log~": partly}
+        assert "lost changes to /top/old.gz:" in caplog.text
+        assert "lost changes to /top/log (partly saved as" in caplog.text
+
+
+@pytest.mark.parametrize("returns", [True, False])
+async def test_unreachable_chunkservers_delay_the_client_for_a_limited_time(returns, monkeypatch):
+    monkeypatch.setattr(reintegrator, "MAX_FAILURES", 20)
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"new", LARGE)
+        async with o.takeover():
+            o.home.chunks.durable.clear()
+            o.home.chunks.broken = True
+        o.home.chunks.broken = not returns
+        assert ("new" in await o.files()) == returns
+        assert ("/top/new" in o.fs.files.errors.report.summary()) != returns
+
+
+async def test_nothing_is_written_into_a_volume_that_was_rolled_back(caplog):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"new", b"new")
+        async with o.takeover():
+            o.home.volumes[VOLUME].params[entries.TIMELINE] = 9
+        assert await o.files() == {"old": b"old"}
+        assert "lost changes to /top/new: the volume was rolled back" in caplog.text
+
+
+async def test_a_client_that_stops_without_a_quorum_logs_its_files(caplog):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"new", b"new")
+        with pytest.raises(FsError):
+            await o.fs.shut_down()
+    assert "lost changes to /top/new: the client stopped" in caplog.text
+
+
+async def test_a_durable_close_waits_for_the_cluster_unless_the_file_was_only_read():
+    async with outage(durable_close=True) as o:
+        await o.fs.mkdir(o.top, b"pending", 0o755)
+        await o.fs.flush(await o.fs.open(o.old))
+        with pytest.raises(FsError, match="did not reach a quorum"):
+            await put(o.fs, o.old, b"er")
+        o.fs.rpc.down = set()
+        ino = await write_file(o.fs, o.top, b"new", b"durable")
+        assert Disk(o.home).content(ino) == b"durable"
