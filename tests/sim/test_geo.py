@@ -396,6 +396,27 @@ async def test_conflicts_are_listed_resolved_and_discarded():
             await judge.operate(purge_path, b"/cach")
 
 
+@full
+async def test_both_versions_stay_if_each_site_keeps_its_own_and_collects_the_other():
+    async with linked() as (a, b):
+        versions = {site: Random(site.name).randbytes(100_000) for site in (a, b)}
+        await a.operate(control.set_paused, paused=True)
+        for site, data in versions.items():
+            await write(site, f=data)
+        await a.operate(control.synchronize, 30)
+        for site in versions:
+            async with site.mount() as volume:
+                session = volume.fs.session
+                (conflict,) = await list_conflicts(session.cluster, session.volume, 10)
+                await resolve_conflict(session, conflict, site.name)
+        await trio.sleep(3)
+        for site in (a, b) * 5:
+            await site.collect()
+        await a.operate(control.synchronize, 30)
+        for site in versions:
+            assert sorted((await site.files()).values()) == sorted(versions.values())
+
+
 async def test_a_site_hides_its_trees_refuses_a_rollback_and_leaves_nothing_behind():
     async with linked() as (a, b):
         await write(a, f=b"1")

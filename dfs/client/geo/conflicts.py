@@ -1,7 +1,6 @@
 """Lists the conflicts of an active-active volume, and resolves them as `mv` and `rm` would."""
 
 import os
-from collections import defaultdict
 from functools import partial
 from itertools import count
 from typing import NamedTuple
@@ -11,14 +10,14 @@ from dfs.base.formatting import printable
 from dfs.base.ids import ROOT_INO
 from dfs.client.connect import Cluster
 from dfs.client.geo.control import WRITE_BACK
-from dfs.client.geo.merge.records import FileId, Location, VersionVector, mtime_field
-from dfs.client.geo.merge.state import NamedFile, SharedState, author_of
+from dfs.client.geo.merge.records import FileId, VersionVector, mtime_field
+from dfs.client.geo.merge.state import SharedState, author_of
 from dfs.client.geo.policy import BOTH, NEWEST
 from dfs.client.geo.reports import ReportReader
 from dfs.client.geo.storage import reader_of
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
-from dfs.client.site_names import KEPT_STEM, parse_conflict, stem_of
+from dfs.client.site_names import parse_conflict, stem_of
 from dfs.errors import Busy, InvalidArgument, NotFound
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.view import Txn
@@ -66,19 +65,12 @@ async def list_conflicts(cluster: Cluster, volume_id: bytes, timeout: float) -> 
         raise Busy(f"the geo-replication worker has not seen the latest changes ({why}): try again")
     state = SharedState(reader_of(cluster, NodeCache()).open(report.shared))
     seen = await state.vector()
-    copies: defaultdict[Location, list[NamedFile]] = defaultdict(list)
-    for (parent, name), file_id in await state.conflicts():
-        copies[parent, stem_of(name)].append(((parent, name), file_id))
+    copies = {(at[0], stem_of(at[1])): at for at, _ in await state.conflicts()}
     found = []
-    for (parent, stem), losers in copies.items():
-        prefix = stem[:KEPT_STEM] if len(stem) > KEPT_STEM else stem + b"\0"
-        winners = [
-            (at, file_id)
-            for at, file_id in await state.entries(parent, prefix)
-            if stem_of(at[1]) == stem and not parse_conflict(at[1])
-        ]
-        versions = [await _describe(state, seen, at[1], each) for at, each in winners + losers]
-        name = versions[0].name if winners else stem
+    for (parent, stem), location in copies.items():
+        files = await state.contenders(location)
+        versions = [await _describe(state, seen, at[1], each) for at, each in files]
+        name = stem if parse_conflict(versions[0].name) else versions[0].name
         found.append(FileConflict(tuple(await state.path(parent)), name, versions))
     return sorted(found)
 

@@ -9,6 +9,7 @@ import trio
 
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.storage import MARKED, ClusterTrees
+from dfs.client.geo.trees import DOUBTED
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.states import State
 from dfs.cluster.eras import era_of
@@ -34,7 +35,7 @@ class FetchedOffer:
 class VolumeRole:
     """The role of a source: it offers the volume's newest checkpoint, and fetches nothing."""
 
-    DERIVED: tuple[str, ...] = ()  # the named trees that are void if the volume has lost commits
+    DERIVED: tuple[str, ...] = ()  # the named trees to set aside if commits may have been lost
 
     def __init__(self, store: ClusterTrees, report: GeoReport, worker_id: bytes) -> None:
         self.problems: list[str] = []  # of single files, in the last cycle
@@ -76,7 +77,9 @@ class VolumeRole:
             elif old and (era != old_era or found.seq < old.seq):
                 # The volume may have lost commits, which peers must not take for deletions.
                 log.warning("volume %s went through a forced recovery", store.info.name)
-                lineage, rows = {}, [store.row(name, EMPTY) for name in self.DERIVED]
+                lineage = {}
+                for name in filter(store.root, self.DERIVED):
+                    rows += [store.row(name + DOUBTED, store.root(name)), store.row(name, EMPTY)]
             worker = f"{self._worker}-{era}"
             lineage[worker] = lineage.pop(worker, 0) + 1
             new = store.row(

@@ -1,6 +1,7 @@
 """The role of an active-active site, which runs a `SiteReplica` on a real cluster."""
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import TypeVar
 
@@ -11,13 +12,13 @@ from dfs.client.data.orphans import OrphanPurger
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.merge.applier import Contended
 from dfs.client.geo.merge.editor import EditContext, merge_namespace
-from dfs.client.geo.merge.records import ENTRY_KEYS, EXTENT_KEYS, VersionVector
+from dfs.client.geo.merge.records import VersionVector
 from dfs.client.geo.merge.replica import BINDINGS, CAPTURED, SHARED, SiteReplica
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import ConflictPolicy
+from dfs.client.geo.redundancy import SiteChunks
 from dfs.client.geo.roles import FetchedOffer, VolumeRole
 from dfs.client.geo.storage import ClusterTrees
-from dfs.client.geo.trees import TreeDraft
 from dfs.client.geo.worker_session import WorkerSession
 from dfs.client.registry import SEALED_KEY
 from dfs.client.session.flushing import flush_sessions
@@ -43,7 +44,9 @@ class SiteRole(VolumeRole):
         super().__init__(store, report, actor.id)
         chunks = None if SEALED_KEY in store.info.params else store.written
         self._replica = SiteReplica(store, actor, ConflictPolicy(*report.policy), chunks)
-        self._volume = _SessionVolume(WorkerSession(store, "rw", nursery), report.site)
+        self._volume = _SessionVolume(
+            WorkerSession(store, "rw", nursery), SiteChunks(store), report.site
+        )
         self._vector = VersionVector()
         self._merged: dict[str, bytes] = {}  # peer -> the last of its roots that is included
 
@@ -54,20 +57,14 @@ class SiteRole(VolumeRole):
 
     async def fetch(self, offer: GeoReport, peer: PeerStorage, fetcher: TreeFetcher) -> bool:
         """See `VolumeRole.fetch`."""
+        await self._volume.chunks.fetch_lost(peer.chunks.read_encoded)
         if offer.shared in (EMPTY, self._store.root(SHARED), self._merged.get(offer.site)):
             return False
         ours, theirs = self._vector, await SharedState(peer.trees.open(offer.shared)).vector()
         # Equal vectors do not prove equal states, because a merge drops things without a new dot.
         if ours != theirs and ours.includes(theirs):
             return False
-
-        async def wanted(copy: TreeDraft, key: bytes) -> bool:
-            """The indexes are derived, and a version that was seen is here or is obsolete."""
-            if not key.startswith(EXTENT_KEYS):
-                return key < ENTRY_KEYS
-            file = await SharedState(copy).find(key[len(EXTENT_KEYS) : -8])
-            return bool(file and file.version and not ours.covers(file.version.dot))
-
+        wanted = partial(self._replica.may_need, ours)
         await fetcher.fetch(peer, offer.shared, SHARED, wanted)
         return True
 
@@ -80,6 +77,7 @@ class SiteRole(VolumeRole):
             self._merged[offer.report.site] = offer.report.shared
             await self._report_state()
         self.problems = []
+        self._volume.chunks.begin_turn()
         if await replica.has_work():
             report.pending = len(await replica.bindings.pending())
             token = self._store.volumes.cluster.random.randbytes(8)
@@ -103,7 +101,8 @@ class SiteRole(VolumeRole):
 class _SessionVolume:
     """The `LiveVolume` of a cluster. To its mounts, the worker is one more client."""
 
-    def __init__(self, session: WorkerSession, site: str) -> None:
+    def __init__(self, session: WorkerSession, chunks: SiteChunks, site: str) -> None:
+        self.chunks = chunks
         self._session = session
         self._site = site
         self._held: list[int] = []

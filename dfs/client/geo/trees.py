@@ -21,6 +21,7 @@ T = TypeVar("T")
 Row = TypeVar("Row", Item, Difference)
 Load = Callable[[Sequence[bytes]], Awaitable[Mapping[bytes, bytes]]]
 
+DOUBTED = "-before-recovery"  # ends the names of trees that a forced recovery may have outdated
 PAGE = 256  # items that are read at once, and edits that are applied at once
 SPILL_ITEMS, SPILL_BYTES = 16_384, 8 << 20  # of edits that a draft keeps in memory
 
@@ -117,13 +118,13 @@ class TreeStore(TreeReader, ABC):
         """The root with this name, or that of the empty tree."""
         return self.roots.get(name, tree.EMPTY)
 
-    def edit(self, name: str) -> "TreeDraft":
-        """Begin to change a named tree; `commit` completes the change."""
+    def edit(self, name: str, base: str = "") -> "TreeDraft":
+        """Begin to change a named tree, or to derive it from `base`; `commit` completes that."""
 
         async def spill(root: bytes, nodes: Nodes) -> None:
             await self.save({_draft_name(name): root}, nodes)
 
-        return TreeDraft(self, self.root(name), spill)
+        return TreeDraft(self, self.root(base or name), spill)
 
     async def commit(self, drafts: Mapping[str, "TreeDraft"], roots: Mapping[str, bytes]) -> None:
         """Save the drafts from `edit` and further roots, atomically."""

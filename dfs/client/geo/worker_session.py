@@ -69,13 +69,15 @@ class WorkerSession:
     async def transact(
         self, op: Callable[[Txn], T], turn: Callable[[], Awaitable[None]] | None = None
     ) -> T:
-        """Commit changes that reference chunks of the named trees; see `Session.transact`.
+        """Commit changes that reference new chunks or those of named trees; see `Session.transact`.
 
         The leader refuses the commit once GC could have deleted those chunks under a fenced worker.
         """
         session = await self.open()
         while True:
+            oldest = await self._store.confirm()
+            await self._store.written.secure()
             try:
-                return await session.transact(op, oldest=await self._store.confirm(), turn=turn)
+                return await session.transact(op, oldest=oldest, turn=turn)
             except Outdated:
                 await trio.sleep(0.1)

@@ -5,7 +5,7 @@ what happens in between.
 """
 
 import types
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
@@ -67,6 +67,12 @@ class MemoryObjects(dict[bytes, bytes]):
         self[digest(data)] = data
         return digest(data)
 
+    async def choose(self, extent: extents.Extent, held: Iterable[bytes], setting: int) -> bytes:
+        return extent.chunk_id
+
+    async def are_readable(self, ids: set[bytes], *, ask: bool) -> bool:
+        return ids <= self.keys()
+
 
 class MemoryTrees(TreeStore):
     """A `TreeStore` whose `save` returns in the step in which it takes effect."""
@@ -100,7 +106,7 @@ class MemoryVolume:
         self.new_ino = count(1 << 24).__next__  # All sites use the same numbers.
         self.in_flight: Txn | None = None
         self._checkpoint = 0, tree.EMPTY
-        self._objects = objects
+        self.chunks = self._objects = objects
         self.run(lambda txn: make_root(txn, 0))
 
     def run(self, op: Callable[[Txn], T]) -> T:

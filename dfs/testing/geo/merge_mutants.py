@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
+from unittest import mock
 
-from dfs.client.geo.merge import rules
+from dfs.client.geo.merge import capture, rules
 from dfs.client.geo.merge.applier import ChangeApplier
 from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.merge.content import StoredContent
@@ -12,7 +13,8 @@ from dfs.client.geo.merge.editor import VolumeEditor
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn
 from dfs.client.geo.merge.reconcile import Reconciler
-from dfs.client.geo.merge.records import XATTR, locations_in
+from dfs.client.geo.merge.records import XATTR, SharedFile, locations_in
+from dfs.client.geo.merge.replica import SiteReplica
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.posix.attributes import get_inode
 from dfs.testing.simulator.wrapping import Wrapper, wrapped
@@ -80,7 +82,32 @@ def _unfenced(real: Real, self: Any, txn: Any, token: bytes) -> Any:
     return turn
 
 
+async def _no_files(*_: Any) -> list[bytes]:
+    return []
+
+
+async def _only_new_versions(real: Real, *args: Any) -> Any:
+    with mock.patch.object(SharedFile, "keeps", frozenset()):
+        return await real(*args)
+
+
 _TABLE: dict[str, tuple[str, list[Wrapper]]] = {
+    "names_keep_nothing": (
+        "a deletion removes a file that was concurrently renamed or linked, as in release 0.3",
+        [(rules, "restore_kept", lambda *_: None)],
+    ),
+    "resolution_only_deletes": (
+        "resolving a conflict does not protect the chosen version, as in release 0.3",
+        [(capture, "chosen_files", _no_files)],
+    ),
+    "loser_keeps_inode": (
+        "the winner of a conflict is written into the loser's inode, as in release 0.3",
+        [(rules, "note_defeat", lambda *_: None)],
+    ),
+    "kept_not_fetched": (
+        "a fetch skips the content of a deleted file that another site has kept",
+        [(SiteReplica, "may_need", _only_new_versions)],
+    ),
     "last_writer_wins": (
         "the loser of a conflict is dropped",
         [(rules, "resolve", _last_writer_wins)],

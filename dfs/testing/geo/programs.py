@@ -1,55 +1,48 @@
 """Random local programs for `scenario_merge`, and the oracle's record of what they have done."""
 
 from contextlib import suppress
-from dataclasses import dataclass, field
 from random import Random
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import FileContents
 from dfs.client.posix import attributes
 from dfs.client.posix.namespace import Caller, Namespace
+from dfs.client.site_names import parse_conflict, stem_of
 from dfs.errors import FsError
 from dfs.testing.geo.memory_site import SALT, MemoryObjects, MemoryVolume, finish
+from dfs.testing.geo.oracle import (
+    COMMON,
+    ContentOracle,
+    Hearsay,
+    UserChoice,
+    UserRemoval,
+    Write,
+    write_of,
+)
 from dfs.volume import extents
 from dfs.volume.coverage import inodes_in
 from dfs.volume.items import DIR, LNK, REG
 from dfs.volume.view import Txn
 
-# A write: its content, and also its mtime if several writes have that content.
-Write = tuple[bytes, int]
-COMMON = b"common.."
+_Entry = tuple[int, bytes, int, int]  # directory, name, inode and kind
 LABEL = b"user.label"
 ALL_OPERATIONS = (
     *("save", "save", "mkdir", "mkdir", "write", "write", "write", "move", "move", "move", "link"),
-    *("remove", "invert", "symlink", "chmod", "xattr", "touch", "compact", "label"),
+    *("remove", "invert", "symlink", "chmod", "xattr", "touch", "compact", "label", "resolve"),
 )
+FILE_OPERATIONS = ("save", "write", "contend", "contend", "link", "move", "remove", "resolve")
 DIRECTORY_OPERATIONS = ("mkdir", "move", "move", "move", "invert", "invert")
-
-
-def write_of(content: bytes, mtime: int) -> Write:
-    return content, mtime if content == COMMON else 0
-
-
-@dataclass
-class Hearsay:
-    """What a state has heard of: the writes, and those that a program has knowingly replaced."""
-
-    made: set[Write] = field(default_factory=set)
-    killed: set[Write] = field(default_factory=set)
-    labels: set[bytes] = field(default_factory=set)  # values of the root's `LABEL`
-    old_labels: set[bytes] = field(default_factory=set)
-
-    def __or__(self, other: "Hearsay") -> "Hearsay":
-        return Hearsay(
-            *(a | b for a, b in zip(vars(self).values(), vars(other).values(), strict=True))
-        )
 
 
 class RandomPrograms:
     """Changes a volume through the real POSIX operations, and knows nothing of versions."""
 
-    def __init__(self, volume: MemoryVolume, objects: MemoryObjects, random: Random) -> None:
+    def __init__(
+        self, volume: MemoryVolume, objects: MemoryObjects, oracle: ContentOracle, random: Random
+    ) -> None:
         self.done = Hearsay()
+        self.shown: frozenset[UserChoice] = frozenset()  # what the volume surely reflects
+        self._oracle = oracle
         self.changes = 0
         self._volume = volume
         self._objects = objects
@@ -58,20 +51,43 @@ class RandomPrograms:
         self._contents = FileContents(self._names, clear_privileges=False)
         self._now = 0
 
-    def step(self, operation: str, now: int) -> None:
-        """Run one operation. `now` must be unique among all sites."""
-        self._now, before = now, self._writes()
+    def step(self, operation: str, now: int, heard: Hearsay, *, settled: bool) -> None:
+        """Run one operation. `now` must be unique among all sites.
+
+        The volume is `settled` if it shows all that the site has `heard` of, and nothing else.
+        """
+        self._now, before, entries = now, self.writes(), {*self._volume.entries()}
         self.changes += 1
         with suppress(FsError):  # Many random operations are invalid, and change nothing.
             self._volume.run(lambda txn: self._operate(txn, operation))
-        after = self._writes()
-        self.done.made |= after - before
-        self.done.killed |= before - after
+        done, after, remaining = self.done, self.writes(), {*self._volume.entries()}
+        for ino, write in after.items() - before.items():
+            self._oracle.note_write(self._volume.site, write, before.get(ino))
+            done.made.add(write)
+        gone = {*before.values()} - {*after.values()}
+        done.removals |= {UserRemoval(write, self.shown) for write in gone}
+        unlinked = {before.get(ino) for _, _, ino, _ in entries - remaining}
+        done.undone |= {c for c in heard.choices | done.choices if c.write in unlinked}
+        named = {ino for _, _, ino, _ in remaining - entries} & before.keys()
+        rivals = self._rivals(entries, entries - remaining)
+        # A call may undo one that was not captured yet, so that the worker sees neither.
+        firm = named | (rivals if operation == "resolve" else set()) if settled else set()
+        for ino in (named | rivals) & after.keys():
+            done.choices.add(UserChoice(now, after[ino], ino in firm, frozenset(before.values())))
 
-    def _writes(self) -> set[Write]:
+    def writes(self) -> dict[int, Write]:
+        """The contents of the volume, by inode."""
         volume, txn = self._volume, self._volume.view.begin()
         inos = {ino for _, _, ino, kind in volume.entries() if kind != DIR}
-        return {write_of(volume.read(ino), attributes.get_inode(txn, ino).mtime) for ino in inos}
+        return {i: write_of(volume.read(i), attributes.get_inode(txn, i).mtime) for i in inos}
+
+    def _rivals(self, entries: set[_Entry], removed: set[_Entry]) -> set[int]:
+        """The inodes in the conflicts that have lost a name, and all below them."""
+        contested = {(e[0], stem_of(e[1])) for e in entries if parse_conflict(e[1])}
+        contested &= {(e[0], stem_of(e[1])) for e in removed}
+        remaining = (e for e in entries if e not in removed or e[3] == DIR)
+        inos = {e[2] for e in remaining if (e[0], stem_of(e[1])) in contested}
+        return inos | {below[2] for ino in inos for below in self._volume.entries(ino)}
 
     def _operate(self, txn: Txn, operation: str) -> None:
         pick, names, now, volume = self._random.choice, self._names, self._now, self._volume
@@ -93,6 +109,8 @@ class RandomPrograms:
                 names.create(txn, *to, LNK, 0o777, volume.new_ino(), Caller(), now, target=unique)
             case "write" if kind == REG:
                 self._write(txn, ino, content)
+            case "contend" if files := [e[2] for e in entries if e[3] == REG]:
+                self._write(txn, files[0], unique)  # Other sites take this file too.
             case "compact" if kind == REG:
                 old = extents.decode(txn.scan_range(*extents.bounds(ino, 0, len(unique))))
                 self._contents.replace(txn, ino, old, self._layout(volume.read(ino)))
@@ -106,11 +124,17 @@ class RandomPrograms:
             case "link":
                 names.link(txn, ino, *to, now)
             case "remove" if ino:
-                for entry in reversed([(parent, name, ino, kind), *volume.entries(ino)]):
-                    if entry[3] == DIR:
-                        names.rmdir(txn, *entry[:2], now)
-                    else:
-                        names.unlink(txn, *entry[:2], now, _closed)
+                self._remove(txn, (parent, name, ino, kind))
+            case "resolve" if copies := [e for e in entries if parse_conflict(e[1])]:
+                parent, stem = copies[0][0], stem_of(copies[0][1])  # Other sites take this one too.
+                kept = pick(
+                    rivals := [e for e in entries if (e[0], stem_of(e[1])) == (parent, stem)]
+                )
+                for entry in rivals:
+                    if entry != kept:
+                        self._remove(txn, entry)
+                if pick([True, False]):
+                    names.rename(txn, *kept[:2], parent, stem, now, _closed)
             case "chmod":
                 attributes.set_attr(txn, ino, now, mode=pick([0o755, 0o4700]), uid=pick([None, 5]))
             case "xattr" if content == COMMON:
@@ -124,6 +148,13 @@ class RandomPrograms:
                     self.done.old_labels.add(attributes.get_xattr(txn, ROOT_INO, LABEL))
                 attributes.set_xattr(txn, ROOT_INO, LABEL, unique, now)
                 self.done.labels.add(unique)
+
+    def _remove(self, txn: Txn, top: _Entry) -> None:
+        for parent, name, _, kind in reversed([top, *self._volume.entries(top[2])]):
+            if kind == DIR:
+                self._names.rmdir(txn, parent, name, self._now)
+            else:
+                self._names.unlink(txn, parent, name, self._now, _closed)
 
     def _write(self, txn: Txn, ino: int, data: bytes) -> None:
         """Overwrite in place. All contents have one size, so the INODE causes no conflict."""

@@ -1,12 +1,17 @@
 """The real merge of active-active sites against an oracle, with all storage in memory.
 
 Three to five sites run random programs between any two commits of their workers. There are network
-partitions, stale offers, skewed clocks, killed workers whose last commit arrives late, sites that
-are restored from an image, and a site that is away for long or for ever.
+partitions, stale offers, skewed clocks, paused workers, killed workers whose last commit arrives
+late, sites that are restored from an image, and a site that is away for long or for ever. Users at
+several sites resolve the same conflict at once.
 
     lost write, resurrection   After each capture and merge, the shared state holds exactly the
                                writes that the site has heard of and no program has replaced. A
                                write may go only beside an equal one, or into the discarded ones.
+    lost choice                What a user has renamed, linked or kept in a conflict survives the
+                               deletions by users who had not seen that.
+    mixed versions             An inode that was written at a site gets only content that
+                               continues that write.
     lost attribute             The root has a value that no program has replaced.
     unsound tree               `fsck` finds nothing after each transaction.
     false conflict             A site that was only behind ends with the other site's state.
@@ -33,7 +38,7 @@ from dfs.client.geo.merge.records import (
     XATTR,
     FileFamily,
 )
-from dfs.client.geo.merge.replica import SHARED, SiteReplica
+from dfs.client.geo.merge.replica import CAPTURED, SHARED, SiteReplica
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import NEWEST, ConflictPolicy
 from dfs.client.posix.attributes import get_inode
@@ -49,15 +54,13 @@ from dfs.testing.geo.memory_site import (
     pause,
     require,
 )
+from dfs.testing.geo.oracle import COMMON, ContentOracle, Hearsay, Write, write_of
 from dfs.testing.geo.programs import (
     ALL_OPERATIONS,
-    COMMON,
     DIRECTORY_OPERATIONS,
+    FILE_OPERATIONS,
     LABEL,
-    Hearsay,
     RandomPrograms,
-    Write,
-    write_of,
 )
 from dfs.volume.check import check
 from dfs.volume.items import REG
@@ -81,11 +84,19 @@ class _Site:
     """A site, and what its shared state has heard of."""
 
     def __init__(
-        self, name: str, objects: MemoryObjects, policy: ConflictPolicy, random: Random
+        self,
+        name: str,
+        objects: MemoryObjects,
+        policy: ConflictPolicy,
+        oracle: ContentOracle,
+        random: Random,
+        release: type[SiteReplica],
     ) -> None:
+        self.release, self._oracle = release, oracle
+        self.paused_until = 0
         self.volume = MemoryVolume(name, objects)
         self.store = MemoryTrees(objects)
-        self.programs = RandomPrograms(self.volume, objects, random)
+        self.programs = RandomPrograms(self.volume, objects, oracle, random)
         self.heard = Hearsay()
         self.fetched: dict[_Site, _Offer] = {}
         self.skew = random.randrange(1000)
@@ -105,7 +116,7 @@ class _Site:
             self._worker.close()
         self._worker, self._late, self.volume.in_flight = None, self.volume.in_flight, None
         actor = SiteActor(self._random.randbytes(8), self.volume.site)
-        self.replica = SiteReplica(self.store, actor, self._policy, self._objects)
+        self.replica = self.release(self.store, actor, self._policy, self._objects)
 
     def take_image(self) -> None:
         done = self.programs.done | Hearsay()
@@ -117,7 +128,16 @@ class _Site:
         if done.made <= heard.made and done.labels <= heard.labels:
             self.restart()
             self.volume.restore(checkpoint)
+            self.programs.shown = frozenset()
             self.store.roots, self.heard, self.programs.done = dict(roots), heard, done | Hearsay()
+
+    def call(self, operation: str) -> None:
+        """Run one operation of a user."""
+        captured = self.volume.checkpoint() == self.store.root(CAPTURED)
+        settled = captured and not finish(self.replica.bindings.pending())
+        if settled:
+            self.programs.shown = frozenset(self.heard.choices)
+        self.programs.step(operation, self.now, self.heard, settled=settled)
 
     def step(self, peer: "_Site") -> None:
         if self._late is not None and self._random.random() < 0.3:
@@ -135,13 +155,30 @@ class _Site:
         for offer in filter(None, offers):
             await self._merge(offer)
         if await self.replica.has_work():
-            with suppress(Fenced):  # by the late commit of a killed worker
-                await self.replica.apply(self.volume, self._random.randbytes(8))
+            await self._apply()
             shared = self.store.root(SHARED)
             await self._capture()
             if changes == self.programs.changes:
                 require(shared == self.store.root(SHARED), "false conflict: applying made a change")
                 require(not await self.replica.bindings.pending(), "not applied")
+
+    async def _apply(self) -> None:
+        before, changes = self.programs.writes(), self.programs.changes
+        with suppress(Fenced):  # by the late commit of a killed worker
+            await self.replica.apply(self.volume, self._random.randbytes(8))
+        if changes == self.programs.changes:
+            for ino, write in self.programs.writes().items():
+                self._oracle.check_update(self.volume.site, before.get(ino, write), write)
+
+    async def _fetch(self, root: bytes) -> None:
+        """Copy only the items that a real fetch would, so that the merge can read no others."""
+        copy, seen = self.store.open(self.store.root(SHARED)), await self.replica.state.vector()
+        async for key, _, value in self.store.differences(self.store.root(SHARED), root):
+            copies_all = self.release is not SiteReplica
+            if copies_all or value is None or await self.replica.may_need(seen, copy, key):
+                await copy.put(key, value)
+        self.store.roots[INCOMING], nodes = await copy.build()
+        self._objects.update(nodes)
 
     async def _capture(self) -> None:
         checkpoint, done = self.volume.checkpoint(), self.programs.done | Hearsay()
@@ -153,7 +190,7 @@ class _Site:
         theirs = await SharedState(self.store.open(offer.root)).vector()
         if offer.root == self.store.root(SHARED) or (ours != theirs and ours.includes(theirs)):
             return
-        self.store.roots[INCOMING] = offer.root
+        await self._fetch(offer.root)
         await self._judge(self.replica.merge(INCOMING, self.now), offer.heard)
         if theirs.includes(ours) and self.heard.killed == offer.heard.killed:
             require(
@@ -171,12 +208,13 @@ class _Site:
         if self.offer == before:
             return
         held, alive = await self.writes(), heard.made - heard.killed
-        require(held.keys() <= alive and held.total() == len(held), "resurrection")
-        if gone := alive - held.keys():
+        self._oracle.check_removals(heard, held)
+        if gone := (alive | self._oracle.kept(heard)) - held.keys():
             saved = self._discarded()
             has_equal = any(content == COMMON for content, _ in (*held, *saved))
-            require(all(w in saved or (w[0] == COMMON and has_equal) for w in gone), "lost write")
-            heard.killed |= gone
+            lost = {w for w in gone - saved if not (w[0] == COMMON and has_equal)}
+            require(not lost, "lost write" if lost & alive else "lost choice")
+            heard.dropped |= gone
         if heard.labels:
             label = (await self.replica.state.file(ROOT_ID)).value(XATTR + LABEL)
             require(label in heard.labels - heard.old_labels, "lost attribute")
@@ -209,9 +247,11 @@ class _Site:
         return found
 
 
-def run(seed: int, *, mutant: str | None = None) -> list[str]:
+def run(seed: int, *, mutant: str | None = None, old: type[SiteReplica] | None = None) -> list[str]:
+    """Run one seed. With `old`, the replica of an earlier release runs at one or two sites."""
+    oracle = ContentOracle(strict=old is None)
     random, objects = Random(seed), MemoryObjects()
-    policy = ConflictPolicy(1, (("c", NEWEST),) if random.random() < 0.2 else ())
+    policy = ConflictPolicy(1, ((random.choice("c*"), NEWEST),) if random.random() < 0.2 else ())
     small_limits = (
         (applier, "BATCH", [1, 3, 256]),
         (editor, "MAX_EXTENT_BYTES", [100, 1 << 20, 1 << 20]),
@@ -224,7 +264,8 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
         for module, name, values in small_limits:
             stack.enter_context(mock.patch.object(module, name, random.choice(values)))
         sites = [
-            _Site(f"s{n}", objects, policy, random) for n in range(random.choice([3, 3, 4, 5]))
+            _Site(f"s{n}", objects, policy, oracle, random, old if old and n % 2 else SiteReplica)
+            for n in range(random.choice([3, 3, 4, 5]))
         ]
         for site in sites:
             stack.callback(site.restart)
@@ -239,24 +280,32 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
 
 def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
     """Run programs, workers and faults, and return the sites that take part in the healing."""
-    operations = DIRECTORY_OPERATIONS if random.random() < 0.15 else ALL_OPERATIONS
+    mixes = DIRECTORY_OPERATIONS, FILE_OPERATIONS, ALL_OPERATIONS
+    (operations,) = random.choices(mixes, (0.15, 0.3, 0.55))
     busy, away = random.choice([0.1, 0.25, 0.4]), random.choice([*sites, None])
     side = dict.fromkeys(sites, 0)
     for tick in range(1, STEPS):
         site, peer, x = random.choice(sites), random.choice(sites), random.random()
-        site.now = (tick + site.skew) * 10 + sites.index(site)
+        for n, each in enumerate(sites):
+            each.now = (tick + each.skew) * 10 + n
         if away in (site, peer) and tick > STEPS // 2:
             continue
         if x < 0.01:
             side = {each: random.randrange(random.choice([1, 2, 3])) for each in sites}
         elif x < 0.04:
+            if x < 0.02:  # The site is upgraded, and continues from its stored state.
+                site.release = SiteReplica
             site.restart()
         elif x < 0.05:
             site.take_image()
         elif x < 0.055:
             site.restore_image()
-        elif x < 0.055 + busy:
-            site.programs.step(random.choice(operations), site.now)
+        elif x < 0.065:
+            site.paused_until = tick + random.randrange(40)
+        elif x < 0.095 and site is not peer:
+            _call_at_both(site, peer, random.choice(["contend", "resolve"]))
+        elif x < 0.095 + busy or tick < site.paused_until:
+            site.call(random.choice(operations))
         else:
             for _ in range(random.choice([1, 2, 8, 20])):
                 site.step(peer)
@@ -264,14 +313,21 @@ def _diverge(sites: list[_Site], random: Random) -> list[_Site]:
                     if x < busy / 8:
                         site.restart()
                     else:
-                        site.programs.step(
-                            random.choice(["write", random.choice(operations)]), site.now
-                        )
+                        site.call(random.choice(["write", random.choice(operations)]))
                     break
             if side[site] == side[peer]:
                 peer.fetched[site] = site.offer
     returns = random.random() < 0.5
     return [site for site in sites if returns or site is not away]
+
+
+def _call_at_both(one: _Site, other: _Site, operation: str) -> None:
+    """Let two sites see the same files, and then run an operation at each."""
+    for site, peer in ((one, other), (other, one)):
+        site.restart()
+        finish(site.cycle(peer.offer))
+    for site in (one, other):
+        site.call(operation)
 
 
 def _heal(sites: list[_Site], random: Random) -> None:

@@ -1,7 +1,8 @@
 """Three active-active clusters and a mirror, with garbage collection and power cuts everywhere.
 
 The sites form a chain. A client at each appends to a shared log, and replaces and deletes files of
-its own. Lines fail, workers are killed or run twice, and all collectors delete garbage at once.
+its own. Lines fail, workers are paused, killed or run twice, and all collectors delete garbage at
+once.
 
     G1   After healing, all sites and the mirror have the same files.
     G2   Each file has the last content that its only writer synced, and has no conflict copy.
@@ -163,7 +164,8 @@ async def _check_mirror(site: SimulatedSite, random: Random, end: float, found: 
 async def _faults(site: SimulatedSite, random: Random, end: float, found: SitesTrace) -> None:
     while (start := trio.current_time() + random.uniform(1, 25)) < end:
         await trio.sleep_until(start)
-        fault, seconds = random.choice(["power", "line", "kill", "twice"]), random.uniform(0.1, 12)
+        fault = random.choice(["power", "line", "kill", "twice", "pause"])
+        seconds = random.uniform(0.1, 12)
         found.counts[fault] += 1
         if fault == "power":
             await site.power_cut(seconds)
@@ -174,6 +176,8 @@ async def _faults(site: SimulatedSite, random: Random, end: float, found: SitesT
             await trio.sleep(seconds)
             site.cut_off(cut=False)
         else:
+            if fault == "pause":  # A successor takes over, and then the first worker continues.
+                site.pause_worker(seconds * random.random())
             site.start_worker("second")
             await trio.sleep(seconds)
             site.kill_worker("second")

@@ -34,6 +34,13 @@ class _SiteNetwork(SimNetwork):
     """The network of one cluster, in which other sites are distant clients."""
 
     cut_off: frozenset[str] = frozenset()  # the sites that cannot reach it
+    paused_until = 0.0  # The messages from and to the cluster's worker wait until this time.
+
+    def _arrive(self, source: SimEndpoint, target: SimEndpoint, *message: Any) -> None:
+        if "worker" in (source.name, target.name) and trio.current_time() < self.paused_until:
+            self.timers.at(self.paused_until, super()._arrive, source, target, *message)
+        else:
+            super()._arrive(source, target, *message)
 
     def blocked(self, source: str, target: str) -> bool:
         remote = (name.split()[1] for name in (source, target) if name.startswith(_REMOTE))
@@ -119,6 +126,10 @@ class SimulatedSite:
                 except* DfsError:  # The node starts a failed process again.
                     pause = 2
                 await trio.sleep(pause)
+
+    def pause_worker(self, seconds: float) -> None:
+        """Hold the worker's messages, so that it continues later with an outdated view."""
+        self._network.paused_until = trio.current_time() + seconds
 
     def cut_off(self, *, cut: bool = True) -> None:
         """Take the lines to all other sites down, or bring them up."""

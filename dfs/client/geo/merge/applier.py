@@ -7,11 +7,12 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.geo.merge import editor
+from dfs.client.geo.merge.arriving import ArrivingChunks, ArrivingExtents
 from dfs.client.geo.merge.bindings import BindingTable, InodeBinding
 from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
-from dfs.client.geo.merge.records import FAMILY_SIZE, ROOT_ID, FileId
+from dfs.client.geo.merge.records import FAMILY_SIZE, ROOT_ID, FileId, SharedFile, VersionVector
 from dfs.client.geo.merge.settle import shown_family
 from dfs.client.geo.merge.state import SharedState
 from dfs.client.posix.attributes import get_inode
@@ -24,6 +25,14 @@ from dfs.volume.view import Txn
 T = TypeVar("T")
 BATCH = 256  # updates in one transaction
 _UNCHANGED = NewContent({}, 0)
+_TOO_LARGE = (
+    "has more hard links or extended attributes than one commit can hold: remove some at the site"
+    " that made them"
+)
+_UNREADABLE = (
+    "is not updated, because this cluster has lost data of its new version. It is fetched again;"
+    " if this error stays, restore or delete the file at the site that wrote it"
+)
 
 
 class Contended(Busy):
@@ -32,6 +41,11 @@ class Contended(Busy):
 
 class LiveVolume(Protocol):
     """The volume that local programs use."""
+
+    @property
+    def chunks(self) -> ArrivingChunks:
+        """The chunks of its cluster."""
+        ...
 
     async def transact(self, op: Callable[[Txn, EditContext], T]) -> T:
         """Commit an operation. Raises `Contended`, and the errors of `Session.transact`."""
@@ -51,6 +65,7 @@ class _Phase(IntEnum):
     FILES = auto()
     DELETED_FILES = auto()
     DELETED_DIRECTORIES = auto()  # from the bottom up
+    KEPT_FILES = auto()  # Programs see that a file was chosen only when its rivals are gone.
     DIRECTORY_TIMES = auto()
 
 
@@ -80,12 +95,14 @@ class ChangeApplier:
         self._volume = volume
         self._token = token
         self._turn = ApplyTurn()
+        self._seen = VersionVector()
         self._receipts: dict[int, bytes] = {}  # of this turn; empty for a removed inode
         self._new_inos: dict[FileId, int] = {}
 
     async def run(self) -> None:
         """Apply what local changes allow, and remove the receipts of the last turn."""
         self._turn = ApplyTurn.decode(await self._trees.run(lambda: self._captured.get(TURN_KEY)))
+        self._seen = await self._state.vector()
         steps = await self._plan()
         if not steps:
             await self._transact(lambda _txn, _ctx: None)
@@ -102,11 +119,14 @@ class ChangeApplier:
         steps, shared_depths, local_depths = [], {ROOT_ID: 0}, {ROOT_INO: 0}
         for family_id in sorted(await self._bindings.pending()):
             family = await shown_family(self._state, family_id)
-            for file_id in (family_id + copy for copy in family.members):
+            for copy, file in family.members.items():
+                file_id = family_id + copy
                 if family.kind == DIR:
                     depth = await _depth(file_id, shared_parent, shared_depths)
                     steps.append(_Step(_Phase.DIRECTORIES, depth, file_id))
                     steps.append(_Step(_Phase.DIRECTORY_TIMES, 0, file_id))
+                elif file.keeps and await self._stays_in_place(file_id, file):
+                    steps.append(_Step(_Phase.KEPT_FILES, 0, file_id))
                 else:
                     steps.append(_Step(_Phase.FILES, 0, file_id))
             for binding in await self._bindings.of_family(family_id):
@@ -118,6 +138,11 @@ class ChangeApplier:
                 else:
                     steps.append(_Step(_Phase.DELETED_FILES, 0, binding.file_id))
         return sorted(steps)
+
+    async def _stays_in_place(self, file_id: FileId, file: SharedFile) -> bool:
+        binding = await self._bindings.of_file(file_id)
+        names = [(await self._bindings.ino_of(parent), name) for parent, name in file.locations]
+        return bool(binding and binding.version == file.version and binding.names == sorted(names))
 
     async def _apply(self, steps: Sequence[_Step]) -> None:
         """Commit the steps, in as few transactions as their size and contention allow."""
@@ -136,17 +161,14 @@ class ChangeApplier:
                     await self._apply(batch[: taken // 2])
                     await self._apply(batch[taken // 2 :])
                 elif isinstance(e, TooLarge):
-                    await self._report(batch[0].file_id)
+                    await self._report(batch[0].file_id, _TOO_LARGE)
 
-    async def _report(self, file_id: FileId) -> None:
+    async def _report(self, file_id: FileId, problem: str) -> None:
         file = await self._state.find(file_id)
         path = (
             [*await self._state.path(at[0][0]), at[0][1]] if file and (at := file.locations) else []
         )
-        self.problems.append(
-            f"/{b'/'.join(path).decode(errors='replace')} has more hard links or extended"
-            " attributes than one commit can hold: remove some at the site that made them"
-        )
+        self.problems.append(f"/{b'/'.join(path).decode(errors='replace')} {problem}")
 
     async def _prepare(
         self,
@@ -166,6 +188,9 @@ class ChangeApplier:
                 continue
             binding = await self._load(file_id, bindings)
             update = updates.pop(key, None) or await self._update(binding, *key)
+            if update is None:
+                await self._report(file_id, _UNREADABLE)
+                continue
             updates[key] = update
             for extents in (update.content.extents, update.content.replaced or {}):
                 size += sum(map(_weight, extents.values()))
@@ -198,7 +223,10 @@ class ChangeApplier:
         entry = await self._trees.run(find)
         return entry and await self._binding(entry[1])
 
-    async def _update(self, bound: InodeBinding | None, file_id: FileId, final: bool) -> FileUpdate:
+    async def _update(
+        self, bound: InodeBinding | None, file_id: FileId, final: bool
+    ) -> FileUpdate | None:
+        """The update of a file, or None if its new content cannot be read."""
         family = await shown_family(self._state, file_id[:FAMILY_SIZE])
         file, content = family.members.get(file_id[FAMILY_SIZE:]), _UNCHANGED
         if (
@@ -207,11 +235,23 @@ class ChangeApplier:
             and file.version
             and file.version != (bound and bound.version)
         ):
-            difference = bound and await self._difference(bound.ino, file_id)
-            content = difference or await self._content(file_id, file.version.size, family.btime)
+            inos = [each.ino for each in await self._bindings.of_family(file_id[:FAMILY_SIZE])]
+            arriving = ArrivingExtents(self._volume.chunks, self._trees, self._captured, inos)
+            # A program that has the loser of a conflict open must not write into the winner.
+            shown = bound and bound.version
+            lost = bool(shown and not file.continues(shown, self._seen[shown.dot[0]][1]))
+            difference = bound and not lost and await self._difference(bound.ino, file_id, arriving)
+            content = difference or await self._content(
+                file_id, file.version.size, family.btime, arriving
+            )
+            if not await arriving.are_readable():
+                return None
+            content = content._replace(needs_new_inode=lost or bool(content.orphan))
         return FileUpdate(file_id, family.kind, family.btime, file, content, final)
 
-    async def _difference(self, ino: int, file_id: FileId) -> NewContent | None:
+    async def _difference(
+        self, ino: int, file_id: FileId, arriving: ArrivingExtents
+    ) -> NewContent | None:
         """How a file's extents differ from the captured ones, if a transaction can hold that."""
         added: dict[bytes, bytes] = {}
         replaced: dict[bytes, bytes] = {}
@@ -220,6 +260,8 @@ class ChangeApplier:
         async def note(offset: bytes, old: bytes | None, new: bytes | None) -> None:
             nonlocal size, data_bytes
             data_bytes += items.decode_extent(new)[0] if new else 0
+            if new and old != new:
+                new = await arriving.translate(offset, new)
             if old != new and size <= editor.MAX_EXTENT_BYTES:
                 size += _weight(max(old or b"", new or b"", key=len))
                 added.update({offset: new} if new else {})
@@ -232,7 +274,9 @@ class ChangeApplier:
             None if size > editor.MAX_EXTENT_BYTES else NewContent(added, data_bytes, 0, replaced)
         )
 
-    async def _content(self, file_id: FileId, file_size: int, btime: int) -> NewContent:
+    async def _content(
+        self, file_id: FileId, file_size: int, btime: int, arriving: ArrivingExtents
+    ) -> NewContent:
         """Read a file's extents. If a transaction cannot hold them, write them to an orphan."""
         tree, prefix = self._state.content(file_id)
         extents: dict[bytes, bytes] = {}
@@ -256,7 +300,7 @@ class ChangeApplier:
         async for key, value in tree.scan(prefix):
             if size > editor.MAX_EXTENT_BYTES:
                 orphan, extents, size = await self._transact(stage), {}, 0
-            extents[key[-8:]] = value
+            extents[key[-8:]] = await arriving.translate(key[-8:], value)
             size += _weight(value)
             data_bytes += items.decode_extent(value)[0]
         if orphan:

@@ -9,7 +9,8 @@ from it has yet to be applied. Bindings never leave the site. They are stored in
     MAGIC | 3 | family ID       (1,)     the volume may lack changes of this family
 
 An *aspect* is a name or an attribute. Its key is the field of its facts, except that a name has the
-inode number of its directory, and that the mtime has no dot.
+inode number of its directory, and that the mtime has no dot. The aspect KEPT is not stored in
+the inode: it lists the KEPT facts whose effects local programs have been able to see.
 """
 
 from collections import defaultdict
@@ -20,6 +21,7 @@ from dfs.base.codec import pack, unpack
 from dfs.base.hashing import DIGEST_SIZE, digest
 from dfs.client.geo.merge.records import (
     ABSORBED,
+    KEPT,
     MODE,
     MTIME,
     NAME,
@@ -70,6 +72,16 @@ class InodeBinding(NamedTuple):
         if value is None or key not in self.aspects:
             return value is not None or key in self.aspects
         return self.aspects[key][0] != fingerprint(value)
+
+    def changed_aspects(self, values: Mapping[bytes, bytes]) -> set[bytes]:
+        """The aspects that differ from these values of the inode."""
+        keys = {*values, *self.aspects} - {KEPT}
+        return {key for key in keys if self.differs(key, values.get(key))}
+
+    def lacks_keeps(self, file: SharedFile) -> bool:
+        """Whether the file has KEPT facts that have not been applied to the inode."""
+        _, bound = self.aspects.get(KEPT, (b"", ()))
+        return any((KEPT, fact.dot) not in bound for fact in file.keeps)
 
     def encode(self) -> bytes:
         """The stored value, which lacks the inode number."""
@@ -124,7 +136,7 @@ def wanted_aspects(kind: int, file: SharedFile, inos: Mapping[FileId, int]) -> d
         if key[:1] == NAME:
             parent, name = location_of(key)
             by_key[name_aspect((inos[parent], name))].append(fact)
-        elif key[:1] not in (MTIME, ABSORBED):
+        elif key == KEPT or key[:1] not in (MTIME, ABSORBED):
             by_key[key].append(fact)
         elif key == mtime_field(file.version):
             by_key[MTIME].append(fact)

@@ -26,8 +26,11 @@ from dfs.client.geo.merge.content import PlainChunks, StoredContent
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import new_receipts, read_receipt
 from dfs.client.geo.merge.records import (
+    CLOCK_SLACK,
+    CONFLICT_KEYS,
     FAMILY_KEYS,
     FAMILY_SIZE,
+    KEPT,
     MODE,
     MTIME,
     NAME,
@@ -40,12 +43,15 @@ from dfs.client.geo.merge.records import (
     Fact,
     FileFamily,
     FileId,
+    Location,
     SharedFile,
+    location_of,
     mtime_field,
     name_field,
 )
+from dfs.client.geo.merge.resolutions import chosen_files
 from dfs.client.geo.merge.rules import JoinedFamily
-from dfs.client.geo.merge.state import SiteActor
+from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.trees import TreeReader
 from dfs.client.posix.attributes import get_target
 from dfs.client.posix.namespace import Namespace
@@ -54,7 +60,6 @@ from dfs.volume import items
 from dfs.volume.items import DIR, LNK, REG, Inode
 
 MAX_FACTS, FACT_OVERHEAD = 4 << 20, 32  # bytes; the facts of a file are a single item
-MAX_RANK = (1 << 63) - 1  # of an mtime, so that later versions can still rank higher
 
 
 class _Observed(NamedTuple):
@@ -90,18 +95,27 @@ class LocalCapture:
         self._new_extents: set[int] = set()
         self._directories: dict[int, FileId] = {ROOT_INO: ROOT_ID}
         self._directory_inos: dict[FileId, int] = {}
+        self._removed_names: set[Location] = set()
 
-    async def run(self, merger: StateMerger) -> None:
-        """Add the changes to `merger`, and update the bindings."""
+    async def run(self, before: SharedState, merger: StateMerger) -> None:
+        """Add the changes to `merger`, which begins with `before`, and update the bindings."""
         await self._find_suspects()
+        await self._update_bindings(merger)
+        for ino in sorted(self._suspects):
+            await self._capture(ino, merger)
+        if self._removed_names and await anext(before.tree.scan(CONFLICT_KEYS), None):
+            for file_id in await chosen_files(before, merger.state, self._removed_names):
+                if ino := await self._bindings.ino_of(file_id):
+                    await self._capture(ino, merger, chosen=True)
+
+    async def _update_bindings(self, merger: StateMerger) -> None:
+        """Account for the differences that no local program has made."""
         if old := self._roots[0]:  # A clone or backup may begin with another volume's receipts.
             for ino in await new_receipts(self._trees.open(old), self._volume):
                 await self._accept_receipt(ino, merger)
         else:  # Without bindings, the volume shows nothing of what the shared state may have.
             families = merger.state.tree.scan(FAMILY_KEYS)
             merger.changed.update([key[len(FAMILY_KEYS) :] async for key, _ in families])
-        for ino in sorted(self._suspects):
-            await self._capture(ino, merger)
 
     async def directory(self, file_id: FileId) -> FileFamily:
         """A directory as the volume has it, for `StateMerger`."""
@@ -167,7 +181,8 @@ class LocalCapture:
             )
         return _Observed(inode, values, target)
 
-    async def _capture(self, ino: int, merger: StateMerger) -> None:
+    async def _capture(self, ino: int, merger: StateMerger, *, chosen: bool = False) -> None:
+        """Record the changes of an inode. The names of a `chosen` file count as given anew."""
         stored = await self._bindings.of_inode(ino)
         if (seen := await self._observe(ino, stored)) is None:
             if stored is not None:
@@ -176,11 +191,19 @@ class LocalCapture:
                 await self._bindings.replace(stored, None)
             return
         new = old = stored or await self._first_binding(ino, seen.inode)
-        changed = {
-            key for key in (*seen.values, *old.aspects) if old.differs(key, seen.values.get(key))
-        }
-        written = await self._was_written(old, seen.inode)
-        if changed or written:
+        changed = old.changed_aspects(seen.values)
+        names = {key for key in seen.values if key[:1] == NAME}
+        if chosen:
+            changed |= await self._current_names(old, merger.state)
+        written = not chosen and await self._was_written(old, seen.inode)
+        # No site can delete a new file without having seen its only name.
+        if old.kind != DIR and (chosen or changed & names) and (stored or len(names) > 1):
+            seen.values[KEPT] = b""
+            # If a deletion has already been merged, the version's shared extents are gone.
+            written = written or await merger.state.find(old.file_id) is None
+        if written or KEPT in seen.values:  # A new version needs no earlier KEPT fact.
+            changed.add(KEPT)
+        if changed:
             changed |= {MODE} if _is_privileged(seen.inode) else set()
             dot = self._actor.new_dot()
             version = _new_version(old, seen, dot) if written else old.version
@@ -194,6 +217,15 @@ class LocalCapture:
             await self._record(old, new, facts, merger)
         await self._bindings.replace(stored, new)
 
+    async def _current_names(self, binding: InodeBinding, state: SharedState) -> set[bytes]:
+        """The aspects of those names that no other site has removed meanwhile."""
+        shared = {*(await state.file(binding.file_id)).locations}
+        return {
+            name_aspect((parent, name))
+            for parent, name in binding.names
+            if (await self._directory_id(parent), name) in shared
+        }
+
     async def _was_written(self, old: InodeBinding, inode: Inode) -> bool:
         if old.version is None:
             return inode.kind != DIR
@@ -202,9 +234,12 @@ class LocalCapture:
         if old.ino not in self._new_extents or not old.differs(MTIME, pack(inode.mtime)):
             return False
         # The file was compacted and touched, or else its `dataver` repeats after a rollback.
-        group = items.group(old.ino, items.EXTENT)
+        return await self._content_differs(old.ino, inode.size)
+
+    async def _content_differs(self, ino: int, size: int) -> bool:
+        group = items.group(ino, items.EXTENT)
         before, now = (StoredContent(self._trees.open(root), group) for root in self._roots)
-        return not await before.equals(now, inode.size, self._chunks)
+        return not await before.equals(now, size, self._chunks)
 
     async def _record(
         self,
@@ -221,6 +256,7 @@ class LocalCapture:
         before = {key for _, keys in old.aspects.values() for key in keys}
         after = {key for _, keys in new.aspects.values() for key in keys} if new else set()
         replaced = before - after
+        self._removed_names |= {location_of(field) for field, _ in replaced if field[:1] == NAME}
         joined.facts[copy] = {f for f in joined.facts[copy] if (f.field, f.dot) not in replaced}
         joined.facts[copy] |= {f for f in facts.values() if (f.field, f.dot) in after}
         version = new and new.version
@@ -273,7 +309,8 @@ def _is_privileged(inode: Inode) -> bool:
 
 def _new_version(old: InodeBinding, seen: _Observed, dot: Dot) -> ContentVersion:
     inode, copy = seen.inode, old.file_id[FAMILY_SIZE:]
-    rank = min(inode.mtime, MAX_RANK)
+    # All later versions inherit the rank, so it must be no future date. The counter is a time.
+    rank = min(inode.mtime, inode.ctime, dot[1] + CLOCK_SLACK)
     if old.version is not None:
         rank = max(rank, old.version.rank + 1)
     return ContentVersion(rank, dot, copy, inode.size, inode.mtime, seen.target, inode.rdev)

@@ -24,6 +24,7 @@ from dfs.client.geo.merge.bindings import (
     wanted_aspects,
 )
 from dfs.client.geo.merge.records import (
+    KEPT,
     MODE,
     MTIME,
     NAME,
@@ -56,6 +57,7 @@ class NewContent(NamedTuple):
     data_bytes: int
     orphan: int = 0
     replaced: Mapping[bytes, bytes] | None = None  # if given, the other extents stay
+    needs_new_inode: bool = False  # whether it replaces the file as a rename would
 
 
 class FileUpdate(NamedTuple):
@@ -115,7 +117,7 @@ class VolumeEditor:
             return
         if ino and self._was_compacted(ino, update.content):
             return
-        if ino and update.content.orphan and self._is_removable(ino):
+        if ino and update.content.needs_new_inode and self._is_removable(ino):
             self._remove(ino)
             if ino := self._inos.get(update.file_id, 0):
                 return  # The next turn removes its remaining names.
@@ -231,6 +233,8 @@ class VolumeEditor:
                 self._bind_aspect(ino, name_aspect(name), wanted[name_aspect(name)])
             for name in surplus[:MAX_NAMES]:
                 self._unlink(ino, name)
+        if len(shown) == len(names):
+            self._bind_aspect(ino, KEPT, wanted.get(KEPT))
 
     def _would_loop(self, ino: int, parent: int) -> bool:
         if self._bindings[ino].kind != DIR:
@@ -332,7 +336,7 @@ class VolumeEditor:
     def _update_attributes(self, ino: int, wanted: Mapping[bytes, Aspect]) -> None:
         actual = read_attributes(self._txn, ino, get_inode(self._txn, ino))
         xattrs = (key for key in self._bindings[ino].aspects if key[:1] == XATTR)
-        for key in sorted({*wanted, *xattrs}):
+        for key in sorted({*wanted, *xattrs} - {KEPT}):
             if key[:1] == NAME or self._bindings[ino].differs(key, actual.get(key)):
                 continue
             aspect = wanted.get(key)

@@ -14,9 +14,12 @@ from dfs.client.geo.merge.reconcile import HeldVersion, Reconciler
 from dfs.client.geo.merge.records import (
     ABSORBED,
     FAMILY_SIZE,
+    KEPT,
+    MARKS,
     MODE,
     ORIGINAL,
     OWNER,
+    REVIVED,
     ROOT_ID,
     XATTR,
     ContentVersion,
@@ -82,6 +85,8 @@ class StateMerger:
                 former[version] = former.get(version, facts) | facts
                 if version is not None:
                     contents[version] = content(family_id + copy)
+        rules.restore_kept(joined, (old, arriving), self._actor)
+        rules.note_revivals(joined, self._actor)
         for versions in joined.rivals():
             copy = joined.versions[versions[0]]
             names = locations_in(joined.facts[copy]) or locations_in(former[versions[0]])
@@ -91,6 +96,9 @@ class StateMerger:
             for held in await self._reduce(joined.kind, names[0], copy, rivals):
                 joined.versions[held.version] = copy
                 former[held.version], contents[held.version] = held.facts, held.content
+            for version in versions:
+                if version in self._reconciler.dropped:
+                    rules.note_defeat(joined.facts[copy], version, self._actor)
         new = rules.resolve(family_id, joined, former, self._actor)
         await self._put_family(family_id, old, new, contents)
 
@@ -179,11 +187,14 @@ class StateMerger:
             one = await self._reconciler.reconcile(*place, first, second, may_share=same_access)
             if one is None:
                 return False
-            if one is second:
-                winner, loser = loser, winner
-            elif one is not first:
-                united = SharedFile(one.version, first.facts)
-                await self._put_file(winner, united, {one.version: one.content})
+            if one.content is second.content:
+                winner, loser, first, second = loser, winner, second, first
+            if one is not first:
+                new = one.version._replace(origin=winner[FAMILY_SIZE:])
+                await self._put_file(winner, SharedFile(new, first.facts), {new: one.content})
+            if second.version in self._reconciler.dropped:  # Its inode must not show the winner.
+                await self._rename(loser, {at: None})
+                return True
         elif same_access:
             moves: defaultdict[FileId, dict[Location, Location]] = defaultdict(dict)
             for location, child in await self.state.entries(loser):
@@ -200,12 +211,16 @@ class StateMerger:
 
     def _absorbing(self, kept: SharedFile, gone_id: FileId, gone: SharedFile) -> SharedFile:
         """`kept` with a note that lets each site keep the inode that its programs have open."""
-        facts = {
-            *kept.facts,
-            *rules.inherited(kept.facts, gone.facts, (XATTR, ABSORBED), self._actor),
-        }
+        passed_on = rules.inherited(
+            kept.facts,
+            (f for f in gone.facts if f.field not in (KEPT, REVIVED)),
+            (XATTR, ABSORBED),
+            self._actor,
+        )
+        facts = {*kept.facts, *passed_on}
         facts.add(Fact(ABSORBED + gone_id, 0, b"", self._actor.new_dot()))
-        notes = sorted((f for f in facts if f.field[:1] == ABSORBED), key=lambda f: f.dot[::-1])
+        notes = [f for f in facts if f.field[:1] == ABSORBED and f.field not in MARKS]
+        notes.sort(key=lambda fact: fact.dot[::-1])
         return kept._replace(facts=frozenset(facts.difference(notes[:-MAX_ABSORBED])))
 
     async def _limit_copies(self, at: Location) -> None:
@@ -289,6 +304,7 @@ class StateMerger:
             was, now = (f.members[copy].version if copy in f.members else None for f in (old, new))
             if was != now:
                 moves[self.state.content(family_id + copy)] = now and contents[now]
+        moves = {target: source for target, source in moves.items() if target != source}
         while moves:  # A loser's extents are copied before the winner's replace them.
             target = next(target for target in moves if target not in moves.values())
             await target.replace(moves.pop(target))

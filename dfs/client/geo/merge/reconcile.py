@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from dfs.client.geo.merge.content import PlainChunks, StoredContent, store_content
 from dfs.client.geo.merge.discarded import DiscardedVersions
-from dfs.client.geo.merge.records import ContentVersion, Fact, SharedFile
+from dfs.client.geo.merge.records import CLOCK_SLACK, ContentVersion, Fact, SharedFile
 from dfs.client.geo.merge.state import SiteActor
 from dfs.client.geo.policy import MAX_UNION, NEWEST, UNION, ConflictPolicy, unite_lines
 from dfs.errors import NotFound
@@ -34,7 +34,10 @@ class Reconciler:
         policy: ConflictPolicy,
         chunks: PlainChunks | None,
         discarded: DiscardedVersions,
+        now: int,
     ) -> None:
+        self.dropped: set[ContentVersion] = set()  # the versions that it has discarded
+        self._now = now
         self._actor = actor
         self._policy = policy
         self._chunks = chunks
@@ -64,13 +67,27 @@ class Reconciler:
         except NotFound as e:
             log.warning("both versions of %r are kept, because one cannot be read: %s", path, e)
             return None
-        if action == NEWEST:
-            await self.discard(kind, path, older)
-            return newer
-        return None
+        if action != NEWEST:
+            return None
+        if self._is_overrated(newer.version, older.version):
+            # Another site may drop the lower rank, so the later edit needs a new version.
+            rank, dot = newer.version.rank + 1, self._actor.new_dot()
+            version = older.version._replace(rank=rank, dot=dot, origin=copy)
+            older, newer = newer, older._replace(version=version)
+        await self.discard(kind, path, older)
+        return newer
+
+    def _is_overrated(self, version: ContentVersion, other: ContentVersion) -> bool:
+        """Whether a version outranks a later one only because it has inherited a future date.
+
+        Such ranks come from a cluster whose clocks were wrong, or from release 0.3.
+        """
+        in_future = version.rank > self._now + CLOCK_SLACK
+        return in_future and version.mtime < min(other.mtime, other.rank)
 
     async def discard(self, kind: int, path: list[bytes], held: HeldVersion) -> None:
         """Save a version that the caller is about to drop."""
+        self.dropped.add(held.version)
         site = self._actor.seen[held.version.dot[0]][1]
         file = SharedFile(held.version, held.facts)
         await self._discarded.add(path, site, kind, held.version, file, held.content)

@@ -23,6 +23,11 @@ else about a file is a set of `Fact` values, whose field is one of these:
     MTIME [+ dot]              ns; for a file, it overrides the mtime of the version with that dot
     XATTR + name               the attribute's bytes
     ABSORBED + file ID         no value; that file was united with this one
+    KEPT                       no value; a user has renamed or linked the file, or has chosen it in
+                               a conflict, so a deletion that has not seen this fact leaves the file
+    DEFEATED                   the dot of a version that has lost a conflict about this file
+    REVIVED                    (dots, ((site, counter), ...)); the file was deleted, and of its
+                               versions up to these counters only those with the dots survived
 """
 
 from collections.abc import Iterable
@@ -41,6 +46,9 @@ ACTOR_SIZE, FAMILY_SIZE, ID_SIZE = 8, 13, 20
 ORIGINAL = bytes(ID_SIZE - FAMILY_SIZE)
 ROOT_ID = bytes(ID_SIZE)
 NAME, MODE, OWNER, MTIME, XATTR, ABSORBED = b"n", b"m", b"o", b"t", b"x", b"a"
+# COMPAT(0.3): That release takes these for ABSORBED facts of unknown files, and passes them on.
+KEPT, DEFEATED, REVIVED = MARKS = ABSORBED + b"k", ABSORBED + b"d", ABSORBED + b"r"
+CLOCK_SLACK = 60 * 10**9  # ns by which a time may be ahead before it counts as a future date
 SET_ID = 0o6000
 
 FileId = bytes
@@ -51,7 +59,7 @@ Location = tuple[FileId, bytes]  # a directory, and a name in it
 class ContentVersion(NamedTuple):
     """One version of the content of anything but a directory. The greater one wins a conflict."""
 
-    rank: int  # the mtime, but above the rank of the version that this one replaced
+    rank: int  # the mtime, but no future date, and above the rank of the replaced version
     dot: Dot
     origin: bytes  # the copy number of the file that was written
     size: int
@@ -79,6 +87,22 @@ class SharedFile(NamedTuple):
     def locations(self) -> list[Location]:
         """The file's names, in order."""
         return locations_in(self.facts)
+
+    @property
+    def keeps(self) -> set[Fact]:
+        """The file's KEPT facts."""
+        return {fact for fact in self.facts if fact.field == KEPT}
+
+    def continues(self, version: ContentVersion, site: str) -> bool:
+        """False if an earlier version, written at `site`, has lost a conflict or was deleted."""
+        for fact in self.facts:
+            if fact.field == DEFEATED and unpack(fact.value) == version.dot:
+                return False
+            if fact.field == REVIVED:
+                dots, counters = unpack(fact.value)
+                if version.dot not in dots and version.dot[1] <= dict(counters).get(site, 0):
+                    return False
+        return True
 
     def value(self, field: bytes) -> bytes | None:
         """The value that applies to a field, or None."""

@@ -1,6 +1,8 @@
 """One site's replica of a volume, and its three steps: capture, merge and apply."""
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 
 from dfs.client.geo.merge import rules
 from dfs.client.geo.merge.applier import ChangeApplier, LiveVolume
@@ -11,12 +13,22 @@ from dfs.client.geo.merge.discarded import DiscardedVersions
 from dfs.client.geo.merge.merger import FindFamily, StateMerger
 from dfs.client.geo.merge.receipts import RECEIPT_KEYS
 from dfs.client.geo.merge.reconcile import Reconciler
-from dfs.client.geo.merge.records import FAMILY_KEYS, FileFamily, VersionVector
+from dfs.client.geo.merge.records import (
+    ENTRY_KEYS,
+    EXTENT_KEYS,
+    FAMILY_KEYS,
+    FileFamily,
+    VersionVector,
+)
+from dfs.client.geo.merge.recovery import RecoveryCapture
 from dfs.client.geo.merge.settle import settle
 from dfs.client.geo.merge.state import SharedState, SiteActor
 from dfs.client.geo.policy import ConflictPolicy
-from dfs.client.geo.trees import TreeStore
+from dfs.client.geo.trees import DOUBTED, TreeDraft, TreeStore
+from dfs.errors import NotFound
 from dfs.volume.tree import EMPTY
+
+log = logging.getLogger(__name__)
 
 # The names of the replica's trees.
 SHARED, BINDINGS, CAPTURED = ".shared", ".bindings", ".captured"
@@ -54,12 +66,44 @@ class SiteReplica:
     async def capture(self, checkpoint: bytes, now: int) -> None:
         """Record the local changes up to a checkpoint of the volume, which must be retained."""
         store = self._store
-        if checkpoint != (last := store.root(CAPTURED)):
-            bindings = BindingTable(store.edit(BINDINGS))
-            capture = LocalCapture(store, last, checkpoint, bindings, self._actor, self._chunks)
-            await self._change(
-                capture.run, capture.directory, bindings, {CAPTURED: checkpoint}, now
-            )
+        if checkpoint == store.root(CAPTURED):
+            return
+        if store.root(CAPTURED + DOUBTED) and not store.root(CAPTURED):
+            try:
+                await self._capture(RecoveryCapture, DOUBTED, checkpoint, now)
+            except NotFound as e:
+                log.warning("all files count as new, because their bindings are lost: %s", e)
+            else:
+                return
+        await self._capture(LocalCapture, "", checkpoint, now)
+
+    async def _capture(
+        self, kind: type[LocalCapture], suffix: str, checkpoint: bytes, now: int
+    ) -> None:
+        store = self._store
+        bindings = BindingTable(store.edit(BINDINGS, base=BINDINGS + suffix))
+        last = store.root(CAPTURED + suffix)
+        capture = kind(store, last, checkpoint, bindings, self._actor, self._chunks)
+        roots = {CAPTURED: checkpoint, CAPTURED + DOUBTED: EMPTY, BINDINGS + DOUBTED: EMPTY}
+        run = partial(capture.run, self.state)
+        await self._change(run, capture.directory, bindings, roots, now)
+
+    async def may_need(self, seen: VersionVector, offer: TreeDraft, key: bytes) -> bool:
+        """Whether a later `merge` may read an item of an offer. `seen` is any earlier own vector.
+
+        The indexes are derived. A version that was seen is here or is obsolete, unless a KEPT fact
+        brings it back.
+        """
+        if not key.startswith(EXTENT_KEYS):
+            return key < ENTRY_KEYS
+        file_id = key[len(EXTENT_KEYS) : -8]
+        file = await SharedState(offer).find(file_id)
+        if file is None or file.version is None:
+            return False
+        if not all(map(seen.covers, (file.version.dot, *(fact.dot for fact in file.keeps)))):
+            return True
+        own = await self.state.find(file_id) if file.keeps else None
+        return bool(own and own.keeps & file.keeps)
 
     async def merge(self, name: str, now: int) -> None:
         """Merge another site's shared state, which was fetched under this name, and drop it."""
@@ -96,7 +140,7 @@ class SiteReplica:
         discarded = DiscardedVersions(
             store, store.open(roots.get(CAPTURED) or store.root(CAPTURED)), now
         )
-        reconciler = Reconciler(actor, self._policy, self._chunks, discarded)
+        reconciler = Reconciler(actor, self._policy, self._chunks, discarded, now)
         merger = StateMerger(state, actor, reconciler, (self.state.family, source))
         await add(merger)
         await merger.repair()

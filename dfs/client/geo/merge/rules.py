@@ -1,7 +1,8 @@
 """The merge rules for one family, as pure functions.
 
 `join` applies the one rule that decides about existence: a version or fact stays if both sides have
-it, or if the other side has not seen it. `resolve` then turns what is left into files again. What
+it, or if the other side has not seen it. `restore_kept` makes the only exception, for a file that a
+user has chosen to keep. `resolve` then turns what is left into files again. What
 `resolve` adds gets a new dot, like any local change. It never gives content a new dot, so content
 that its author has replaced disappears everywhere, even as a conflict copy.
 """
@@ -11,14 +12,16 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from dfs.base.codec import pack
+from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
 from dfs.client.geo.merge.records import (
+    DEFEATED,
     MODE,
     MTIME,
     NAME,
     ORIGINAL,
     OWNER,
+    REVIVED,
     ROOT_ID,
     XATTR,
     ContentVersion,
@@ -100,6 +103,41 @@ def join(
     return joined
 
 
+def restore_kept(joined: JoinedFamily, sides: Collection[FileFamily], actor: SiteActor) -> None:
+    """Give a deleted file its version back if one of its names and a KEPT fact have survived.
+
+    The version keeps its dot, so a later write or deletion replaces it without a conflict.
+    """
+    for copy, facts in sorted(joined.facts.items(), reverse=True):  # A copy remains a copy.
+        if copy in joined.versions.values() or not (names := locations_in(facts)):
+            continue
+        files = (side.members[copy] for side in sides if copy in side.members)
+        if versions := [file.version for file in files if file.version and file.keeps & facts]:
+            holder = joined.versions.setdefault(max(versions), copy)
+            if holder != copy:  # The version has become a conflict copy, so the names follow it.
+                joined.facts[holder] |= {new_name(name, actor) for name in names}
+
+
+def note_revivals(joined: JoinedFamily, actor: SiteActor) -> None:
+    """Add a REVIVED fact to each file whose attributes a deletion has removed."""
+    for copy in sorted({*joined.versions.values()}):
+        facts = joined.facts[copy]
+        if not {MODE, OWNER} <= {fact.field for fact in facts}:
+            dots = sorted(version.dot for version in joined.versions)
+            value = pack((dots, sorted(actor.seen.by_site().items())))
+            facts -= {fact for fact in facts if fact.field == REVIVED}
+            facts.add(Fact(REVIVED, 0, value, actor.new_dot()))
+
+
+def note_defeat(facts: set[Fact], loser: ContentVersion, actor: SiteActor) -> None:
+    """Add a DEFEATED fact, in place of those for earlier versions from the same site."""
+    author, counter = loser.dot
+    for fact in [f for f in facts if f.field == DEFEATED and f.stamp <= counter]:
+        if actor.seen[unpack(fact.value)[0]][1] == actor.seen[author][1]:
+            facts.remove(fact)
+    facts.add(Fact(DEFEATED, counter, pack(loser.dot), actor.new_dot()))
+
+
 def resolve(
     family_id: bytes, joined: JoinedFamily, former: FormerFacts, actor: SiteActor
 ) -> FileFamily:
@@ -119,6 +157,7 @@ def resolve(
                 locations_in(joined.facts[loser.origin]) or locations_in(former[loser])
             )
             name = conflict_name(name, actor.seen[loser.dot[0]][1], family_id + copy)
+            note_defeat(joined.facts[joined.versions[loser]], loser, actor)
             joined.versions[loser] = copy
             joined.facts[copy].add(new_name((parent, name), actor))
     for version, copy in sorted(joined.versions.items()):

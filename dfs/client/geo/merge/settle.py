@@ -65,6 +65,8 @@ async def _adopt(bindings: BindingTable, binding: InodeBinding, file: SharedFile
     """If an inode already looks like the shared file, bind it to that file's facts."""
     if file is None or file.version != binding.version:
         return False
+    if binding.lacks_keeps(file):  # Only a transaction can tell that the inode still exists.
+        return False
     inos = {parent: await bindings.ino_of(parent) for parent, _ in file.locations}
     wanted = wanted_aspects(binding.kind, file, inos)
     surplus = any(key[:1] in (NAME, XATTR) and key not in wanted for key in binding.aspects)

@@ -23,7 +23,7 @@ from dfs.client.geo.merge.records import (
     VersionVector,
 )
 from dfs.client.geo.trees import TreeDraft
-from dfs.client.site_names import parse_conflict
+from dfs.client.site_names import KEPT_STEM, parse_conflict, stem_of
 from dfs.errors import Corrupt
 from dfs.volume import items
 
@@ -132,6 +132,19 @@ class SharedState:
     async def conflicts(self) -> list[NamedFile]:
         """All entries with conflict names."""
         return await self._named(CONFLICT_KEYS)
+
+    async def contenders(self, location: Location) -> list[NamedFile]:
+        """The files of the conflict that a name belongs to, if any, with the copies last."""
+        parent, stem = location[0], stem_of(location[1])
+        copies = await self._named(CONFLICT_KEYS + parent + stem + b".conflict-")
+        if not (copies := [named for named in copies if stem_of(named[0][1]) == stem]):
+            return []
+        prefix = stem[:KEPT_STEM] if len(stem) > KEPT_STEM else stem + b"\0"
+        return [
+            (at, file_id)
+            for at, file_id in await self.entries(parent, prefix)
+            if stem_of(at[1]) == stem and not parse_conflict(at[1])
+        ] + copies
 
     async def _named(self, prefix: bytes) -> list[NamedFile]:
         rests = [key[len(ENTRY_KEYS) :] async for key, _ in self.tree.scan(prefix)]

@@ -20,7 +20,10 @@ RULES = [
     ("write f 0", "write f 1", "rm f", "f=1"),
     ("write f 0", "write f 1", "write t 2; mv t f", "f=2 f~a=1"),
     ("write f 0", "mv f g", "write f 2", "g=2"),
-    ("write f 0", "mv f g", "rm f", ""),
+    ("write f 0", "mv f g", "rm f", "g=0"),
+    ("write f 0", "ln f g", "rm f", "g=0"),
+    ("write f 0", "ln f g", "write t 2; mv t f", "f=2 g=0"),
+    ("write f 0", "ln f g", "write f 2", "f=2 g=2"),
     ("write f 0", "chmod f 600", "rm f", ""),
     ("write f 0", "mv f g", "mv f h", "g=0 h=0"),
     ("write f 0; ln f g", "rm f", "rm g", "f=0"),
@@ -82,6 +85,20 @@ def test_a_conflict_copy_keeps_the_inode_and_permissions_of_its_version():
     converge(a, b)
     copy = max(a.files())
     assert (a.ino(copy), b.inode(copy).mode, a.inode("f").mode) == (ino, 0o600, 0o666)
+
+
+def test_a_write_that_survives_a_deletion_does_not_enter_the_inode_of_the_deleted_version():
+    a, b, c = make_sites("write f 0", names="abc")
+    for site, text in ((a, "1"), (c, "2")):
+        site.write("f", text)
+        site.cycle()
+    deleted, surviving = a.ino("f"), c.ino("f")
+    b.cycle(a.root)
+    b.do("rm f")
+    b.cycle(c.root)
+    a.cycle(b.root)
+    assert (converge(a, b, c), c.ino("f")) == ("f=2", surviving)
+    assert a.ino("f") != deleted
 
 
 def test_united_directories_and_files_keep_their_inodes_at_both_sites():
@@ -280,6 +297,7 @@ def items_of(site, name):
 
 
 GOLDEN = Path(__file__).parents[3] / "data/site-state-v1.txt"
+GOLDEN_WITH_MARKS = GOLDEN.with_name("site-state-v1-marks.txt")
 
 
 def golden_lines():
@@ -289,6 +307,9 @@ def golden_lines():
     a.run(attributes.set_xattr, a.ino("chunked"), b"user.x", b"y", a.now())
     for site in (a, b):
         site.make("united")
+    converge(a, b)
+    a.do("rm chunked")
+    b.do("ln chunked kept")
     a.cycle()
     b.cycle(a.root)
     names = SHARED, BINDINGS, CAPTURED
@@ -296,7 +317,7 @@ def golden_lines():
 
 
 def test_the_formats_are_those_of_the_golden_file():
-    assert golden_lines() == GOLDEN.read_text().splitlines()
+    assert golden_lines() == GOLDEN_WITH_MARKS.read_text().splitlines()
 
 
 def test_a_site_continues_from_the_golden_file():

@@ -7,6 +7,7 @@ import pytest
 from dfs.client.geo.merge import reconcile
 from dfs.client.geo.merge.merger import MAX_COPIES
 from dfs.client.geo.policy import ConflictPolicy, parse_rules, unite_lines
+from dfs.client.posix import attributes
 from dfs.client.site_names import check_site_name, conflict_name, parse_conflict
 from dfs.errors import InvalidArgument
 from tests.unit.client.geo.support import converge, described, make_sites
@@ -80,6 +81,53 @@ def test_the_newest_wins_and_the_loser_is_saved(start):
     b.do("write d/f 2; write g 2")
     assert converge(a, b) == "d/ d/f=2 g=2 g~a=1"
     assert described(a.discarded()) == "d/ d/f~a=1"
+
+
+@pytest.mark.parametrize("start", ["", "write f 0"])
+@pytest.mark.parametrize("judge", [0, 1])
+def test_the_winner_never_enters_the_inode_of_a_discarded_version(start, judge):
+    a, b = sites = make_sites(start, "*=newest")
+    for site, text in zip(sites, "12", strict=True):
+        site.write("f", text)
+        site.cycle()
+    loser, winner = a.ino("f"), b.ino("f")
+    sites[judge].cycle(sites[1 - judge].root)
+    assert converge(a, b) == "f=2"
+    assert (replacement := a.ino("f")) != loser
+    b.write("f", "3")
+    assert (converge(a, b), a.ino("f"), b.ino("f")) == ("f=3", replacement, winner)
+
+
+FUTURE = 10**18
+
+
+@pytest.mark.parametrize(("action", "result"), [("newest", "f=last"), ("both", "f=last f~a=3")])
+def test_a_future_mtime_does_not_decide_later_conflicts(action, result):
+    a, b = make_sites("write f 0", f"*={action}")
+    a.write("f", "unpacked")
+    a.run(attributes.set_attr, a.ino("f"), a.now(), mtime=FUTURE)
+    converge(a, b)
+    for text in "123":
+        a.write("f", text)
+        a.cycle()
+    b.write("f", "last")
+    assert converge(a, b) == result
+
+
+@pytest.mark.parametrize("edit", ["write f last", "write t last; mv t f"])
+def test_the_later_edit_stays_after_a_cluster_had_its_clocks_in_the_future(edit):
+    a, b = make_sites("write f 0", "*=newest")
+    a.now = lambda: FUTURE
+    a.write("f", "wrong clock")
+    a.cycle()
+    a.now = b.now
+    converge(a, b)
+    for text in "123":
+        a.write("f", text)
+        a.cycle()
+    b.do(edit)
+    assert converge(a, b) == "f=last"
+    assert described(a.discarded()) == "f~a=3"
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -1,0 +1,67 @@
+"""The changes of another site do not undo a site's replication factor."""
+
+from random import Random
+
+import pytest
+
+from dfs.base.ids import redundancy_of
+from dfs.client.data.recopy import recopy
+from dfs.client.data.replication import set_copies
+from dfs.client.geo.merge.editor import merge_namespace
+from dfs.cluster.map import CHUNK
+from dfs.testing.geo.site_cluster import chunk_client
+from dfs.volume import extents, items
+from tests.sim.test_geo import linked, sent
+
+pytestmark = pytest.mark.full
+DATA, MORE = Random(1).randbytes(100_000), Random(2).randbytes(100_000)
+
+
+async def convert(site, copies):
+    async with site.mount() as volume:
+        session = volume.fs.session
+        await set_copies(session, copies)
+        chunks = chunk_client(session.cluster, session.params)
+        await recopy(session, merge_namespace(session.params["salt"]), chunks)
+
+
+async def append_with_one_copy(site, data):
+    site.kill_worker()
+    async with site.mount() as volume, volume.open("f", "ab") as file:
+        await file.write(data)
+    await convert(site, 1)  # Simulated mounts ignore the setting.
+    site.start_worker()
+    await sent(site)
+
+
+async def chunks_of(site, path):
+    async with site.mount("ro") as volume:
+        group = items.group((await volume.stat(path)).ino, items.EXTENT)
+        rows = await volume.fs.session.read(lambda txn: txn.scan(group))
+        return [extent.chunk_id for extent in extents.decode(rows)]
+
+
+@pytest.mark.parametrize(("copies", "offset"), [(0, 0), (2, 0), (0, 1)])
+async def test_a_remote_append_keeps_the_copies_even_if_the_old_chunk_is_lost(copies, offset):
+    async with linked(machines=3) as (a, b):
+        await append_with_one_copy(a, DATA)
+        (old,) = await chunks_of(a, "f")
+        await convert(a, copies)
+        if offset:  # As after a compaction, no chunk of the volume equals the old one.
+            await store_in_another_chunk(a, offset)
+        for node in a.world.nodes(CHUNK):
+            await node.store.drop([old])
+        await append_with_one_copy(b, MORE)
+        assert await a.files() == {"f": DATA + MORE}
+        assert [*map(redundancy_of, await chunks_of(a, "f"))] == [copies, copies]
+        assert [*map(redundancy_of, await chunks_of(b, "f"))] == [1, 1]
+
+
+async def store_in_another_chunk(site, offset):
+    async with site.mount() as volume:
+        session, ino = volume.fs.session, (await volume.stat("f")).ino
+        chunks = chunk_client(session.cluster, session.params)
+        chunk = await chunks.prepare(bytes(offset) + DATA)
+        await chunks.put_prepared(chunk, durable=True)
+        extent = extents.in_chunk(0, len(DATA), chunk.chunk_id, offset, offset + len(DATA))
+        await session.transact(lambda txn: txn.extend([extent.put(ino)]))

@@ -1,0 +1,115 @@
+"""After a forced recovery, a site spreads no loss and undoes no change of other sites."""
+
+from itertools import count
+from random import Random
+
+import pytest
+
+from dfs.client.geo.merge.replica import BINDINGS, CAPTURED
+from dfs.client.geo.trees import DOUBTED
+from dfs.errors import NotFound
+from dfs.testing.geo.memory_site import finish
+from tests.unit.client.geo.support import converge, make_sites
+
+
+def recover(site):
+    for name in (BINDINGS, CAPTURED):
+        site.store.roots[name + DOUBTED] = site.store.roots.pop(name)
+    site.replica._actor.id = b"recover."
+
+
+def test_the_changes_of_a_healthy_site_stay():
+    a, b = make_sites("mkdir inbox; write inbox/f 0; write erased 0; write edited 0")
+    b.do("write inbox/new 1")
+    a.do("rm erased; mv inbox done; write edited 2")
+    recover(b)
+    assert converge(a, b) == "done/ done/f=0 done/new=1 edited=2"
+    assert not any(name.endswith(DOUBTED) for name in b.store.roots)
+
+
+@pytest.mark.parametrize("author", [0, 1])
+@pytest.mark.parametrize(
+    ("lost", "afterwards", "result"),
+    [
+        ("write g 1", "", "d/ f=0 g=1"),
+        ("write g 1", "write h 2", "d/ f=0 g=1 h=2"),
+        ("write f 1", "", "d/ f=1 f~b=0"),
+        ("write f 1", "write f 2", "d/ f=2 f~{}=1"),
+        ("mv f d/g; mv d e", "", "e/ e/g=0"),
+        ("ln f g", "chmod f 600", "d/ f=0 g=0"),
+        ("", "mv f g", "d/ g=0"),
+    ],
+)
+def test_what_the_volume_has_lost_comes_back(author, lost, afterwards, result):
+    a, b = sites = make_sites("mkdir d; write f 0")
+    old, next_ino = b.volume.checkpoint(), b.volume.new_ino() + 1
+    sites[author].do(lost)
+    converge(a, b)
+    b.volume.restore(old)
+    b.volume.new_ino = count(next_ino).__next__
+    b.do(afterwards)
+    recover(b)
+    assert converge(a, b) == result.format("ab"[author])
+
+
+def test_a_lost_chmod_does_not_open_the_file_at_other_sites():
+    a, b = make_sites("write f 0")
+    old = b.volume.checkpoint()
+    b.do("chmod f 600")
+    converge(a, b)
+    b.volume.restore(old)
+    recover(b)
+    converge(a, b)
+    assert a.inode("f").mode == 0o600
+
+
+def test_a_file_that_arrived_just_before_the_failure_does_not_count_as_new():
+    a, b = make_sites("write f 0")
+    a.do("write g 1")
+    a.cycle()
+    b.store.roots[".incoming"] = a.root
+    finish(b.replica.merge(".incoming", b.now()))
+    finish(b.replica.apply(b.volume, b"last turn"))
+    a.do("rm g")
+    recover(b)
+    assert converge(a, b) == "f=0"
+
+
+def test_a_site_whose_bindings_are_unreadable_starts_without_them():
+    a, b = make_sites("write f 0")
+    b.do("write g 1")
+    recover(b)
+    b.store.roots[BINDINGS + DOUBTED] = lost = bytes(range(32))
+
+    async def load(hashes):
+        if lost in hashes:
+            raise NotFound("the node is lost")
+        return await b.objects.load(hashes)
+
+    b.store.load = load
+    assert converge(a, b) == "f=0 g=1"
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_no_content_is_lost_wherever_the_volume_and_the_named_trees_end(seed):
+    random = Random(seed)
+    a, b = sites = make_sites("mkdir d; write erased 0; write d/moved 0")
+    volumes, trees, removed = [], [], set()
+    for n in range(1, 15):
+        site, name = random.choice(sites), random.choice(["f", "g", "d/h"])
+        before, commands = {*site.files().values()}, [f"write t {n}; mv t {name}"]
+        if site.ino(name):
+            commands += [f"write {name} {n}", f"rm {name}", f"mv {name} x{n}", f"ln {name} x{n}"]
+        site.do(random.choice(commands))
+        removed |= before - {*site.files().values()}
+        random.choice(sites).cycle(random.choice(sites).root)
+        volumes.append(b.volume.checkpoint())
+        trees.append(dict(b.store.roots))
+    b.volume.restore(random.choice(volumes))
+    b.store.roots = random.choice(trees)
+    a.do("rm erased; mv d/moved done")
+    surviving = {*a.files().values(), *b.files().values()} - removed
+    recover(b)
+    converge(a, b)
+    assert surviving <= {*a.files().values()}
+    assert [path for path, text in a.files().items() if text == "0"] == ["done"]
