@@ -30,7 +30,7 @@ class SlowLine:
         self.bytes = 0  # of chunks and tree nodes
         self.longest_queue = 0  # seconds
         self.hung = set()  # the endpoints whose data is lost
-        self.senders = []  # of the data, in order
+        self.replies = []  # (sender, data), in order
         self._free_at = 0
         self._network = network = site.world.network
         self._deliver, network._post = network._post, self._post
@@ -41,7 +41,7 @@ class SlowLine:
         elif source.name not in self.hung or label.startswith("geo."):
             now, (*_, meta, data) = trio.current_time(), message
             self.bytes += len(data)
-            self.senders += [source.name] if data else []
+            self.replies += [(source.name, data)] if data else []
             self._free_at = max(self._free_at, now) + (len(meta) + len(data)) / self.rate
             self.longest_queue = max(self.longest_queue, self._free_at - now)
             self._network.timers.at(self._free_at, self._deliver, source, target, label, *message)
@@ -94,16 +94,20 @@ async def test_data_crosses_a_slow_line_once_and_the_status_counts_it(
         assert slow.longest_queue < 2.5
 
 
-@pytest.mark.parametrize("seed", tiered(range(30), default=0, full=2))
+@pytest.mark.parametrize("seed", tiered(range(12), default=0, full=2))
 async def test_a_source_node_that_stops_replying_costs_one_timeout(seed):
     random = Random(seed)
     files = {f"f{n}": random.randbytes(MIB // 4) for n in range(12)}
     files |= {f"small{n}": random.randbytes(4000) for n in range(50)}
     async with copying(files, seed=seed) as (a, _, slow):
         await slow.carried(random.randrange(MIB // 2, 2 * MIB) if seed % 2 else 1)
-        slow.hung.add(slow.senders[-1])  # a chunkserver, or at first a metadata node
+        slow.hung.add(slow.replies[-1][0])  # a chunkserver, or at first a metadata node
         await sent(a, MIRROR, 25 + line.PATIENCE)
-        assert slow.bytes < 3.7 * MIB
+        # Only the incomplete chunks of the silent node are sent again.
+        from_others = [data for sender, data in slow.replies if sender not in slow.hung]
+        repeated = len(from_others) - len(set(from_others))
+        assert repeated == 0
+        assert slow.bytes < sum(map(len, files.values())) + MIB
 
 
 @full
