@@ -174,6 +174,8 @@ async def mount(
             await check_volume(cluster, arguments.volume, writable=not read_only)
             await request_release(handoff.predecessor)
         recovery = None if handoff is None else MountRecovery(handoff)
+        if recovery is not None:
+            await recovery.cache_timeout.wait()
         session_file = None if recovery is None else recovery.session_file
         with session_files(sessions_dir, arguments.volume, session_file) as succession:
             async with open_volume(

@@ -6,16 +6,22 @@ that it has *confirmed*, and needs a further request only to enter another sessi
 """
 
 import errno
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextvars import ContextVar, Token
+from typing import TypeVar
 
+from dfs.base.ids import ROOT_INO
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
 from dfs.client.posix.listing import Entry
 from dfs.client.posix.namespace import Namespace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
+from dfs.volume.coverage import inodes_in
+from dfs.volume.localtxn import TrackedTxn
 from dfs.volume.view import Txn
+
+T = TypeVar("T")
 
 
 class PathWalk:
@@ -41,6 +47,20 @@ class PathWalk:
 
 
 _walk: ContextVar[PathWalk | None] = ContextVar("walk", default=None)
+
+
+async def read_current(session: Session, op: Callable[[Txn], T]) -> T:
+    """Give this guarantee to any read-only operation that raises no errors of its own."""
+
+    def tracked(txn: Txn) -> tuple[T, set[int]]:
+        own = TrackedTxn(txn.view)
+        return op(own), inodes_in(own.read) or {ROOT_INO}
+
+    confirmed: set[int] = set()
+    while True:
+        result, inos = await session.peek(tracked)
+        if session.is_current(*inos) or not await session.confirm(inos, confirmed):
+            return result
 
 
 class CurrentNames:

@@ -45,6 +45,7 @@ class RecoveryHooks(NamedTuple):
     on_linger: Callable[[int, OpenFile | None], None] | None = None  # see `LingeringFiles`
     on_removed: Callable[[int, Attr | None], None] | None = None  # see `RemovedInodes`
     on_history_inode: Callable[[int, bool], None] | None = None  # see `InodeTable`
+    on_exposed: Callable[[], None] | None = None  # see `CacheValidity`
 
 
 class KernelCache:
@@ -77,7 +78,9 @@ class KernelCache:
             on_history_inode=hooks.on_history_inode,
         )
         self.open_inodes = OpenInodes() if open_inodes is None else open_inodes
-        self.validity = CacheValidity(fs.session, invalidator.expire, can_expire, brief=brief)
+        self.validity = CacheValidity(
+            fs.session, invalidator.expire, can_expire, brief=brief, on_exposed=hooks.on_exposed
+        )
         self.walks = KernelWalks(fs.session, self.validity)
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)

@@ -72,15 +72,17 @@ class CacheValidity:
         can_expire: Callable[[], bool] | None = None,
         *,
         brief: bool = False,
+        on_exposed: Callable[[], None] | None = None,
     ) -> None:
         """`expire(names)` expires names in the kernel; it may block, and runs in a thread.
 
         Under a lease, long validity requires `can_expire()`. `brief` limits all validity to a
-        second.
+        second. `on_exposed` is called when the kernel may have a name that no write lease protects.
         """
         self._session = session
         self._expire = expire
         self._brief = brief
+        self._on_exposed = on_exposed
         self._only_writer = (
             session.exclusive or session.lease_remaining == inf
         )  # no other writer can appear
@@ -159,6 +161,8 @@ class CacheValidity:
 
     def _remember(self, count: int, valid: float) -> bool:
         """Return whether there is room for more names. Otherwise their validity must be `SHORT`."""
+        if self._on_exposed and self._session.has_read_lease:
+            self._on_exposed()
         if self._current.count + len(self._current.names) + count > MAX_NAMES:
             self.assume_cached()
             return False
@@ -279,6 +283,8 @@ class CacheValidity:
         await trio.sleep_until(untracked_until)
 
     def _new_expiry(self, names: Names, valid_until: float) -> NameExpiry:
+        if self._on_exposed:
+            self._on_exposed()
         self._expiries.append(NameExpiry(names, valid_until, self._expire, self._entry_key))
         return self._expiries[-1]
 

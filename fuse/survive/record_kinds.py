@@ -54,5 +54,7 @@ class RecordKind(IntEnum):
     # loss_log
     LOSS_SUMMARY = 50  # how many files have lost changes, and the first of them
     LOST_INODE = 51  # an inode whose loss no call has reported
+    # cache_log
+    CACHED_UNTIL = 55  # when the kernel's names under read leases time out
     # key_log
     DATA_KEY = 60  # the volume's ID, then its key

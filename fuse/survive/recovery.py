@@ -3,7 +3,7 @@
 Each `*_log` module records one part of the mount's state.  A starting process goes through these
 steps of `MountRecovery`, which find nothing to recover in the first process:
 
-1. `succession` names the sessions that the new session replaces.
+1. `succession` names the sessions that the new session replaces, after `cache_timeout`.
 2. `wrap_factory` reopens the inherited files before the file system could purge them.
 3. `root`, `transport`, `hooks` and `locks` supply the parts from which the mount is built.
 4. `adopt` takes over the existing mount, or `mounted` hands a new one to the supervisor.
@@ -34,6 +34,7 @@ from dfs.fuse.kernel.transport import KernelTransport
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.processes.guard import guarded
 from dfs.fuse.session_files import SessionFiles
+from dfs.fuse.survive.cache_log import LoggedCacheTimeout
 from dfs.fuse.survive.handle_log import LoggedHandles
 from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import LoggedInodes
@@ -72,6 +73,7 @@ class MountRecovery:
         self.transport = KernelTransport(self.requests)
         self._changes = TracedChanges(self.log, self.requests)
         self._locks: LoggedLocks | None = None  # an exclusive mount leaves locks to the kernel
+        self.cache_timeout = LoggedCacheTimeout(self.log)
         self._restored = trio.Event()
 
     def succession(self, other_mounts: SessionRecovery) -> SessionRecovery:
@@ -89,6 +91,8 @@ class MountRecovery:
         def make_recorded(*args: Any, **options: Any) -> FileSystem:
             fs = make(*args, recorder=self._changes, purge_after=self._restored, **options)
             LoggedLosses(self.log, fs.files.errors)
+            if self.device >= 0:
+                self.cache_timeout.delay_recalls(fs.session)
             self.handles.reopen(fs)
             self._inodes = LoggedInodes(self.log, fs)
             return fs
@@ -121,6 +125,7 @@ class MountRecovery:
             on_linger=self._inodes.note_lingering,
             on_removed=self._inodes.note_removed,
             on_history_inode=self._inodes.note_history_inode,
+            on_exposed=self.cache_timeout.extend,
         )
 
     def locks(self, fs: FileSystem, barrier: LockBarrier) -> LoggedLocks:

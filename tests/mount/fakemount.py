@@ -202,6 +202,8 @@ async def main(mountpoint, *flags):
         invalidator.Invalidator.__init__.__kwdefaults__["prune"] = deaf
     if "large" in flags:
         listing.LargeListings.__init__.__defaults__ = (100,)
+        # Only a mount with a lease lists attributes, and the fake leader grants none beside `other`.
+        Session.lease_remaining = property(lambda _: 2.0)
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "unwanted" in flags:
         for kind in (KernelTransport, LibfuseTransport):

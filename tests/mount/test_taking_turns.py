@@ -7,10 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from localcluster import LocalCluster
-from meteredmount import acquire_write_leases, promptly
+from meteredmount import acquire_read_lease, acquire_write_leases, promptly
 
 from dfs.fuse import transport
+from dfs.fuse.cache.validity import SHORT
 from tests.integration.conftest import unpack
+from tests.mount.survivingmount import servers_of
 from tests.turns.run import OPTIONS, taking_turns
 
 pytestmark = pytest.mark.mount
@@ -75,3 +77,24 @@ def test_a_directory_that_is_already_open_shows_the_last_change_of_another_mount
                 assert os.fstat(directory).st_mode & 0o777 == 0o700 + n
         finally:
             os.close(directory)
+
+
+@pytest.mark.full
+@pytest.mark.kernel_transport("--survive ignores the transport")
+@pytest.mark.parametrize("lease", ["read", "write"])
+def test_the_successor_of_a_killed_mount_process_uses_no_stale_name(sides, lease):
+    with taking_turns(sides.cluster, f"killed-{lease}", [["--survive"], []]) as turns:
+        survivor, other = turns.mounts
+        (other / "elsewhere").mkdir()
+        (other / "top" / "run").mkdir(parents=True)
+        (other / "top" / "run" / "file").touch()
+        if lease == "read":
+            acquire_read_lease(survivor, "top/run/file")
+        else:
+            acquire_write_leases((survivor, "top"), (other, "elsewhere"))
+        serving = servers_of(survivor.pid)[-1]
+        time.sleep(SHORT)  # The next lookups then get the full validity.
+        assert (survivor / "top" / "run" / "file").exists()
+        os.kill(serving, signal.SIGKILL)
+        (other / "top" / "run").rename(other / "top" / "archived")
+        assert not (survivor / "top" / "run" / "file").exists()

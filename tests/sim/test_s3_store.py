@@ -222,7 +222,7 @@ async def keeps_abandoned_uploads(self):
     ("owner", "name", "mutant", "invariant"),
     [
         (ObjectDraft, "publish", checks_before_the_transaction, "S1"),
-        (ObjectTree, "read", reads_a_cached_view, "S2"),
+        (ObjectTree, "look_up", reads_a_cached_view, "S2"),
         (name_index.NameIndexes, "_on_change", ignores_the_journal, "S2"),
         (Bucket, "clean_up", keeps_abandoned_uploads, "S4"),
     ],

@@ -322,6 +322,12 @@ class Session(OldSessionNames):
             return self.commits_locally
         return any(own.row.write for own in self._guard.protectors((ino,)))
 
+    @property
+    def has_read_lease(self) -> bool:
+        """Whether the session holds any read lease."""
+        own = self._holder.subtrees.own
+        return bool(own) and not all(each.row.write for each in own.values())
+
     async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
         """The inodes by the root of the subtree write lease on them, whoever holds it, or by 0.
 

@@ -61,7 +61,7 @@ async def find_object(tree: ObjectTree, key: bytes) -> tuple[Attr, ObjectInfo]:
         info = tree.info(txn, key, attr)
         return (attr, info) if attr and info else None
 
-    found = await tree.read(op)
+    found = await tree.look_up(op)
     if found is None:
         raise no_such_key(key)
     return found

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.filesystem import FileSystem
+from dfs.client.lookups import read_current
 from dfs.client.posix.attributes import Attr, get_attr
 from dfs.client.posix.namespace import Caller
 from dfs.errors import DfsError
@@ -50,6 +51,11 @@ class ObjectTree:
         """Run a read-only operation that sees every change completed before the call."""
         await self.refresh()
         return await self.fs.session.read(op)
+
+    async def look_up(self, op: Callable[[Txn], T]) -> T:
+        """Like `read`, but wait only for the mounts that have leases on what `op` reads."""
+        with answer_within(self.fs.session.deadline, "the bucket"):
+            return await read_current(self.fs.session, op)
 
     async def change(self, op: Callable[[Txn, IsOpen], T], unnamed: int | None = None) -> T:
         """Commit an operation that may raise `S3Error`; see `FileSystem.publish`."""
