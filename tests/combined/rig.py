@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import shutil
 from unittest import mock
 
@@ -26,6 +27,7 @@ class Rig:
         self.mappings = {}  # handle -> mmap
         self.real_names = {}  # snapshot in the model -> the name that dfs chose for it
         self.etags = {}  # ETag -> the content that the S3 gateway returned with it
+        self.failed_probes = set()  # roots of mounts whose change a forced rollback has refused
         self._model = model
 
     def run(self, *arguments, key=None, user=None, far=False):
@@ -98,7 +100,12 @@ class Rig:
     def unmount(self, mount):
         for handle in self._model.handles_on(mount):
             self.close(handle)
-        self.dfs("umount", self.path(mount))
+        result = self.run("umount", self.path(mount))
+        # The probe after a forced rollback changes only `/`, and the mount may have lost that.
+        only_root = re.search(rb"changes were lost in /(, /)*:", result.stderr)
+        if result.returncode and not (only_root and self.path(mount) in self.failed_probes):
+            raise Mismatch(f"dfs umount {mount.name}: {result.stderr.decode(errors='replace')}")
+        self.failed_probes.discard(self.path(mount))
         self.visibility.unmounted(mount)
 
     def open(self, mount, path, flags, mode=0):

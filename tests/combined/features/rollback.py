@@ -18,16 +18,19 @@ def wait_for_mounts(rig, model, volume):
     for mount in model.mounts_of(volume):
         root = rig.path(mount)
         if mount.writable:
-            eventually(_commit_something, root, tolerate=(OSError,))
+            eventually(_commit_something, rig, root, tolerate=(OSError,))
         eventually(expect_tree, f"mount {mount.name}", root, volume.tree, tolerate=(OSError,))
     rig.visibility.changed_names(None, volume)
 
 
-def _commit_something(root):
+def _commit_something(rig, root):
     fd = os.open(root, os.O_RDONLY)
     try:
         os.utime(fd)
         os.fsync(fd)
+    except OSError:
+        rig.failed_probes.add(root)
+        raise
     finally:
         os.close(fd)
 
