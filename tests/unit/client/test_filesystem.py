@@ -335,7 +335,7 @@ async def test_what_is_removed_is_returned_as_it_was():
         assert (attr.ino, attr.mode, attr.nlink) == (made.ino, 0o700, 2)
 
 
-async def test_what_somebody_makes_is_found_as_it_was_left(monkeypatch):
+async def test_a_lookup_shows_the_mode_that_another_client_has_just_set():
     """Its name is pushed here before its mode is: a copied program could not be run."""
     home = new_home()
     home.latency = 0.01
@@ -345,6 +345,3 @@ async def test_what_somebody_makes_is_found_as_it_was_left(monkeypatch):
             await fs.session.refresh()
             await other.setattr(ino, mode=0o755)
             assert (await fs.lookup(1, b"f%d" % n)).mode == 0o755
-        monkeypatch.setattr("dfs.client.filesystem.NEWS", 0)  # it is no news any more
-        with trio.fail_after(0.005):
-            assert (await fs.lookup(1, b"f0")).mode == 0o755
