@@ -153,8 +153,9 @@ class _Run:
                 self.world.network.block("writer", machine.names()[0])
 
     async def play(self) -> None:
-        await self._get_lease()
-        await self._write_while_cut_off()
+        with trio.fail_after(60):
+            await self._get_lease()
+            await self._write_while_cut_off()
         await self._let_rival_work()
         interruptions, real = self.random.choice((0, 0, 1, 2)), Committer.submit
 
@@ -188,6 +189,8 @@ class _Run:
         elsewhere = (await self.rival.mkdir(ROOT_INO, b"elsewhere", 0o755)).ino if shared else 0
         steps = 0
         while (steps := steps + 1) < 15 or not fs.session.has_write_lease(self.top):
+            if steps > 30:  # The writer may have a separate lease on each tree.
+                await fs.setattr(self.top, mtime=steps)
             if shared:
                 await self.rival.setattr(elsewhere, mtime=steps)
             await _change(fs, self.random.choice((self.private, self.contested)), self.random)
