@@ -290,7 +290,7 @@ PINS = {
         "no_barrier": (11, "C1:"),
         "fold_drops": (32, "C3:"),
         "wrong_nlink": (4, "has nlink"),
-        "newest_first": (3, "liveness: after the faults the volume is not usable"),
+        "newest_first": (3, "V4:"),
         "early_sync": (2, "V4:"),
     },
 }
