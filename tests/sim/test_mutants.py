@@ -118,7 +118,7 @@ PINS = {
         "volatile_dedup": (0, "a verdict was not final"),
         "empty_rebuild": (2, "not serializable: other effects"),
         "lost_is_conflict": (0, "a verdict was not final"),
-        "hasty_checkpoint": (3, "a checkpoint's tree is not the state that it covers"),
+        "hasty_checkpoint": (7, "a checkpoint's tree is not the state that it covers"),
         "trust-cache": (4, "StoreFailed: journal log"),
     },
     "intents": {
