@@ -1,14 +1,15 @@
-"""The changes of another site do not undo a site's replication factor."""
+"""The changes of another site do not undo a site's replication factor or scheme."""
 
 from random import Random
 
 import pytest
 
-from dfs.base.ids import redundancy_of
+from dfs.base.ids import MIN_STRIPE, Scheme, redundancy_of
 from dfs.client.data.recopy import recopy
 from dfs.client.data.replication import set_copies
 from dfs.client.geo.merge.editor import merge_namespace
 from dfs.cluster.map import CHUNK
+from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import chunk_client
 from dfs.volume import extents, items
 from tests.sim.test_geo import linked, sent
@@ -55,6 +56,19 @@ async def test_a_remote_append_keeps_the_copies_even_if_the_old_chunk_is_lost(co
         assert await a.files() == {"f": DATA + MORE}
         assert [*map(redundancy_of, await chunks_of(a, "f"))] == [copies, copies]
         assert [*map(redundancy_of, await chunks_of(b, "f"))] == [1, 1]
+
+
+async def test_a_remote_append_keeps_the_scheme_of_a_converted_file(monkeypatch):
+    scheme, plain_map = Scheme(2, 1), site_cluster._map_of
+    maps = {"a": plain_map("a", 3).with_scheme(scheme), "b": plain_map("b", 1)}
+    monkeypatch.setattr(site_cluster, "_map_of", lambda name, _: maps[name])
+    first, second = (Random(n).randbytes(MIN_STRIPE) for n in range(2))
+    async with linked(machines=3) as (a, b):
+        await append_with_one_copy(a, first)
+        await convert(a, scheme.redundancy())
+        await append_with_one_copy(b, second)
+        assert await a.files() == {"f": first + second}
+        assert [*map(redundancy_of, await chunks_of(a, "f"))] == [scheme.redundancy()] * 2
 
 
 async def store_in_another_chunk(site, offset):

@@ -42,6 +42,7 @@ class RandomPrograms:
     ) -> None:
         self.done = Hearsay()
         self.shown: frozenset[UserChoice] = frozenset()  # what the volume surely reflects
+        self.removed: list[_Entry] = []  # since the last capture
         self._oracle = oracle
         self.changes = 0
         self._volume = volume
@@ -68,12 +69,20 @@ class RandomPrograms:
         done.removals |= {UserRemoval(write, self.shown) for write in gone}
         unlinked = {before.get(ino) for _, _, ino, _ in entries - remaining}
         done.undone |= {c for c in heard.choices | done.choices if c.write in unlinked}
+        self.removed += entries - remaining
         named = {ino for _, _, ino, _ in remaining - entries} & before.keys()
         rivals = self._rivals(entries, entries - remaining)
         # A call may undo one that was not captured yet, so that the worker sees neither.
         firm = named | (rivals if operation == "resolve" else set()) if settled else set()
         for ino in (named | rivals) & after.keys():
             done.choices.add(UserChoice(now, after[ino], ino in firm, frozenset(before.values())))
+
+    def allow_late_rivals(self) -> None:
+        """A capture cannot tell whether a rival arrived before or after a removal, and keeps it."""
+        if removed := {*self.removed}:
+            writes = self.writes()
+            for ino in self._rivals({*self._volume.entries(), *removed}, removed) & writes.keys():
+                self.done.choices.add(UserChoice(self._now, writes[ino], False, frozenset()))
 
     def writes(self) -> dict[int, Write]:
         """The contents of the volume, by inode."""

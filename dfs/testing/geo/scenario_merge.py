@@ -121,6 +121,7 @@ class _Site:
     def take_image(self) -> None:
         done = self.programs.done | Hearsay()
         self._image = self.volume.checkpoint(), dict(self.store.roots), self.heard, done
+        self._removed_in_image = [*self.programs.removed]
 
     def restore_image(self) -> None:
         """What the image had not captured counts as written again, with the same content."""
@@ -129,7 +130,10 @@ class _Site:
             self.restart()
             self.volume.restore(checkpoint)
             self.programs.shown = frozenset()
+            self.programs.removed = [*self._removed_in_image]
             self.store.roots, self.heard, self.programs.done = dict(roots), heard, done | Hearsay()
+            repeated = (c._replace(time=self.now, firm=False) for c in done.choices - heard.choices)
+            self.programs.done.choices.update(repeated)
 
     def call(self, operation: str) -> None:
         """Run one operation of a user."""
@@ -181,9 +185,12 @@ class _Site:
         self._objects.update(nodes)
 
     async def _capture(self) -> None:
+        self.programs.allow_late_rivals()
+        removals = len(self.programs.removed)
         checkpoint, done = self.volume.checkpoint(), self.programs.done | Hearsay()
         await pause()
         await self._judge(self.replica.capture(checkpoint, self.now), done)
+        del self.programs.removed[:removals]
 
     async def _merge(self, offer: _Offer) -> None:
         ours = await self.replica.state.vector()

@@ -27,7 +27,6 @@ from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import new_receipts, read_receipt
 from dfs.client.geo.merge.records import (
     CLOCK_SLACK,
-    CONFLICT_KEYS,
     FAMILY_KEYS,
     FAMILY_SIZE,
     KEPT,
@@ -103,7 +102,7 @@ class LocalCapture:
         await self._update_bindings(merger)
         for ino in sorted(self._suspects):
             await self._capture(ino, merger)
-        if self._removed_names and await anext(before.tree.scan(CONFLICT_KEYS), None):
+        if self._removed_names and await before.has_conflicts():
             for file_id in await chosen_files(before, merger.state, self._removed_names):
                 if ino := await self._bindings.ino_of(file_id):
                     await self._capture(ino, merger, chosen=True)
@@ -197,7 +196,7 @@ class LocalCapture:
             changed |= await self._current_names(old, merger.state)
         written = not chosen and await self._was_written(old, seen.inode)
         # No site can delete a new file without having seen its only name.
-        if old.kind != DIR and (chosen or changed & names) and (stored or len(names) > 1):
+        if old.kind != DIR and changed & names and (stored or len(names) > 1):
             seen.values[KEPT] = b""
             # If a deletion has already been merged, the version's shared extents are gone.
             written = written or await merger.state.find(old.file_id) is None

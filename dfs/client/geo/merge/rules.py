@@ -51,6 +51,7 @@ class JoinedFamily:
     btime: int
     versions: dict[ContentVersion, bytes] = field(default_factory=dict)  # -> copy number
     facts: defaultdict[bytes, set[Fact]] = field(default_factory=lambda: defaultdict(set))
+    maybe_deleted: set[bytes] = field(default_factory=set)  # copy numbers that one side lacks
 
     @classmethod
     def of(cls, family: FileFamily) -> "JoinedFamily":
@@ -100,6 +101,9 @@ def join(
     for copy in ours.facts.keys() | theirs.facts.keys():
         both = ours.facts[copy], theirs.facts[copy]
         joined.facts[copy] = survivors(*both, our_vector, their_vector)
+        lacking, other = (their_vector, our_vector) if both[0] else (our_vector, their_vector)
+        if not all(both) and not other.includes(lacking):
+            joined.maybe_deleted.add(copy)
     return joined
 
 
@@ -119,10 +123,12 @@ def restore_kept(joined: JoinedFamily, sides: Collection[FileFamily], actor: Sit
 
 
 def note_revivals(joined: JoinedFamily, actor: SiteActor) -> None:
-    """Add a REVIVED fact to each file whose attributes a deletion has removed."""
+    """Add a REVIVED fact to each file that has survived a deletion."""
     for copy in sorted({*joined.versions.values()}):
         facts = joined.facts[copy]
-        if not {MODE, OWNER} <= {fact.field for fact in facts}:
+        fields = {fact.field for fact in facts}
+        # A deletion removes the attributes, unless an earlier revival has given them new dots.
+        if not {MODE, OWNER} <= fields or (REVIVED in fields and copy in joined.maybe_deleted):
             dots = sorted(version.dot for version in joined.versions)
             value = pack((dots, sorted(actor.seen.by_site().items())))
             facts -= {fact for fact in facts if fact.field == REVIVED}

@@ -133,6 +133,10 @@ class SharedState:
         """All entries with conflict names."""
         return await self._named(CONFLICT_KEYS)
 
+    async def has_conflicts(self) -> bool:
+        """Whether any entry has a conflict name."""
+        return await anext(self.tree.scan(CONFLICT_KEYS), None) is not None
+
     async def contenders(self, location: Location) -> list[NamedFile]:
         """The files of the conflict that a name belongs to, if any, with the copies last."""
         parent, stem = location[0], stem_of(location[1])
