@@ -49,7 +49,8 @@ def displaced_directories(view: View, effects: Iterable[fx.Effect]) -> set[Ino]:
     for op, key, *operand in effects:
         if key[8] == items.INODE and op == fx.PATCH:
             # Within one directory, a rename changes nothing of the inode but its ctime.
-            renames = [field for field, _, _ in operand[0]] == [items.F_CTIME]
+            changed = [field for field, how, value in operand[0] if (how, value) != (fx.ADD, 0)]
+            renames = changed == [items.F_CTIME]
             if not (renames or any(how == fx.SET for _, how, _ in operand[0])):
                 continue
         elif key[8] not in (items.INODE, items.XATTR):

@@ -37,7 +37,7 @@ class InodeAllocator:
     def __init__(self, state: SessionState) -> None:
         self._state = state
         self._router = VolumeRouter(state.cluster, state.volume)
-        self._prefixes: list[ids.SessionId] = [0]  # the previous one, if any, and the current one
+        self._prefix: ids.SessionId = 0
         self._spare: ids.SessionId = 0
         self._nursery: trio.Nursery | None = None
         self._nonce = b""  # of the read-only session, while a reservation is in progress
@@ -57,7 +57,7 @@ class InodeAllocator:
 
     def _on_opened(self) -> None:
         # A rollback may have ended the last session, and its tree may use the earlier prefixes.
-        self._prefixes, self._spare = [self._state.sid], 0
+        self._prefix, self._spare = self._state.sid, 0
         self._state.inodes_allocated = 0
         self._wake()
 
@@ -68,10 +68,6 @@ class InodeAllocator:
     def exhausted(self) -> bool:
         """Whether `allocate` would fail."""
         return self._state.inodes_allocated >= (1 << ids.COUNTER_BITS) - 1 and not self._spare
-
-    def is_recent(self, ino: ids.Ino) -> bool:
-        """Whether the number has the current or the previous prefix of this session."""
-        return ids.prefix_of(ino) in self._prefixes
 
     def allocate(self) -> ids.Ino:
         """Return an unused number, or raise `InodeNumbersPending`."""
@@ -86,10 +82,10 @@ class InodeAllocator:
             if state.inodes_allocated >= last:
                 self._use_spare()
         state.inodes_allocated += 1
-        return ids.first_ino(self._prefixes[-1]) + state.inodes_allocated
+        return ids.first_ino(self._prefix) + state.inodes_allocated
 
     def _use_spare(self) -> None:
-        self._prefixes, self._spare = [self._prefixes[-1], self._spare], 0
+        self._prefix, self._spare = self._spare, 0
         self._state.inodes_allocated = 0
 
     async def wait(self) -> None:

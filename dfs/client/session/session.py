@@ -539,10 +539,6 @@ class Session(OldSessionNames):
         self._lease.recorder.inode_allocated(ino)
         return ino
 
-    def allocated_recently(self, ino: ids.Ino) -> bool:
-        """Whether the number is among the last millions that this session has allocated."""
-        return self._inodes.is_recent(ino)
-
     @property
     def min_gc_epoch(self) -> int:
         """The lowest GC epoch of chunks that a commit may reference, as far as known; 0 for any."""
