@@ -152,11 +152,11 @@ async def test_a_write_on_an_idle_mount_clears_set_id_bits_that_the_holder_has_s
 async def test_the_kernel_caches_no_reply_once_another_session_has_the_lease():
     async with two_clients() as (_, writer, other):
         validity = CacheValidity(other.session, lambda _names: None)
-        assert validity.for_entry(ROOT_INO, b"", ROOT_INO) == 1
+        assert validity.for_open_file(ROOT_INO) == 1
         while not other.session.leased_elsewhere:
             await write_for(writer, 0.01, b"%f-" % trio.current_time())
         assert other.session.fresh
-        assert validity.for_entry(ROOT_INO, b"", ROOT_INO) == 0
+        assert validity.for_open_file(ROOT_INO) == 0
 
 
 async def test_a_write_on_an_idle_mount_gets_the_quota_that_the_holder_has_just_freed():
