@@ -98,6 +98,9 @@ class ContentOracle:
         return found - heard.dropped
 
     def check_update(self, site: str, old: Write, new: Write) -> None:
-        """The worker has changed an inode in place. The writer of `old` may still have it open."""
-        if self._strict and self._authors[old] == site and self._file(old):
-            require(old in self._history[new], "mixed versions")
+        """The worker has changed an inode in place. The writer of `old` may still have it open.
+
+        That is allowed only after a user has overwritten `old` in place, as between two mounts.
+        """
+        if self._strict and old != new and self._authors[old] == site and self._file(old):
+            require(any(old in writes[:-1] for writes in self._history.values()), "mixed versions")

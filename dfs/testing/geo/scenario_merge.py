@@ -10,8 +10,8 @@ several sites resolve the same conflict at once.
                                write may go only beside an equal one, or into the discarded ones.
     lost choice                What a user has renamed, linked or kept in a conflict survives the
                                deletions by users who had not seen that.
-    mixed versions             An inode that was written at a site gets only content that
-                               continues that write.
+    mixed versions             An inode that was written at a site gets other content only after
+                               a user has overwritten that write in place.
     lost attribute             The root has a value that no program has replaced.
     unsound tree               `fsck` finds nothing after each transaction.
     false conflict             A site that was only behind ends with the other site's state.
