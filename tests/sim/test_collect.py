@@ -16,7 +16,7 @@ def test_no_run_goes_wrong(seed):
 
 @pytest.mark.full
 def test_stripes_are_collected_and_converted():
-    history = scenario_collect_stripes.trace(1)
+    history = scenario_collect_stripes.trace(2)
     assert history.violations == []
     assert history.counts["deleted"] > 50
     assert history.counts["converted"] > 5

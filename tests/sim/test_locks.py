@@ -9,11 +9,11 @@ from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.test_lease_hazards import lease, try_lock, two_directories
 from tests.tiers import tiered
 
-KINDS = len(scenario_locks.LIVES)
+SEEDS = range(len(scenario_locks.LIVES) + 1)  # each mix of faults, and a seed that loses locks
 traced = functools.cache(scenario_locks.trace)
 
 
-@pytest.mark.parametrize("seed", tiered(range(KINDS)))
+@pytest.mark.parametrize("seed", tiered(SEEDS))
 def test_no_owner_meets_another(seed):
     assert traced(seed).violations == []
     assert traced(seed).counts["exclusive"]
@@ -22,7 +22,7 @@ def test_no_owner_meets_another(seed):
 @pytest.mark.full
 def test_seeds_reach_what_they_are_for():
     for what in ("exclusive", "shared", "refused", "local", "lost", "interrupted"):
-        assert sum(traced(seed).counts[what] for seed in range(KINDS)), what
+        assert sum(traced(seed).counts[what] for seed in SEEDS), what
 
 
 def test_the_writes_of_a_holder_may_be_lost_before_it_learns_of_the_revocation():

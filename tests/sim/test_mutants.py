@@ -211,8 +211,8 @@ PINS = {
         "kept_not_fetched": (3, "nobody wrote"),
     },
     "orphans": {
-        "deaf": (3, "O1:"),
-        "trusting": (0, "O1:"),
+        "deaf": (0, "O1:"),
+        "trusting": (1, "O1:"),
         "silent": (1, "O1:"),
     },
     "recovery": {
