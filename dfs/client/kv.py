@@ -261,7 +261,8 @@ class KV:
         and would then supersede later writes.
         """
         if context is None:
-            _, seen, _ = await self._read(key, options, deadline)
+            # The write replaces what is read, so it needs no read repair, which full disks refuse.
+            _, seen, _ = await self._read(key, {**options, "eventual": True}, deadline)
         else:
             seen = unseal(key, _as_bytes(context, "context"))
         request = self._cluster.random.getrandbits(128).to_bytes(16, "big")

@@ -121,6 +121,8 @@ class KvCoordinator:
             call = receipts.tag_of(request), options.resent
             if options.resent:  # It needs a lasting receipt, even if the first attempt came here.
                 request += b"resent"
+        elif options.resent:  # It needs room beside its first attempt, even without a receipt.
+            call = b"", True
         known = self._memory.get(request) if request else None
         if known is not None:
             if known.row != row:

@@ -95,7 +95,7 @@ class KvOperation:
         self.mints = False
         self.value: bytes | None = None
         self.context: bytes | None = None
-        self.call: tuple[bytes, bool] | tuple[()] = ()  # tag and `resent`, if it gets a receipt
+        self.call: tuple[bytes, bool] | tuple[()] = ()  # the receipt's tag or b"", and `resent`
         self.attempt = b""  # the key under which the coordinator remembers the put
         self.register = b""
         self.reply: Any = None  # what DONE will say, once the quotas are met

@@ -24,6 +24,7 @@ from dfs.metadata.kv.replica import GET, Request
 from dfs.rpc.budget import WriteBudget, WriteCharge
 
 BATCH_REQUESTS = 256
+BATCH_READS = 16  # so that the reply fits into one message, even if all registers are large
 BATCH_BYTES = 4 << 20
 ERROR = "!"  # first of the reply to a request that was refused: code, text, details
 
@@ -96,11 +97,11 @@ class Outbox:
             self.inflight.has_room(node, BATCH_BYTES, self._clock.monotonic())  # still wanted
             self._refuse_if_slow(node)
             return
-        start = 0
+        start, most = 0, BATCH_READS if requests[0][0] == GET else BATCH_REQUESTS
         while start < len(requests):
             end = start
             size = 0
-            while end < len(requests) and end - start < BATCH_REQUESTS and size < BATCH_BYTES:
+            while end < len(requests) and end - start < most and size < BATCH_BYTES:
                 request = requests[end]
                 if len(request) > 2:
                     size += len(request[2])

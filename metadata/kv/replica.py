@@ -149,7 +149,8 @@ class KvReplica:
         self.regained = self.regained_class(table, number, cluster_map)
         self._clearing: list[int] = []  # partitions whose old rows go in the batch under way
         self._unstored: dict[bytes, bytes | None] = {}
-        self.freed = self.grown = 0  # bytes by which rows have shrunk and grown in the last batch
+        self.freed = 0  # bytes by which rows have shrunk in the last batch
+        self.shrinks = False  # whether that batch frees more than it needs, as deletes do
         self.merges = 0  # requests that changed a row
         self.mints = 0
         self.stale = 0  # requests refused by the fence
@@ -243,15 +244,22 @@ class KvReplica:
             except (TypeError, ValueError, IndexError) as e:
                 replies.append(InvalidArgument(f"malformed request {request!r:.80}: {e}"))
         changes: list[Change] = []
-        self.freed = self.grown = 0
+        self.freed = grown = 0
+        smaller: list[bytes] = []
         for row, old in before.items():
             new = overlay[row]
             if new != old:
                 ops.append((row, new))
                 growth = len(new or b"") - len(old or b"")
                 self.freed += max(0, -growth)
-                self.grown += max(0, growth)
+                grown += max(0, growth)
+                if new and growth <= 0:
+                    smaller.append(new)
                 changes.append((REGISTERS, unpack_from(">H", row, 1)[0], row, old, new))
+        # A new value takes its whole size until the next merge, even if it replaces a larger one.
+        self.shrinks = self.freed > grown and self.freed > grown + sum(
+            len(new) for new in smaller if not versions.is_tombstone(versions.decode(new))
+        )
         if changes:
             ops += self._digests.ops(changes)
         ops += self.actors.take_ops()
@@ -387,7 +395,7 @@ class KvReplica:
     ) -> tuple[bytes, bytes, int]:
         replaces, vector = versions.split_context(context)
         seen = versions.decode_context(vector)
-        origin = WriteOrigin(tag, resent, replaces) if tag or replaces else None
+        origin = WriteOrigin(tag, resent, replaces) if tag or resent or replaces else None
         if value is not None and (value.__class__ is not bytes or len(value) > versions.MAX_VALUE):
             raise InvalidArgument(f"a value must be at most {versions.MAX_VALUE} bytes")
         old = self._current(row)
@@ -408,7 +416,8 @@ class KvReplica:
         self.mints += 1
         data = versions.encode(register)
         self._set(row, old, data, before)
-        return data, versions.context_after(register, context, value, tag), len(register[1])
+        after = versions.context_after(register, context, value, tag, (actor, hlc))
+        return data, after, len(register[1])
 
     def rule_unjudged(self, now_us: int, partition: int, own: versions.Register) -> bool:
         """Refuse a merge into a possibly deleted old row, which would then look recent."""

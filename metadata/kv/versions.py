@@ -33,6 +33,9 @@ MAX_VALUE = 1 << 20  # bytes of all siblings together
 # A resend has more room. Its earlier attempt may be one of the siblings, and its client cannot
 # change to a newer context.
 RESENT_LIMITS = (8 * MAX_SIBLINGS, 3 * MAX_VALUE)
+# COMPAT(0.3): without receipts, a context names a single dot through an alias of its actor, which
+# begins with these bytes. Older nodes accept the alias as an actor that has written nothing.
+_ALIAS = bytes(5)
 
 
 def covers(vector: Vector, actor: bytes, hlc: int) -> bool:
@@ -132,11 +135,14 @@ def put(
     `TooManySiblings` when another value does not fit beside those that the write has not seen.
     """
     seen, siblings, logs = register[0], register[1], _logs(register)
-    if origin is not None:
+    if origin is not None and (origin.tag or origin.replaces):
         logs = receipts.record(logs, actor, hlc, origin, siblings)
     if context:
         by_context = dict(context)
         siblings = tuple(x for x in siblings if x[1] > by_context.get(x[0], 0))
+        if context[0][0].startswith(_ALIAS):
+            siblings = tuple(x for x in siblings if _alias(x[0], x[1]) not in context)
+            context = _without_aliases(context)
     if value is not None:
         siblings = tuple(sorted((*siblings, (actor, hlc, value)), key=_newest_first))
     written = _with_receipts(join(join(seen, context), ((actor, hlc),)), siblings, logs)
@@ -144,6 +150,14 @@ def put(
         resent = origin is not None and origin.resent
         _check_room(written[1], *(RESENT_LIMITS if resent else (MAX_SIBLINGS, MAX_VALUE)))
     return written
+
+
+def _alias(actor: bytes, hlc: int) -> tuple[bytes, int]:
+    return _ALIAS + actor[len(_ALIAS) :], hlc
+
+
+def _without_aliases(vector: Vector) -> Vector:
+    return tuple(entry for entry in vector if not entry[0].startswith(_ALIAS))
 
 
 def _check_room(siblings: Siblings, most: int, most_bytes: int) -> None:
@@ -204,15 +218,23 @@ def encode_context(vector: Vector) -> bytes:
     return FORMAT + codec.pack(vector) if vector else b""
 
 
-def context_after(register: Register, context: bytes, value: bytes | None, tag: bytes) -> bytes:
+def context_after(
+    register: Register, context: bytes, value: bytes | None, tag: bytes, dot: tuple[bytes, int]
+) -> bytes:
     """The context for the client that has written `value` with `context`.
 
     It must not cover a concurrent value, which the client has not seen. A vector that covers the
-    new dot also covers its actor's earlier ones, so the write is then named by its `tag`, if any.
+    new dot also covers its actor's earlier ones, so the write is then named by its `tag`, or
+    else by an alias of its `dot`.
     """
     if all(sibling[2] == value for sibling in register[1]):
         return encode_context(register[0])
-    return FORMAT_RECEIPTS + tag + split_context(context)[1] if tag else context
+    if value is None:
+        return context
+    _, given = split_context(context)
+    if tag:
+        return FORMAT_RECEIPTS + tag + given
+    return encode_context((_alias(*dot), *_without_aliases(decode_context(given))))
 
 
 def split_context(data: bytes) -> tuple[bytes, bytes]:

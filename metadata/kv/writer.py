@@ -136,7 +136,7 @@ class KvWriter:
             if ops:
                 ops += self._reclaimer.ops(freed)
                 try:
-                    await self._store.batch(ops, shrinks=freed > registers.grown)
+                    await self._store.batch(ops, shrinks=registers.shrinks)
                 except DfsError as e:
                     registers.abandon(ops)
                     stored = False

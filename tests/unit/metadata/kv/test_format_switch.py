@@ -6,6 +6,7 @@ import trio
 from dfs.errors import ConfigError
 from dfs.metadata.kv.replica import row_of
 from dfs.metadata.kv.service import KvService
+from dfs.metadata.kv.versions import MAX_SIBLINGS, MAX_VALUE, decode_context
 from tests.unit.metadata.kv.test_service import running
 
 
@@ -68,3 +69,23 @@ async def test_a_node_that_missed_the_switch_learns_it():
         await restart(world, 0)
         await world.call(1, "reg.format", 2)
         assert await written_formats(world) == [2, 2, 2]
+
+
+async def test_before_the_switch_the_context_of_a_put_replaces_only_its_own_value():
+    async with running() as world:
+        await world.call(0, "kv.put", 0, b"k", b"unseen", b"", {"w": 3})
+        context = b""
+        for n in range(MAX_SIBLINGS + 1):
+            context, *_ = await world.call(n % 3, "kv.put", 0, b"k", b"%d" % n, context, {"w": 3})
+            assert (await world.call(0, "kv.get", 0, b"k", {}))[0] == (b"%d" % n, b"unseen")
+        assert len(decode_context(context)) == 1  # It has not grown, and older nodes accept it.
+        await world.call(0, "kv.put", 0, b"k", None, context, {})
+        assert (await world.call(0, "kv.get", 0, b"k", {}))[0] == (b"unseen",)
+
+
+async def test_before_the_switch_a_large_value_can_be_resent():
+    async with running() as world:
+        for node in (0, 1):
+            options = {"request": bytes(16), "resent": bool(node), "w": 3}
+            await world.call(node, "kv.put", 0, b"k", bytes(MAX_VALUE), b"", options)
+        assert world.stores[1].get(row_of(0, b"k"))[0] == 1

@@ -28,7 +28,7 @@ def golden():
     return {
         "resent": encode(merge(FIRST, RESENT)).hex(),
         "replaced": encode(replaced).hex(),
-        "context": context_after(FIRST, b"", b"other", TAG).hex(),
+        "context": context_after(FIRST, b"", b"other", TAG, (A, 2)).hex(),
     }
 
 

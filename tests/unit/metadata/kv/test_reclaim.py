@@ -5,8 +5,12 @@ from random import Random
 import pytest
 import trio
 
+from dfs.client.connect import Cluster
+from dfs.client.kv import KV
 from dfs.errors import DiskFull
 from dfs.metadata.store.reserve import Reserve
+from dfs.rpc.blobs import BlobClient
+from dfs.testing.clusters.chunk_cluster import SimClock
 from tests.unit.metadata.kv.test_format_switch import restart
 from tests.unit.metadata.kv.test_service import running
 
@@ -46,3 +50,25 @@ async def test_a_store_that_has_used_its_reserve_accepts_a_delete(monkeypatch):
             await world.call(0, "kv.put", 0, b"new", b"v", None, {})
         await world.call(0, "kv.put", 0, KEYS[0], None, None, {})
         assert (await world.call(0, "kv.get", 0, KEYS[0], {}))[0] == ()
+
+
+async def test_slightly_smaller_values_cannot_use_up_the_reserve(monkeypatch):
+    async with running() as world:
+        await fill(world)
+        monkeypatch.setattr(Reserve, "missing", True)
+        with pytest.raises(DiskFull):
+            await world.call(0, "kv.put", 0, KEYS[0], bytes((1 << 19) - 100), None, {})
+
+
+async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(monkeypatch):
+    async with running() as world:
+        clock, get_map = SimClock(), world.keepers[0]
+        blobs = BlobClient(world.client, get_map, clock)
+        keys = KV(Cluster(world.client, get_map, blobs, clock, Random(1)))
+        await keys.put(b"k", bytes(5000), w=3)
+        full = [world.stores[node]._state.reserve for node in world.homes(b"k")[1:]]
+        monkeypatch.setattr(Reserve, "missing", property(lambda reserve: reserve in full))
+        with pytest.raises(DiskFull):
+            await keys.put(b"k", bytes(6000))
+        await keys.delete(b"k")
+        assert (await keys.get(b"k")).values == ()

@@ -7,6 +7,7 @@ import pytest
 import trio
 from smallkv import make_map, member
 
+from dfs.base import codec
 from dfs.cluster.map import METADATA
 from dfs.env import Env
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
@@ -14,6 +15,7 @@ from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import MERGE, RAW, partition_of_row, row_of
 from dfs.metadata.kv.service import KvService
+from dfs.metadata.kv.versions import RESENT_LIMITS
 from dfs.metadata.kv.writer import GATHER, SIBLINGS
 from dfs.metadata.store.engine import Store
 from dfs.rpc.mapkeeper import MapKeeper
@@ -314,3 +316,17 @@ async def test_a_chain_of_puts_replaces_its_own_values_and_keeps_a_concurrent_on
         assert (await world.call(0, "kv.get", 0, b"cart", {}))[0] == (b"39", b"unseen")
         await world.call(1, "kv.put", 0, b"cart", None, context, {})
         assert (await world.call(0, "kv.get", 0, b"cart", {}))[0] == (b"unseen",)
+
+
+async def test_many_reads_of_large_values_stay_below_the_size_limit_of_a_message(monkeypatch):
+    value = bytes(1000)
+    async with running() as w:
+        await w.call(0, "kv.put", 0, b"k", value, b"", {"w": 3})
+        monkeypatch.setattr(codec, "MAX_SIZE", len(value) * codec.MAX_SIZE // RESENT_LIMITS[1])
+
+        async def read():
+            assert (await w.call(0, "kv.get", 0, b"k", {}))[0] == (value,)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(200):
+                nursery.start_soon(read)
