@@ -8,7 +8,7 @@ import pytest
 import trio
 from objectstores import MemoryStore
 
-from dfs.admin.backups.catalog import read_catalog
+from dfs.admin.backups.catalog import DATA, read_catalog
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.admin.backups.runner import BackupRunner
 from dfs.client.geo import staleness
@@ -63,6 +63,8 @@ async def test_a_copy_that_is_behind_is_never_backed_up_silently(role, monkeypat
             assert "has received nothing" in (await back_up()).error
             kept = [backup.name for backup in (await read_catalog(store)).backups]
             assert kept == [current.name, behind.name]
+            store.objects = {k: v for k, v in store.objects.items() if not k.startswith(DATA)}
+            assert (await back_up()).result == "full"  # The mirror may be the last copy now.
 
 
 @contextlib.asynccontextmanager

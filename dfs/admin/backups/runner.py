@@ -211,12 +211,13 @@ class BackupRunner:
 
     async def _execute(self, policy: BackupPolicy, outcome: RunOutcome, *, full: bool) -> None:
         progress = self._progress
+        store = self._open_store(policy.target, policy.name) if policy.target else None
         source = PolicySnapshots(
-            self._volumes, policy, self._make_chunks, progress, outcome.warnings.append
+            self._volumes, policy, self._make_chunks, progress, outcome.warnings.append, store
         )
         await source.check_volume()
-        if policy.target:
-            store, random = self._open_store(policy.target, policy.name), self._cluster.random
+        if store is not None:
+            random = self._cluster.random
             await check_target(self._volumes, policy, store, outcome.warnings.append)
             await back_up(
                 policy, source, store, outcome, random=random, progress=progress, full=full

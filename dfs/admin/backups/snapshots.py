@@ -6,14 +6,15 @@ from datetime import UTC, datetime
 from functools import partial
 from itertools import chain, count
 
-from dfs.admin.backups.catalog import StoredBackup
-from dfs.admin.backups.contents import ByteProgress
+from dfs.admin.backups.catalog import StoredBackup, read_catalog
+from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy
 from dfs.client import states
 from dfs.client.backup import parts
 from dfs.client.backup.sending import StreamSender, differences
 from dfs.client.backup.source import SendSource, source
+from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.geo.staleness import catch_up
 from dfs.client.history.restore_points import SNAPSHOT
@@ -68,7 +69,10 @@ class PolicySnapshots:
         make_chunks: MakeChunks,
         progress: ByteProgress,
         warn: Callable[[str], None],
+        store: ObjectStore | None = None,
     ) -> None:
+        """`store` is the policy's target, if it has one."""
+        self._store = store
         self.cluster_id = volumes.cluster.get_map().cluster_id.hex()
         self._volumes = volumes
         self._policy = policy
@@ -100,7 +104,8 @@ class PolicySnapshots:
         if stale := await catch_up(volumes, policy.volume):
             newest = (await self.existing())[-1:]
             # Repeating one old state would expire all earlier ones, and look like success.
-            if stale.role == MIRROR and newest and newest[0].root == stale.root:
+            repeats = stale.role == MIRROR and newest and newest[0].root == stale.root
+            if repeats and not await self._last_backup_is_damaged():
                 raise Busy(
                     f"mirror {policy.volume} is behind and has received nothing since"
                     f" {newest[0].name}, so it is not backed up again: {stale.reason}"
@@ -116,6 +121,12 @@ class PolicySnapshots:
         state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
         await self.check_volume()
         return state
+
+    async def _last_backup_is_damaged(self) -> bool:
+        if self._store is None:
+            return False
+        chains = (await read_catalog(self._store)).chains
+        return not chains or await usable_length(self._store, chains[-1]) < len(chains[-1])
 
     async def keep_only(self, names: Collection[str]) -> list[str]:
         """See `SnapshotSource`."""
