@@ -12,7 +12,8 @@ from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, linked_inod
 from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, new_receipts, read_receipt
-from dfs.client.geo.merge.records import FAMILY_SIZE, NAME
+from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR
+from dfs.client.posix import acl
 from dfs.volume.items import DIR, Inode
 
 
@@ -52,9 +53,8 @@ class RecoveryCapture(LocalCapture):
         if old is None or seen is None or not await self._is_same_file(ino, old, seen.inode):
             return None
         lost = binding.changed_aspects(seen.values)
-        if seen.inode.ctime > old.ctime:  # It was changed later, but may still have lost links.
-            fewer_names = len(local_names(seen.values)) < len(binding.names)
-            lost = {key for key in lost - seen.values.keys() if fewer_names and key[:1] == NAME}
+        if seen.inode.ctime > old.ctime:
+            lost = _lost_before_a_change(binding, old, seen.inode, seen.values)
         aspects = {key: aspect for key, aspect in binding.aspects.items() if key not in lost}
         aspects |= {key: (fingerprint(seen.values[key]), ()) for key in lost & seen.values.keys()}
         return binding._replace(aspects=aspects)
@@ -66,3 +66,23 @@ class RecoveryCapture(LocalCapture):
         if new.kind != DIR and (old.dataver, old.size) != (new.dataver, new.size):
             return False
         return not (ino in self._new_extents and await self._content_differs(ino, new.size))
+
+
+def _lost_before_a_change(
+    binding: InodeBinding, old: Inode, new: Inode, values: dict[bytes, bytes]
+) -> set[bytes]:
+    """The aspects that an inode may have lost, although it was changed after the last capture."""
+    changed, lost = binding.changed_aspects(values), set()
+    names = {key for key in changed if key[:1] == NAME}
+    if len(local_names(values)) < len(binding.names):
+        lost |= names - values.keys()
+    if new.kind == DIR and MTIME in changed and new.ctime == new.mtime:
+        lost |= names  # The last change was to its entries, so it does not explain a new name.
+    if len(changed) > 1:  # The later change explains only one of the differences.
+        lost |= changed & {MODE, OWNER, XATTR + acl.DEFAULT}
+        lost |= changed - names - values.keys()
+    if new.mode & ~old.mode:
+        lost.add(MODE)
+    elif new.mode != old.mode:  # In doubt, the stricter permissions stay.
+        lost.discard(MODE)
+    return lost & changed

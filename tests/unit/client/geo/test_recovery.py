@@ -113,3 +113,28 @@ def test_no_content_is_lost_wherever_the_volume_and_the_named_trees_end(seed):
     converge(a, b)
     assert surviving <= {*a.files().values()}
     assert [path for path, text in a.files().items() if text == "0"] == ["done"]
+
+
+@pytest.mark.parametrize(
+    ("lost", "afterwards", "path", "mode", "uid"),
+    [
+        ("chmod d 700", "write d/new 1", "d", 0o700, 0),
+        ("chown d 7", "write d/new 1", "d", 0o755, 7),
+        ("mv d e", "write d/new 1", "e/new", 0o644, 0),
+        ("chmod f 600", "mv f g", "g", 0o600, 0),
+        ("chmod f 600", "chown f 0", "f", 0o600, 0),
+        ("", "chmod d 700; write d/new 1", "d", 0o700, 0),
+        ("", "chown f 7", "f", 0o644, 7),
+        ("", "write d/new 1; mv d e", "e/new", 0o644, 0),
+    ],
+)
+def test_a_later_change_of_an_inode_does_not_spread_its_losses(lost, afterwards, path, mode, uid):
+    a, b = make_sites("mkdir d; write f 0")
+    old = b.volume.checkpoint()
+    a.do(lost)
+    converge(a, b)
+    b.volume.restore(old)
+    b.do(afterwards)
+    recover(b)
+    converge(a, b)
+    assert (a.inode(path).mode, a.inode(path).uid) == (mode, uid)
