@@ -17,6 +17,7 @@ class InodePaths:
     def __init__(self, known: Iterable[tuple[bytes, bytes | None]] = ()) -> None:
         """`known` are items, oldest first, whose entries name inodes that the state may lack."""
         self._places: dict[int, tuple[int, bytes]] = {}
+        self._keys: dict[int, bytes] = {}  # inode -> the item in which its place was found
         self._searched: dict[int, bytes] = {}  # directory -> the last key that was read
         self._note(known)
 
@@ -25,13 +26,21 @@ class InodePaths:
             if key[8] == items.ENTRY and value is not None:
                 for name, ino, _ in items.decode_entries(value):
                     self._places[ino] = int.from_bytes(key[:8]), name
+                    self._keys[ino] = key
+
+    def _is_found_in(self, parent: int, ino: int, txn: Txn) -> bool:
+        """Whether the noted place is in this directory, and is not a link that was removed."""
+        if self._places.get(ino, (0,))[0] != parent:
+            return False
+        value, wanted = txn.get(self._keys[ino]), (self._places[ino][1], ino)
+        return value is not None and any(e[:2] == wanted for e in items.decode_entries(value))
 
     def place(self, ino: int, txn: Txn) -> tuple[int, bytes]:
         """Return the directory and name of an inode. Raises `Missing` or `NotFound`."""
         value = txn.get(items.inode_key(ino))
         if value is not None and (inode := items.Inode.decode(value)).nlink:
             parent, group = inode.parent, items.group(inode.parent, items.ENTRY)
-            while self._places.get(ino, (0,))[0] != parent and (
+            while not self._is_found_in(parent, ino, txn) and (
                 page := txn.scan(group, self._searched.get(parent, b""), PAGE)
             ):
                 self._note(page)

@@ -264,3 +264,19 @@ async def test_a_durable_close_waits_for_the_cluster_unless_the_file_was_only_re
         o.fs.rpc.down = set()
         ino = await write_file(o.fs, o.top, b"new", b"durable")
         assert Disk(o.home).content(ino) == b"durable"
+
+
+@pytest.mark.parametrize("staging", ["none", "kept", "removed"])
+async def test_a_file_that_was_published_by_a_hard_link_is_saved_under_its_last_name(staging):
+    async with outage() as o:
+        stage = o.top if staging == "none" else (await o.fs.mkdir(o.top, b"stage", 0o700)).ino
+        ino = await write_file(o.fs, stage, b"temporary", b"ours")
+        await o.fs.link(ino, o.top, b"new")
+        await o.fs.unlink(stage, b"temporary")
+        if staging == "removed":
+            await o.fs.rmdir(o.top, b"stage")
+        async with o.takeover() as other:
+            await other.mkdir(o.top, b"stage", 0o700)
+            await write_file(other, o.top, b"new", b"theirs")
+        files = await o.files()
+        assert (files["new"], files.get("new~")) == (b"theirs", b"ours")
