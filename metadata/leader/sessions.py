@@ -11,6 +11,7 @@ from typing import Any
 from dfs.base.ids import SessionId
 from dfs.errors import Corrupt
 from dfs.volume.entries import REPORTS_GC_CYCLE, REPORTS_LOCKS, REPORTS_ORPHANS
+from dfs.wire.geo_report import SESSION_NAME
 
 READ_WRITE, READ_ONLY = "rw", "ro"
 EXCLUSIVE = "rwx"  # the only writer; see `exclusion.py`
@@ -28,6 +29,8 @@ def owned_label(name: str, owner: str) -> str:
 
     Older releases take the label for the name, so their checkpoints preserve the owner.
     """
+    if name == SESSION_NAME and not owner:
+        return name  # COMPAT(0.3): it recognizes the sessions of dead workers by this exact name
     return f"{name.partition(_OWNER)[0][: MAX_LABEL - 1 - len(owner)]}{_OWNER}{owner}"
 
 
@@ -52,6 +55,8 @@ class SessionRecord:
     def __post_init__(self) -> None:
         if _OWNER in self.name:
             self.name, _, self.owner = self.name.partition(_OWNER)
+        elif self.name == SESSION_NAME:  # COMPAT(0.3): see `owned_label`
+            self.owner = ""
 
     @property
     def writes(self) -> bool:
@@ -85,7 +90,7 @@ class SessionRecord:
 
     def encode(self) -> tuple[Any, ...]:
         """As a codec value, in the order of the constructor."""
-        label = self.name if self.owner is None else f"{self.name}{_OWNER}{self.owner}"
+        label = self.name if self.owner is None else owned_label(self.name, self.owner)
         return (self.sid, self.mode, self.nonce, label, self.no, self.seq, self.results)
 
 

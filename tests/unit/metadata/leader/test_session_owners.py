@@ -166,3 +166,12 @@ def test_a_checkpoint_keeps_the_owner_in_the_fields_of_older_releases(identity, 
     assert encoded[2] == ((1, "rw", NONCE, label, 0, 0, ()),)
     (session,) = ControlState.decode(encoded).sessions
     assert (session.name, session.owner) == ("mount", owner)
+
+
+def test_release_0_3_recognizes_a_worker_session_although_it_has_an_owner():
+    worker, user = (
+        SessionRecord(1, "rw", b"nonce", owned_label("geo-replication", owner))
+        for owner in ("", "alice")
+    )
+    assert worker.encode()[3] == "geo-replication"
+    assert [SessionRecord(*each.encode()).owner for each in (worker, user)] == ["", "alice"]
