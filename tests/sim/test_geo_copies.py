@@ -11,9 +11,11 @@ from objectstores import MemoryStore
 from dfs.admin.backups.catalog import DATA, read_catalog
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.admin.backups.runner import BackupRunner
-from dfs.client.geo import staleness
+from dfs.admin.backups.snapshots import own_snapshots
+from dfs.client.geo import control, staleness
 from dfs.client.paths import resolve, write_path
 from dfs.client.registry import open_registry
+from dfs.errors import Busy
 from dfs.s3.store.bucket import Bucket
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites
@@ -65,6 +67,46 @@ async def test_a_copy_that_is_behind_is_never_backed_up_silently(role, monkeypat
             assert kept == [current.name, behind.name]
             store.objects = {k: v for k, v in store.objects.items() if not k.startswith(DATA)}
             assert (await back_up()).result == "full"  # The mirror may be the last copy now.
+
+
+@pytest.mark.parametrize("target", ["memory", ""])
+async def test_backups_of_a_site_that_is_behind_expire_only_each_other(target, monkeypatch):
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    async with linked() as (a, b), open_registry(b.connect()) as volumes:
+        await write(a, first=b"1")
+        store, chunks = MemoryStore(), partial(chunk_client, volumes.cluster)
+        runner = BackupRunner(volumes, chunks, open_store=lambda *_: store)
+        volume_id = (await volumes.find(VOLUME)).volume_id.hex()
+        await runner.add(policy := BackupPolicy("p", VOLUME, volume_id, 0, 0, 3600, 2, target, 1))
+        made, expired = [], []
+        for paused, expected in ((False, [1, 2]), (True, [1, 2, 4, 5]), (False, [7, 8])):
+            await b.operate(control.set_paused, paused=paused)
+            for _ in range(3):
+                await trio.sleep(1)
+                (outcome,) = await runner.run(force=True)
+                made.append(outcome.name)
+                expired += outcome.expired
+            snapshots = await own_snapshots(volumes, policy)
+            kept = (await read_catalog(store)).backups if target else snapshots
+            assert [made.index(each.name) for each in kept] == expected
+            assert sorted([*map(made.index, expired), *expected]) == [*range(len(made))]
+
+
+async def test_the_mirror_of_a_site_is_behind_while_that_site_is(monkeypatch):
+    monkeypatch.setattr(staleness, "CATCH_UP", 10)
+    async with make_sites(Random(1), {"a": 1, "b": 1, "c": 1}) as (a, b, c):
+        await write(a, first=b"1")
+        a.cut_off()
+        await a.add(b, SITE)
+        await b.add(c, MIRROR)
+        await sent(c, MIRROR)
+        with pytest.raises(Busy, match="first copy"):
+            await c.operate(staleness.catch_up)
+        a.cut_off(cut=False)
+        await sent(a)
+        await write(a, second=b"2")
+        assert await c.operate(staleness.catch_up) is None
+        assert "second" in await c.files()
 
 
 @contextlib.asynccontextmanager

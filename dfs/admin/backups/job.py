@@ -27,6 +27,7 @@ from dfs.client.states import State
 from dfs.errors import Corrupt, NotFound, WrongCluster
 
 CHECKPOINT_INTERVAL = 30.0  # seconds of uploading that a crash may lose
+BEHIND = "-behind"  # ends the name of a backup of a mirror or site that lacked changes
 
 # Receives a part, the number of items up to its end, and whether it is the last part.
 StorePart = Callable[[bytes, int, bool], Awaitable[None]]
@@ -82,14 +83,24 @@ def check_owner(catalog: BackupCatalog, cluster_id: str, policy: BackupPolicy) -
 
 
 async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
-    """Return the fewest newest chains that have `keep` backups without known damage."""
-    if sum(map(len, chains[1:])) >= keep:
-        usable = 0
-        for first in reversed(range(1, len(chains))):
-            usable += await usable_length(store, chains[first])
-            if usable >= keep:
-                return chains[first:]
-    return chains
+    """Return the fewest newest chains that have `keep` backups without known damage.
+
+    Backups of a volume that was behind expire only each other, because they may lack files.
+    """
+    if sum(map(len, chains[1:])) < keep:
+        return chains
+    kept: list[Chain] = []
+    usable: list[StoredBackup] = []
+    for chain in reversed(chains):
+        if len(usable) < keep or (_count_current(usable) < keep and _count_current(chain)):
+            kept.append(chain)
+            if chain is not chains[0]:
+                usable += chain[: await usable_length(store, chain)]
+    return tuple(reversed(kept))
+
+
+def _count_current(backups: Collection[StoredBackup]) -> int:
+    return sum(not backup.name.endswith(BEHIND) for backup in backups)
 
 
 async def back_up(
@@ -206,5 +217,5 @@ class _Job:
         kept = await retained(self.writer.store, chains, self.policy.keep)
         self.catalog = replace(self.catalog, chains=kept, pending=pending)
         await self.writer.commit_and_sweep(self.catalog)
-        self.outcome.expired += [b.name for chain in chains[: -len(kept)] for b in chain]
+        self.outcome.expired += [b.name for chain in chains if chain not in kept for b in chain]
         await self.source.keep_only({b.name for b in (*self.catalog.backups[-1:], pending) if b})

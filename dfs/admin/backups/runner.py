@@ -16,7 +16,7 @@ from dfs.admin.backups.catalog import (
     read_catalog,
 )
 from dfs.admin.backups.contents import SILENT, ByteProgress
-from dfs.admin.backups.job import RunOutcome, back_up, check_owner
+from dfs.admin.backups.job import BEHIND, RunOutcome, back_up, check_owner
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.own_storage import check_target
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
@@ -225,7 +225,9 @@ class BackupRunner:
             return
         older = [state.name for state in await source.existing()]
         new = await source.create(())
-        outcome.expired = await source.keep_only(set([*older, new.name][-policy.keep :]))
+        names = [*older, new.name]
+        current = [name for name in names if not name.endswith(BEHIND)]
+        outcome.expired = await source.keep_only({*names[-policy.keep :], *current[-policy.keep :]})
         outcome.result = "snapshot"
         outcome.name, outcome.root, outcome.time = new.name, new.root.hex(), new.time
 

@@ -8,7 +8,7 @@ from itertools import chain, count
 
 from dfs.admin.backups.catalog import StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
-from dfs.admin.backups.job import StorePart
+from dfs.admin.backups.job import BEHIND, StorePart
 from dfs.admin.backups.policies import SECOND, BackupPolicy
 from dfs.client import states
 from dfs.client.backup import parts
@@ -103,7 +103,7 @@ class PolicySnapshots:
         volumes, policy = self._volumes, self._policy
         if stale := await catch_up(volumes, policy.volume):
             newest = (await self.existing())[-1:]
-            # Repeating one old state would expire all earlier ones, and look like success.
+            # Repeating one old state would look like success.
             repeats = stale.role == MIRROR and newest and newest[0].root == stale.root
             if repeats and not await self._last_backup_is_damaged():
                 raise Busy(
@@ -117,7 +117,8 @@ class PolicySnapshots:
         now = datetime.fromtimestamp(volumes.cluster.clock.time_ns() // SECOND, UTC)
         first = f"{policy.name}-{now:%Y%m%dT%H%M%SZ}"
         names = chain((first,), (f"{first}-{number}" for number in count(2)))
-        name = next(name for name in names if name not in used)
+        suffix = BEHIND if stale else ""
+        name = next(name + suffix for name in names if name + suffix not in used)
         state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
         await self.check_volume()
         return state

@@ -77,7 +77,7 @@ async def wait_until_sent(
     if links.paused:
         raise InvalidArgument(f"replication is paused: run `dfs {role} resume {volume}` first")
     if links.source:
-        await wait_until_received(volumes, info, timeout, progress)
+        await wait_until_received(volumes, info, timeout, progress, all_sites=False)
         return [links.site]
 
     def routes(report: GeoReport) -> list[tuple[str, str]]:
@@ -89,15 +89,24 @@ async def wait_until_sent(
 
 
 async def wait_until_received(
-    volumes: Registry, info: VolumeInfo, timeout: float, progress: Progress | None = None
+    volumes: Registry,
+    info: VolumeInfo,
+    timeout: float,
+    progress: Progress | None = None,
+    *,
+    all_sites: bool = True,
 ) -> None:
-    """Wait until a mirror or site has what was committed elsewhere. Raises `DeadlineExceeded`."""
+    """Wait until a mirror or site has what was committed elsewhere. Raises `DeadlineExceeded`.
+
+    Without `all_sites`, the mirror of a site does not wait for the other sites.
+    """
     links = require_links(info)
 
     def routes(report: GeoReport) -> list[tuple[str, str]]:
+        origins = [name for name, role in report.roles().items() if all_sites and role == SITE]
         if links.source:
-            return [((_upstream(report) or [links.source])[-1], links.site)]
-        return [(name, links.site) for name, role in report.roles().items() if role == SITE]
+            origins.append((_upstream(report) or [links.source])[-1])
+        return [(name, links.site) for name in origins]
 
     await _wait(volumes, info, routes, None, timeout, progress)
 
