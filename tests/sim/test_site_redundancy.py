@@ -10,8 +10,9 @@ from dfs.client.data.replication import set_copies
 from dfs.client.geo.merge.editor import merge_namespace
 from dfs.cluster.map import CHUNK
 from dfs.testing.geo import site_cluster
-from dfs.testing.geo.site_cluster import chunk_client
+from dfs.testing.geo.site_cluster import chunk_client, make_sites
 from dfs.volume import extents, items
+from dfs.wire.geo_report import SITE
 from tests.sim.test_geo import linked, sent
 
 pytestmark = pytest.mark.full
@@ -69,6 +70,23 @@ async def test_a_remote_append_keeps_the_scheme_of_a_converted_file(monkeypatch)
         await append_with_one_copy(b, second)
         assert await a.files() == {"f": first + second}
         assert [*map(redundancy_of, await chunks_of(a, "f"))] == [scheme.redundancy()] * 2
+
+
+@pytest.mark.parametrize("copies", [0, 2])
+async def test_a_new_site_gets_a_converted_file_whose_old_chunk_is_lost(copies):
+    async with make_sites(Random(1), {"a": 3, "b": 1, "c": 1}) as (a, b, c):
+        await a.add(b, SITE)
+        await append_with_one_copy(a, DATA)
+        (old,) = await chunks_of(a, "f")
+        await convert(a, copies)
+        async with a.mount() as volume:
+            await volume.mkdir("d")
+            await volume.rename("f", "d/f")
+        for node in a.world.nodes(CHUNK):
+            await node.store.drop([old])
+        await a.add(c, SITE)
+        await sent(a, SITE, 20)
+        assert await c.files() == {"d/f": DATA}
 
 
 async def store_in_another_chunk(site, offset):

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.base.codec import Buffer
 from dfs.base.ids import redundancy_of
 from dfs.client.backup.sending import chunk_of
 from dfs.client.chunks.store import PreparedChunk
@@ -34,6 +35,17 @@ class PeerStorage(NamedTuple):
 
     trees: TreeReader
     chunks: PeerReader
+    # Finds the data of an unreadable chunk elsewhere, by the key of its extent and its ID.
+    substitute: Callable[[bytes, bytes], Awaitable[Buffer | None]] | None = None
+
+    async def read_chunk(self, key: bytes, chunk_id: bytes) -> Buffer:
+        """The encoded chunk of the extent with this key."""
+        try:
+            return await self.chunks.read_encoded(chunk_id)
+        except DfsError:
+            if self.substitute and (encoded := await self.substitute(key, chunk_id)):
+                return encoded
+            raise
 
 
 class TreeFetcher:
@@ -90,6 +102,7 @@ class TreeFetcher:
         store, have = self._store, self._store.root(self.name)
         copy, last = store.open(have), b""
         needed: dict[bytes, int] = {}  # chunk ID -> length
+        keys: dict[bytes, bytes] = {}  # chunk ID -> the key of an extent
         count = size = chunk_bytes = 0
         on_line = BATCH_WINDOWS * peer.chunks.line.window.size
         limit = min(BATCH_CHUNK_BYTES, on_line + self._known_bytes)
@@ -102,7 +115,7 @@ class TreeFetcher:
                 if chunk := chunk_of(value):
                     await admit_class(store.volumes.cluster, redundancy_of(chunk[0]))
                     chunk_bytes += chunk[1] - needed.get(chunk[0], 0)
-                    needed[chunk[0]] = chunk[1]
+                    needed[chunk[0]], keys[chunk[0]] = chunk[1], key
                 elif why := self._why_full():  # Tree nodes are accepted even by full disks.
                     raise DiskFull(why)
             elif value is not None and key == items.COPIES_KEY:
@@ -114,7 +127,7 @@ class TreeFetcher:
         if count:
             fresh = FreshChunks(store.volumes, store.chunks)
             lacking = await fresh.lacking([*needed])
-            await self._copy(peer, {c: needed[c] for c in lacking}, fresh)
+            await self._copy(peer, {c: needed[c] for c in lacking}, keys, fresh)
             # Chunks that are here already cost the line nothing, and do not open its window.
             self._known_bytes = chunk_bytes - sum(needed[c] for c in lacking)
             new_root, nodes = await copy.build()
@@ -123,14 +136,20 @@ class TreeFetcher:
             self._progressed()
         return last
 
-    async def _copy(self, peer: PeerStorage, chunks: dict[bytes, int], fresh: FreshChunks) -> None:
+    async def _copy(
+        self,
+        peer: PeerStorage,
+        chunks: dict[bytes, int],
+        keys: dict[bytes, bytes],
+        fresh: FreshChunks,
+    ) -> None:
         in_flight, freed = 0, trio.lowlevel.ParkingLot()
         errors: list[DfsError] = []
 
         async def copy_one(chunk_id: bytes, share: int) -> None:
             nonlocal in_flight
             try:
-                encoded = await peer.chunks.read_encoded(chunk_id)
+                encoded = await peer.read_chunk(keys[chunk_id], chunk_id)
                 await fresh.put(PreparedChunk(chunk_id, (encoded,), ()))
             except DfsError as e:
                 errors.append(e)

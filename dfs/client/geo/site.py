@@ -9,6 +9,7 @@ import trio
 
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.orphans import OrphanPurger
+from dfs.client.geo.converted_chunks import read_converted
 from dfs.client.geo.fetch import PeerStorage, TreeFetcher
 from dfs.client.geo.merge.applier import Contended
 from dfs.client.geo.merge.editor import EditContext, merge_namespace
@@ -65,7 +66,8 @@ class SiteRole(VolumeRole):
         if ours != theirs and ours.includes(theirs):
             return False
         wanted = partial(self._replica.may_need, ours)
-        await fetcher.fetch(peer, offer.shared, SHARED, wanted)
+        substitute = partial(read_converted, peer, offer, self._store.chunks)
+        await fetcher.fetch(peer._replace(substitute=substitute), offer.shared, SHARED, wanted)
         return True
 
     async def cycle(self, offers: Sequence[FetchedOffer]) -> None:
