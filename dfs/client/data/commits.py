@@ -31,10 +31,11 @@ from dfs.client.data.quota import Quota
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
-from dfs.client.posix.attributes import fs_error, get_inode
+from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, fs_error, get_inode
 from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, FsError, Outdated
+from dfs.volume import items
 from dfs.volume.commitsize import TooLarge
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.lock_requests import WAIT
@@ -282,6 +283,9 @@ class FileCommitter:
             if file.buffer is not buffer:  # the transaction may have waited for a new session
                 raise _Dropped("the written data was discarded", errno.EIO)
             inode, placed = get_inode(txn, ino), new
+            if not inode.nlink and inode.flags & FLAG_XATTRS:
+                mark = txn.get(items.xattr_key(ino, REPLACED_XATTR))
+                file.replaced_path = items.decode_xattr(mark) if mark else b""
             if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
                 placed = shift_extents(new, start, shift)
             done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan)
@@ -364,6 +368,10 @@ class FileCommitter:
             self._dirty.files[file.ino] = file
         elif file.error is not None and not file.error.data_lost:
             file.error = None  # the retry has succeeded
+        if file.replaced_path:
+            why = "the version of another site has replaced the open file; open it again"
+            self._errors.report_loss(file.ino, file.replaced_path, why)
+            self._errors.record_file_loss(file, fs_error(errno.EIO, why))
         self.count += 1
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:

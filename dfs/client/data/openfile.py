@@ -34,8 +34,8 @@ class OpenFile:
     __slots__ = (
         "append_rest", "append_start", "appender", "buffer", "cached_extents", "commit_count",
         "dirty_since", "error", "expected_writes", "handles", "in_doubt", "ino", "lock", "mtime",
-        "orphan", "pins", "previous_writes", "reserved", "reserved_from", "rewritten", "size",
-        "sync_count", "truncating_to", "unnamed", "writes",
+        "orphan", "pins", "previous_writes", "replaced_path", "reserved", "reserved_from",
+        "rewritten", "size", "sync_count", "truncating_to", "unnamed", "writes",
     )  # fmt: skip
 
     def __init__(self, ino: int) -> None:
@@ -44,6 +44,7 @@ class OpenFile:
         self.pins = 0  # running operations that keep this object in the table
         self.orphan = False  # the file has no name, so its last close purges it
         self.unnamed = False  # it was created with O_TMPFILE, so `link` may still give it a name
+        self.replaced_path = b""  # see `REPLACED_XATTR`; only a commit reads it
         # Committed state, cached from the view.
         self.size = -1  # -1: unknown
         self.cached_extents: tuple[int, int, list[Extent]] | None = None  # (start, end, extents)

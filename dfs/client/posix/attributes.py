@@ -15,6 +15,8 @@ from dfs.volume.view import Txn
 S_ISUID, S_ISGID, S_IXGRP = 0o4000, 0o2000, 0o010
 BLOCK = 512  # unit of st_blocks
 FLAG_XATTRS = 1  # INODE.flags: the inode has or had extended attributes
+# On an orphan: the path at which the version of another site has replaced it.
+REPLACED_XATTR = b"trusted.dfs.replaced"
 MAX_SIZE = items.MAX_OFFSET
 MIN_TIME, MAX_TIME = (
     -(1 << 63),

@@ -12,9 +12,17 @@ from dfs.client.geo.merge.bindings import BindingTable, InodeBinding
 from dfs.client.geo.merge.content import StoredContent
 from dfs.client.geo.merge.editor import EditContext, FileUpdate, NewContent, VolumeEditor
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, write_receipt
-from dfs.client.geo.merge.records import FAMILY_SIZE, ROOT_ID, FileId, SharedFile, VersionVector
+from dfs.client.geo.merge.records import (
+    FAMILY_SIZE,
+    ROOT_ID,
+    FileId,
+    Location,
+    SharedFile,
+    VersionVector,
+)
 from dfs.client.geo.merge.settle import shown_family
 from dfs.client.geo.merge.state import SharedState
+from dfs.client.geo.policy import NEWEST, ConflictPolicy
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import Busy, Corrupt
 from dfs.volume import items
@@ -85,6 +93,7 @@ class ChangeApplier:
         captured: bytes,
         volume: LiveVolume,
         token: bytes,
+        policy: ConflictPolicy,
     ) -> None:
         self.problems: list[str] = []
         self._state = state
@@ -94,6 +103,7 @@ class ChangeApplier:
         self._namespace = editor.merge_namespace(trees.salt)
         self._volume = volume
         self._token = token
+        self._policy = policy
         self._turn = ApplyTurn()
         self._seen = VersionVector()
         self._receipts: dict[int, bytes] = {}  # of this turn; empty for a removed inode
@@ -165,10 +175,11 @@ class ChangeApplier:
 
     async def _report(self, file_id: FileId, problem: str) -> None:
         file = await self._state.find(file_id)
-        path = (
-            [*await self._state.path(at[0][0]), at[0][1]] if file and (at := file.locations) else []
-        )
-        self.problems.append(f"/{b'/'.join(path).decode(errors='replace')} {problem}")
+        path = await self._path(file.locations[0]) if file and file.locations else b"/"
+        self.problems.append(f"{path.decode(errors='replace')} {problem}")
+
+    async def _path(self, at: Location) -> bytes:
+        return b"/".join([b"", *await self._state.path(at[0]), at[1]])
 
     async def _prepare(
         self,
@@ -247,7 +258,22 @@ class ChangeApplier:
             if not await arriving.are_readable():
                 return None
             content = content._replace(needs_new_inode=lost or bool(content.orphan))
-        return FileUpdate(file_id, family.kind, family.btime, file, content, final)
+        path = b""
+        if file and content.needs_new_inode:
+            path = await self._path(file.locations[0])
+        elif bound and not file and self._policy.rules:
+            path = await self._path_lost_to_newer(bound)
+        return FileUpdate(file_id, family.kind, family.btime, file, content, final, path)
+
+    async def _path_lost_to_newer(self, bound: InodeBinding) -> bytes:
+        """A path under `newest` that another file takes from a deleted one, or b""."""
+        for ino, name in bound.names:
+            parent = await self._binding(ino)
+            if parent and await self._state.files_at(at := (parent.file_id, name)):
+                path = await self._path(at)
+                if self._policy.action_for(path) == NEWEST:
+                    return path
+        return b""
 
     async def _difference(
         self, ino: int, file_id: FileId, arriving: ArrivingExtents

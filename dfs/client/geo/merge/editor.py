@@ -36,7 +36,7 @@ from dfs.client.geo.merge.records import (
     SharedFile,
 )
 from dfs.client.posix import acl
-from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
+from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode, patch_inode
 from dfs.client.posix.limits import VolumeLimits
 from dfs.client.posix.namespace import Namespace
 from dfs.client.site_names import conflict_name
@@ -48,6 +48,7 @@ from dfs.volume.view import Txn
 
 MAX_EXTENT_BYTES = 2 << 20  # of the extent items that one update changes
 MAX_NAMES = 1000  # hard links that one update adds or removes; the next turn continues
+MAX_PATH = 4096  # bytes of its former path that an orphan keeps
 
 
 class NewContent(NamedTuple):
@@ -69,6 +70,7 @@ class FileUpdate(NamedTuple):
     file: SharedFile | None
     content: NewContent
     sets_mtime: bool = True  # A directory gets its mtime after its entries.
+    replaced_path: bytes = b""  # if the merge, and no user, takes this path from the inode
 
 
 class EditContext(NamedTuple):
@@ -109,7 +111,7 @@ class VolumeEditor:
             return
         if file is None:
             if ino and self._is_removable(ino):
-                self._remove(ino)
+                self._remove(ino, update.replaced_path)
             return
         parents = {parent: self._inos.get(parent, 0) for parent, _ in file.locations}
         wanted = wanted_aspects(update.kind, file, parents)
@@ -118,7 +120,7 @@ class VolumeEditor:
         if ino and self._was_compacted(ino, update.content):
             return
         if ino and update.content.needs_new_inode and self._is_removable(ino):
-            self._remove(ino)
+            self._remove(ino, update.replaced_path)
             if ino := self._inos.get(update.file_id, 0):
                 return  # The next turn removes its remaining names.
         if not (ino := ino or self._create(update, wanted)):
@@ -191,13 +193,15 @@ class VolumeEditor:
         )
         return ino
 
-    def _remove(self, ino: int) -> None:
+    def _remove(self, ino: int, replaced_path: bytes) -> None:
         names = self._bindings[ino].names
         for name in names[:MAX_NAMES]:
             self._unlink(ino, name)
         if len(names) <= MAX_NAMES:
             del self._inos[self._bindings.pop(ino).file_id]
             self.receipts[ino] = None
+            if replaced_path and self._txn.get(items.inode_key(ino)) is not None:
+                self._set_xattr(ino, REPLACED_XATTR, replaced_path[-MAX_PATH:])
 
     def _bind(self, binding: InodeBinding) -> None:
         self._inos[binding.file_id] = binding.ino

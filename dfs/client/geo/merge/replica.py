@@ -157,6 +157,6 @@ class SiteReplica:
     async def apply(self, volume: LiveVolume, token: bytes) -> list[str]:
         """Update the volume, and describe the files that do not fit. `token` must be unique."""
         captured = self._store.root(CAPTURED)
-        applier = ChangeApplier(self.state, self.bindings, captured, volume, token)
+        applier = ChangeApplier(self.state, self.bindings, captured, volume, token, self._policy)
         await applier.run()
         return applier.problems

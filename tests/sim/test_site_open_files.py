@@ -1,0 +1,47 @@
+"""Programs that keep a file open while another site replaces or deletes it."""
+
+import errno
+
+import pytest
+import trio
+
+from dfs.client.geo import control
+from tests.sim.test_geo import linked, sent, write
+
+pytestmark = pytest.mark.full
+
+
+@pytest.mark.parametrize("existed", [True, False])
+async def test_a_write_to_a_version_that_has_lost_is_reported(existed):
+    async with linked() as (a, b):
+        await a.operate(control.set_policy, ["*=newest"])
+        if existed:
+            await write(a, export=b"old")
+        await sent(a)
+        a.cut_off()
+        async with b.mount() as volume, volume.open("export", "wb") as file:
+            await file.write(b"first half")
+            await file.sync()
+            await trio.sleep(1)
+            await write(a, export=b"winner")
+            a.cut_off(cut=False)
+            await sent(a)
+            await file.write(b"second half")
+            with pytest.raises(OSError, match="another site") as error:
+                await file.sync()
+            assert error.value.errno == errno.EIO
+            assert volume.fs.files.errors.report.first == ["/export"]
+        assert await b.files() == {"export": b"winner"}
+
+
+async def test_a_file_that_another_site_has_deleted_stays_writable():
+    async with linked() as (a, b):
+        await a.operate(control.set_policy, ["*=newest"])
+        async with b.mount() as volume, volume.open("scratch", "wb") as file:
+            await sent(b)
+            async with a.mount() as there:
+                await there.remove("scratch")
+            await sent(a)
+            await file.write(b"data")
+            await file.sync()
+        assert await b.files() == {}
