@@ -45,11 +45,11 @@ PINS = {
         "resurrect": (2, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (1, "C6:"), "unreferenced": (1, "C4:")},
+    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (0, "C4:")},
     "collect": {
         "late_commit": (5, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
-        "no_recheck": (1, "C4:"),
+        "no_recheck": (0, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
     },
     "delegation": {

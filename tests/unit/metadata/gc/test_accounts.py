@@ -10,6 +10,8 @@ from dfs.auth.grants import PREFIX, Grants
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.chunkserver import accounts
 from dfs.client.kv import KV
+from dfs.client.lifetime import open_filesystem
+from dfs.client.registry import open_volume_by_name
 from dfs.cluster.map import CHUNK
 from dfs.errors import DiskFull, UnknownMethod, Unreachable
 from dfs.metadata.gc.accounts import settle
@@ -94,9 +96,10 @@ async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
 async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         alice = stand.world.connect("alice")
-        async with stand.world.filesystem(alice, "v") as fs, trio.open_nursery() as nursery:
-            granted = {fs.session.volume: ("v", True)}
-            alice.rpc.grants = Grants(b"alice", volumes=granted, user="alice")
+        volume = (await open_volume_by_name(alice, "v")).volume_id
+        alice.rpc.grants = Grants(b"alice", volumes={volume: ("v", True)}, user="alice")
+        opened = open_filesystem(alice, volume, stand.world.make_chunk_client, warm=True)
+        async with opened as fs, trio.open_nursery() as nursery:
 
             async def collect():
                 while True:

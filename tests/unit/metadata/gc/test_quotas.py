@@ -11,6 +11,7 @@ from dfs.base.ids import CLUSTER_SPACE, ROOT_INO, with_copies
 from dfs.client.data.quota import Quota, read_usage, set_limits
 from dfs.client.fsck import fsck
 from dfs.client.kv import KV
+from dfs.client.lifetime import open_filesystem
 from dfs.client.registry import open_volume_by_name
 from dfs.errors import FsError
 from dfs.metadata.gc import quotas
@@ -39,10 +40,10 @@ async def mounted(stand, name, *, honest=True):
     cluster = stand.world.connect(name)
     volume = (await open_volume_by_name(cluster, "v")).volume_id
     grants = Grants(name.encode(), volumes={volume: ("v", True)}, user=name)
-    async with stand.world.filesystem(cluster, "v") as fs:
+    cluster.rpc.grants = grants
+    async with open_filesystem(cluster, volume, stand.world.make_chunk_client, warm=True) as fs:
         keys = KV(stand.cluster, space=CLUSTER_SPACE)
         await keys.put(PREFIX + name.encode(), grants.encode())
-        cluster.rpc.grants = grants
         if not honest:
             fs.namespace.charge = lambda *_, **__: None
             fs.quota.__class__ = Careless
