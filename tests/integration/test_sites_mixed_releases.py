@@ -26,4 +26,4 @@ def old_replica(tmp_path_factory):
 
 @pytest.mark.parametrize("seed", tiered(range(300), default=0, full=10))
 def test_a_group_of_both_releases_loses_no_write_and_converges(seed, old_replica):
-    assert scenario_merge.run(seed, old=old_replica) == []
+    assert scenario_merge.run_beside(old_replica, seed) == []

@@ -23,7 +23,7 @@ CONSTANTS = {
     ("Volumes", "Size of one commit"): "dfs.volume.commitsize:MAX_REQUEST",
     ("Volumes", "Changes in one transaction"): "dfs.volume.validation:MAX_EFFECTS",
     ("Mounts", "Uncommitted data"): "dfs.client.data.dirty:MAX_DIRTY",
-    ("Mounts", "Age of cached metadata"): "dfs.client.session.freshness:FRESH_SECONDS",
+    ("Mounts", "Age of an open file's data and attributes"): "dfs.client.session.freshness:FRESH_SECONDS",
     ("Mounts", "Lease"): "dfs.client.session.write_lease:LEASE_SECONDS",
     ("Mounts", "Leases of one mount"): "dfs.volume.leases:MAX_LEASES",
     ("Mounts", "Wait for a dead lease holder"): "dfs.metadata.leader.write_lease:SESSION_TIMEOUT",

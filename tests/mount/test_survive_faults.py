@@ -180,8 +180,8 @@ def test_a_successor_outwaits_the_lease_of_a_stopped_mount(sides, tmp_path):
     try:
         (other.where / "busy").mkdir()
         os.kill(server, signal.SIGSTOP)
-        for i in range(50):  # enough work for a lease
-            (other.where / "busy" / str(i)).mkdir()
+        for i in range(120):  # enough for the lease on `/`, the only one that blocks a new session
+            (other.where / str(i)).mkdir()
             time.sleep(0.05)
         # The holder stops after the kill, so its lease lasts for more than `RESTART_TIMEOUT`.
         spares = set(children(mount.supervisor)) | set(children(server))

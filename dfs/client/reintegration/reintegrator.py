@@ -121,7 +121,7 @@ class Reintegration:
     def abandon(self, why: str) -> None:
         """Report everything that is not known to be in the journal as lost."""
         left = [*self._replay.rejected, *self._replay.waiting]
-        inos = self._dirty.union(*map(merge.subjects, left))
+        inos = self._dirty.union(*(merge.subjects(op) or inodes_of(op.txn.changes) for op in left))
         for ino in sorted(inos):
             self._errors.report_loss(ino, self._cached_path(ino), why)
         self._errors.fail_next_calls(inos | inodes_of(k for op in left for k in op.txn.changes))

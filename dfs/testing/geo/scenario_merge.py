@@ -254,7 +254,12 @@ class _Site:
         return found
 
 
-def run(seed: int, *, mutant: str | None = None, old: type[SiteReplica] | None = None) -> list[str]:
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Run one seed, with this release at all sites."""
+    return run_beside(None, seed, mutant)
+
+
+def run_beside(old: type[SiteReplica] | None, seed: int, mutant: str | None = None) -> list[str]:
     """Run one seed. With `old`, the replica of an earlier release runs at one or two sites."""
     oracle = ContentOracle(strict=old is None)
     random, objects = Random(seed), MemoryObjects()
