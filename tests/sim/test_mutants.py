@@ -47,7 +47,7 @@ PINS = {
     },
     "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (0, "C4:")},
     "collect": {
-        "late_commit": (5, "C4:"),
+        "late_commit": (7, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
         "no_recheck": (0, "C4:"),
         "no_states": (3, "liveness: after the faults the volume is not usable"),
@@ -129,7 +129,7 @@ PINS = {
         "closing": (0, "I3:"),
         "succeeding": (0, "I3:"),
         "marking": (0, "I3:"),
-        "moving": (8, "I3:"),
+        "moving": (3, "I3:"),
         "heedless": (0, "I3:"),
         "patient": (0, "I5:"),
     },
