@@ -64,9 +64,20 @@ class NameExpiry:
     async def expire_outdated(self, directory: int) -> None:
         """Return when the kernel has no name of this directory that is known to have changed."""
         if names := set(self._outdated.get(directory, ())):
-            with trio.move_on_at(self.valid_until if self.pending else trio.current_time() + LATE):
+            with trio.move_on_at(
+                max(self.valid_until if self.pending else 0, trio.current_time() + LATE)
+            ):
                 await self._send({(directory, name): 0 for name in names})
             self._outdated[directory] -= names
+
+    @cached_property
+    def children(self) -> dict[int, list[int]]:
+        """The inodes of the names by directory, with 0 for an absent name."""
+        found: dict[int, list[int]] = {}
+        for (parent, name), ino in self.names.items():
+            if name:
+                found.setdefault(parent, []).append(ino)
+        return found
 
     @cached_property
     def _by_key(self) -> dict[bytes, list[tuple[int, bytes]]]:

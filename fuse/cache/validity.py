@@ -223,6 +223,14 @@ class CacheValidity:
         """Whether the kernel may have names that no lease protects. It may then cache nothing."""
         return bool(self._expiries) and any(each.pending for each in self._expiries)
 
+    def has_unprotected_names(self, directory: int) -> bool:
+        """Return whether the kernel may still have names in a directory that no lease protects."""
+        session = self._session
+        if not self._expiries or session.is_current(directory):
+            return False
+        inos = (ino for expiry in self._expiries for ino in expiry.children.get(directory, ()))
+        return not all(ino and session.keeps_place(ino) for ino in inos)
+
     async def expire_outdated(self, directory: int) -> None:
         """See `NameExpiry.expire_outdated`."""
         for expiry in self._expiries.copy():

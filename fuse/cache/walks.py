@@ -41,6 +41,8 @@ class KernelWalks:
             if len(self._checked) >= MAX_CHECKED:
                 self._checked.clear()
             self._checked[ino] = period
+        elif validity.has_unprotected_names(ino):  # A lease below protects only its own path.
+            await session.confirm((ino,), set())
         await validity.expire_outdated(ino)
 
     def through(self, directory: int) -> PathWalk:

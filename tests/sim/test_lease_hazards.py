@@ -19,6 +19,9 @@ from dfs.client.session.lease_planner import Wish
 from dfs.client.session.recovery import SessionRecovery
 from dfs.cluster.map import METADATA
 from dfs.errors import DfsError, FsError
+from dfs.fuse.cache.expiry import NameExpiry
+from dfs.fuse.cache.validity import CacheValidity
+from dfs.fuse.cache.walks import KernelWalks
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.client.scenario_subtrees import act_as_older_release
 from dfs.testing.client.subtree_mutants import MUTANTS, broken
@@ -176,6 +179,25 @@ async def changes_above_a_lease():
         await lease(holder, inner)
         await other.rename(ROOT_INO, b"a", ROOT_INO, b"archived")
         assert await holder.find(ROOT_INO, b"a") is None, "stale"
+
+
+async def cached_name_beside_the_path_of_another_lease():
+    async with two_directories() as (_, a, b, holder, other), trio.open_nursery() as nursery:
+        expired = []
+
+        async def send(_expiry, names):
+            expired.extend(names)
+
+        await lease(holder, a)
+        await lease(holder, b)
+        validity = CacheValidity(holder.session, None)
+        with mock.patch.object(NameExpiry, "_send", send):
+            nursery.start_soon(validity.run)
+            assert validity.for_entry(ROOT_INO, b"a", a)
+            await other.rename(ROOT_INO, b"a", ROOT_INO, b"archived")
+            await KernelWalks(holder.session, validity).before_attributes(ROOT_INO)
+        nursery.cancel_scope.cancel()
+        assert (ROOT_INO, b"a") in expired, "stale"
 
 
 async def new_client_beside_a_hung_holder():
@@ -611,6 +633,7 @@ STORIES = {
         new_member_of_an_older_release,
         background_work_and_small_copies,
         new_client_beside_a_hung_holder,
+        cached_name_beside_the_path_of_another_lease,
     ],
 )
 def test_the_story_ends_well(story):
