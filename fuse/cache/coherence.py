@@ -31,6 +31,8 @@ from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
 from dfs.fuse.handles import OpenInodes
 from dfs.volume import items
+from dfs.volume.coverage import is_directory
+from dfs.volume.tree import Missing
 
 EXTEND_WAIT = 1.0  # seconds that an open waits for the kernel to accept a larger size
 MAPPED_WAIT = 60.0  # seconds that setting a time waits for the dirty pages of a mapping
@@ -129,9 +131,23 @@ class KernelCache:
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
             elif kind in (items.INODE, items.EXTENT) and ino in inodes:
+                if kind == items.INODE and self._is_uncached_directory(ino):
+                    continue
                 invalidator.queue_inode(ino)
                 self.sizes.changed(ino)
                 self.prefill.forget(ino)
+
+    def _is_uncached_directory(self, ino: int) -> bool:
+        """Whether the kernel asks for a directory's attributes before each use.
+
+        They must not be invalidated. The kernel ignores a reply that an invalidation overtakes, and
+        would then check the permissions against the old mode.
+        """
+        session = self._fs.session
+        try:
+            return is_directory(session.view, ino) and not session.keeps_place(ino)
+        except Missing:
+            return False
 
     def _name_displaced(self, parent: int, name: bytes) -> None:
         """Expire a name that the inode table has dropped, since its changes would go unnoticed."""

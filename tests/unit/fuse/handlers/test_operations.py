@@ -419,3 +419,15 @@ async def test_a_link_count_that_the_kernel_cannot_hold_is_shown_as_one():
         attr = await fs.mkdir(1, b"d", 0o755)
         attr.nlink = 1 << 32
         assert handlers(fs, Told())._attributes(attr).st_nlink == 1
+
+
+async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_directory():
+    home, kernel = new_home(), Told()
+    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+        operations = handlers(fs, kernel)
+        ino = (await other.mkdir(1, b"d", 0o755)).ino
+        await operations.lookup(1, b"d", None)
+        await other.setattr(ino, mode=0o700)
+        reply = await operations.getattr(ino, None)
+        assert (reply.st_mode & 0o777, reply.attr_timeout) == (0o700, 0)
+        assert ino not in kernel.inodes
