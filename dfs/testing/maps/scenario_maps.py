@@ -135,8 +135,7 @@ class LoadClient:
                 self.keeper.learn(e)
                 if type(e).__name__ == "NotHome" and e.details and self.random.random() < 0.7:
                     hint = e.details[0]
-                if turn % 3 == 0:
-                    machines = self.cluster.live()
+                if turn % 3 == 0 and (machines := self.cluster.live()):
                     with contextlib.suppress(DfsError):
                         await self.keeper.fetch(machines[turn % len(machines)].address, timeout=1)
                 await trio.sleep(self.random.uniform(0.02, 0.2))
