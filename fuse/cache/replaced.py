@@ -6,27 +6,31 @@ program came by a path, a descriptor or its working directory.
 """
 
 import errno
+from collections import deque
 from collections.abc import Awaitable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import FsError
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.removed import RemovedInodes
+from dfs.volume.view import Txn
 
 T = TypeVar("T")
+REDIRECTED = 1000  # lookups whose retries are remembered
 
 
 class ReplacedDirectories:
     """Corrects the errors of requests on inodes that another client has removed."""
 
-    __slots__ = ("_fs", "_inodes", "_removed")
+    __slots__ = ("_fs", "_inodes", "_redirected", "_removed")
 
     def __init__(self, fs: FileSystem, inodes: InodeTable, removed: RemovedInodes) -> None:
         """`inodes` has the names by which the kernel knows the directories."""
         self._fs = fs
         self._inodes = inodes
         self._removed = removed
+        self._redirected: deque[tuple[int, int]] = deque(maxlen=REDIRECTED)  # (directory, thread)
 
     async def inside(self, work: Awaitable[T], *directories: int) -> T:
         """Await an operation on names; turn ENOENT into ESTALE if a directory was replaced.
@@ -41,6 +45,24 @@ class ReplacedDirectories:
                     if ino not in self._removed:
                         await self._check(ino)
             raise
+
+    async def check_absent(self, directory: int, name: bytes, ctx: Any) -> None:
+        """Raise ESTALE if another directory has taken this one's place and has the name.
+
+        That can happen during a path walk, whose steps are round trips. A retry that arrives here
+        again has come through a descriptor or a working directory, and the name is absent for it.
+        """
+        session, find = self._fs.session, self._fs.namespace.find
+        if (place := self._inodes.name_of(directory)) is None:
+            return
+
+        def is_in_successor(txn: Txn) -> bool:
+            entry = find(txn, *place)
+            return bool(entry and entry[1] != directory and find(txn, entry[1], name))
+
+        if await session.peek(is_in_successor) and (directory, ctx.pid) not in self._redirected:
+            self._redirected.append((directory, ctx.pid))
+            raise FsError(f"directory {directory:x} was replaced", errno.ESTALE)
 
     async def attributes(self, ino: int) -> Attr:
         """Return an inode's attributes, even if this mount removed it; raise ENOENT or ESTALE.

@@ -16,6 +16,7 @@ from contextlib import suppress
 from math import inf
 from typing import Any
 
+from dfs.base.ids import HISTORY_INO
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Attr, Caller, FileSystem
 from dfs.client.posix.acl import ACCESS, from_mode, grants
@@ -190,6 +191,10 @@ class Operations(binding.Operations):
         try:
             with self.cache.walks.through(parent):
                 attr = await self._inside(find(parent, name), parent)
+            if attr is None and parent < HISTORY_INO and not self._fs.session.is_current(parent):
+                await self.cache.replaced.check_absent(parent, name, ctx)
+                if self._fs.session.is_current(parent):  # A new lease would cache the old answer.
+                    attr = await self._inside(find(parent, name), parent)
         except FsError as e:
             self._note_estale(e, ctx)
             raise

@@ -431,3 +431,18 @@ async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_dire
         reply = await operations.getattr(ino, None)
         assert (reply.st_mode & 0o777, reply.attr_timeout) == (0o700, 0)
         assert ino not in kernel.inodes
+
+
+async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
+    home, ctx = new_home(), SimpleNamespace(uid=0, gid=0, pid=7)
+    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+        operations = handlers(fs, Told())
+        old = (await other.mkdir(1, b"d", 0o755)).ino
+        await operations.lookup(1, b"d", ctx)
+        await other.rename(1, b"d", 1, b"old")
+        await write_file(other, (await other.mkdir(1, b"d", 0o755)).ino, b"f", b"x")
+        assert (await operations.lookup(old, b"in neither", ctx)).st_ino == 0
+        with pytest.raises(pyfuse3.FUSEError) as caught:
+            await operations.lookup(old, b"f", ctx)
+        assert caught.value.errno == errno.ESTALE
+        assert (await operations.lookup(old, b"f", ctx)).st_ino == 0  # as a working directory
