@@ -260,12 +260,19 @@ def inodes(where):
     return found.f_files - found.f_ffree
 
 
+@pytest.fixture(scope="module")
+def counted(sides):
+    """Two mounts of a volume whose inode count no orphans of other tests can change."""
+    yield sides.mount("counted"), sides.mount("counted", which=1)
+    sides.umount("counted", which=1)
+    sides.umount("counted")
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["unlink", "replace"])
-def test_what_the_other_mount_removes_is_there_for_who_has_it_open(pair, how):
-    """To read, to write, mapped, by a new descriptor of the same file; until the last close."""
-    one, two = pair
-    time.sleep(2)  # until what others removed is purged
+def test_a_file_removed_by_another_mount_stays_usable_until_its_last_close(counted, how):
+    """It can be read, written, mapped, and opened again through its descriptor."""
+    one, two = counted
     before = inodes(one) + (how == "replace")
     data = os.urandom(300_000)
     create(one / "f", data)
