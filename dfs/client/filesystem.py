@@ -153,15 +153,20 @@ class FileSystem:
             if secret is not None:
                 self._encrypted = True
                 self._commits.disable_inline()
-        try:
-            async with trio.open_nursery() as nursery:
-                await nursery.start(self.files.run)
-                if not self.read_only:
-                    self.session.on_flush(self._writeback.commit_all)
-                    nursery.start_soon(self.files.orphans.run, self._purge_after)
-                task_status.started()
-        finally:
-            self._reintegrator.report_unfinished()
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.files.run)
+            if not self.read_only:
+                self.session.on_flush(self._writeback.commit_all)
+                nursery.start_soon(self.files.orphans.run, self._purge_after)
+            task_status.started()
+
+    def report_unfinished(self) -> None:
+        """Log the changes that are not durable as lost, because the session is about to be closed.
+
+        The cancellation of `run` does not imply that: a `--survive` mount leaves them to its next
+        process.
+        """
+        self._reintegrator.report_unfinished()
 
     async def shut_down(self) -> None:
         """Commit all dirty files. Tries all of them, then raises the first error.

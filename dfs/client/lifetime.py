@@ -57,6 +57,7 @@ async def filesystem_of(
     final commit, are raised without an exception group.
     """
     error: BaseException | None = None
+    fs: FileSystem | None = None
     async with trio.open_nursery() as nursery:
         try:
             await nursery.start(session.run)
@@ -80,6 +81,8 @@ async def filesystem_of(
         except BaseException as e:
             error = e
         finally:
+            if fs is not None:
+                fs.report_unfinished()
             with trio.CancelScope(shield=True):
                 await session.close()
             nursery.cancel_scope.cancel()

@@ -115,6 +115,7 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
         os.fsync(file.fileno())
         assert os.pread(file.fileno(), 99, 0) == b"before and after"
     assert "the supervisor will start a new mount process" in mount.log.read_text()
+    assert "lost changes" not in mount.log.read_text()
 
     # The version that is installed now cannot even be started.
     (tmp_path / "sitecustomize.py").write_text("import os; os._exit(3)")
