@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from dfs.base.ids import ROOT_INO
+from dfs.client.data import dirty, writeback
 from dfs.client.data.atimes import AccessTimes
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.paths import resolve
@@ -659,5 +660,61 @@ def test_an_idle_session_returns_the_lease_that_blocks_a_larger_one(whole):
             subtrees(holder)._wake()
             await trio.sleep(0.2)
             assert inner not in subtrees(holder).own
+
+    run_seeded(story, seed=1)
+
+
+@pytest.mark.parametrize("blocked", [1, writeback.PARALLEL + 1])
+def test_files_that_wait_for_a_hung_holder_do_not_delay_the_write_back_of_others(blocked):
+    async def story():
+        async with two_directories("rw", "rw") as (world, a, b, holder, writer, reader):
+            waiting = [await writer.create(a, b"%d" % n, 0o644) for n in range(blocked)]
+            _, free = await writer.create(b, b"log", 0o644)
+            await lease(holder, a)
+            world.network.isolate("client0")
+            for _, handle in waiting:
+                await writer.write(handle, 0, b"data")
+            await trio.sleep(2)
+            await writer.write(free, 0, b"data")
+            await trio.sleep(2)
+            assert (await reader.lookup(b, b"log")).size == 4
+            await trio.sleep(2 * SESSION_TIMEOUT)
+            assert {(await reader.lookup(a, b"%d" % n)).size for n in range(blocked)} == {4}
+
+    run_seeded(story, seed=1)
+
+
+def test_a_buffer_that_is_full_behind_a_hung_holder_does_not_block_other_writers(monkeypatch):
+    async def story():
+        async with two_directories() as (world, a, b, holder, writer):
+            _, waiting = await writer.create(a, b"log", 0o644)
+            _, free = await writer.create(b, b"log", 0o644)
+            await lease(holder, a)
+            world.network.isolate("client0")
+            await writer.write(waiting, 0, bytes(200))
+            monkeypatch.setattr(dirty, "MAX_DIRTY", 100)
+            began = trio.current_time()
+            for offset in range(10):
+                await writer.write(free, offset, b"x")
+                assert writer.files.dirty.size == 200
+            assert trio.current_time() - began < 2
+
+    run_seeded(story, seed=1)
+
+
+def test_cancellation_reports_no_loss_before_the_file_system_is_closed():
+    """A `--survive` mount dies between the two, and its next process commits the data."""
+
+    async def story():
+        with trio.CancelScope() as scope:
+            async with two_directories() as (_, a, _, fs, _):
+                _, handle = await fs.create(a, b"log", 0o644)
+                await fs.write(handle, 0, b"data")
+                scope.cancel()
+                with trio.CancelScope(shield=True):
+                    await trio.sleep(1)
+                early = fs.files.errors.report.summary()
+        assert early == ""
+        assert "/a/log" in fs.files.errors.report.summary()
 
     run_seeded(story, seed=1)

@@ -7,6 +7,7 @@ the client has too much uncommitted data. After a failure the data stays buffere
 
 import errno
 import logging
+from collections.abc import Sequence
 
 import trio
 
@@ -17,6 +18,7 @@ from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
 from dfs.client.data.sync_prediction import SyncPredictor
+from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import WINDOW
@@ -55,6 +57,8 @@ class WriteBack:
         self._commits = commits
         self._errors = errors
         self._predictor = predictor
+        self._tasks = BackgroundTasks()
+        self._stalled: set[int] = set()  # inodes whose commits `_try_commits` no longer waits for
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
@@ -151,11 +155,11 @@ class WriteBack:
         stays buffered, but it should stop writing.
         """
         await self._commits.commit(file)
-        while self._dirty.over_limit and self._dirty.files:
+        while self._dirty.over_limit and (others := self._unstalled()):
             failed: FsError | None = None
-            for other in list(self._dirty.files.values()):
-                if self._dirty.over_limit:
-                    failed = await self.try_commit(other) or failed
+            for other in others:
+                if self._dirty.over_limit and other.ino not in self._stalled:
+                    failed = await self._try_commits([other]) or failed
             if failed is not None and self._dirty.over_limit:
                 message = f"too much data is waiting to be committed: {failed}"
                 raise FsError(message, failed.errno) from failed
@@ -177,6 +181,38 @@ class WriteBack:
             log.warning("write-back of inode %x: %s", file.ino, e)
             return e
         return None
+
+    def _unstalled(self) -> list[OpenFile]:
+        return [file for ino, file in self._dirty.files.items() if ino not in self._stalled]
+
+    async def _try_commits(self, files: Sequence[OpenFile]) -> FsError | None:
+        """`try_commit` the files concurrently, and return one of their errors.
+
+        A hung lease holder must not delay the files in other directories. While the session waits
+        for a holder, the commits that exceed `MAX_AGE` therefore continue without the caller.
+        """
+        left, done = {file.ino for file in files}, trio.Event()
+        failure: FsError | None = None
+
+        async def commit(file: OpenFile) -> None:
+            nonlocal failure
+            failure = await self.try_commit(file) or failure
+            self._stalled.discard(file.ino)
+            left.remove(file.ino)
+            if not left:
+                done.set()
+
+        for file in files:
+            self._tasks.start_soon(commit, file)
+        if not files:
+            await trio.lowlevel.checkpoint()
+        while left:
+            with trio.move_on_after(MAX_AGE):
+                await done.wait()
+            if self._session.awaits_holder:
+                self._stalled |= left
+                break
+        return failure
 
     async def flush_all(self) -> None:
         """`flush` until every file is clean or has failed, then raise the first error."""
@@ -226,19 +262,19 @@ class WriteBack:
 
     async def run(self) -> None:
         """Commit old or heavily fragmented buffers until cancelled."""
-        while True:
-            await self._dirty.wait()
-            now = self._clock.monotonic()
-            due = [
-                file
-                for file in self._dirty.files.values()
-                if (age := now - file.dirty_since) >= MAX_AGE
-                or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
-            ]
-            async with trio.open_nursery() as nursery:
-                for file in due[:PARALLEL]:
-                    nursery.start_soon(self.try_commit, file)
-            await trio.sleep(MAX_AGE / 4)
+        async with trio.open_nursery() as nursery:
+            self._tasks.attach(nursery)
+            while True:
+                await self._dirty.wait()
+                now = self._clock.monotonic()
+                due = [
+                    file
+                    for file in self._unstalled()
+                    if (age := now - file.dirty_since) >= MAX_AGE
+                    or (age >= 0 and len(file.buffer) >= MAX_SEGMENTS)
+                ]
+                await self._try_commits(due[:PARALLEL])
+                await trio.sleep(MAX_AGE / 4)
 
 
 def _known_end(file: OpenFile) -> int:
