@@ -45,5 +45,6 @@ class Quarantine:
     def remove(self, chunk_id: bytes) -> None:
         """Delete the file of a corrupt replica; blocking."""
         self._disk.unlink(f"{DIRECTORY}/{chunk_id.hex()}.bad")
+        self._disk.sync_dir(DIRECTORY)  # Otherwise a power failure could start the repair again.
         self._sizes.pop(chunk_id, None)
         self.ids.discard(chunk_id)

@@ -34,7 +34,9 @@ class StripeSurvey:
 
     def add(self, number: int, fragment: ListedChunk) -> None:
         """Record that a server has listed a fragment."""
-        self.holders.setdefault(index_of(fragment.chunk_id), []).append(number)
+        holders = self.holders.setdefault(index_of(fragment.chunk_id), [])
+        if number not in holders:
+            holders.append(number)
         self.plain = fragment.plain
         self.stored = max(self.stored, fragment.stored)
         self.stamp = max(self.stamp, fragment.stamp)
@@ -79,6 +81,9 @@ class FragmentRebuilder:
         await for_each([n for n in peers.addressable() if n in homes], ask)
         if not self.can_obtain(chunk_id, stripe):
             await for_each([n for n in peers.addressable() if n not in homes], ask)
+        if not self.can_obtain(chunk_id, stripe):  # A sibling may have been handed over meanwhile.
+            homes -= stripe.unresponsive
+            await for_each([n for n in peers.addressable() if n in homes], ask)
         return stripe
 
     async def obtain(self, chunk_id: bytes, stripe: StripeSurvey) -> FetchedChunk:
@@ -125,12 +130,15 @@ class FragmentRebuilder:
     async def _read(self, chunk_id: bytes, stripe: StripeSurvey) -> Buffer | None:
         """Read a fragment from one of its holders, or else remove it from the survey."""
         index = index_of(chunk_id)
-        for number in stripe.holders.get(index, ()):
+        sources = [*stripe.holders.get(index, ())]
+        for number in sources:
             try:
                 with self._peers.backoff(number):
                     copy = await self._peers.fetch_from(number, chunk_id)
             except (NotFound, Corrupt) as e:
                 log.debug("a listed fragment is gone: %s", e)
+                homes = replicas_of(self._peers.map(), chunk_id)  # It may have been handed over.
+                sources.extend(home for home in homes if home not in sources)
             except DfsError:
                 stripe.unresponsive.add(number)
             else:

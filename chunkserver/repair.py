@@ -12,6 +12,7 @@ hour.
 
 import logging
 from collections import Counter
+from collections.abc import Callable
 
 from dfs.base.ids import index_of, scheme_of
 from dfs.chunkserver.peers import ChunkPeers, FetchedChunk
@@ -41,11 +42,14 @@ class Repair(TransferWorker):
         peers: ChunkPeers,
         rebuilder: FragmentRebuilder,
         rate: RepairRate,
+        on_foreign: Callable[[], None] = lambda: None,
     ) -> None:
+        """`on_foreign` is called after the repair of a chunk that belongs elsewhere."""
         super().__init__(env, rate, 30.0, first=0.5)
         self._store = store
         self._peers = peers
         self._rebuilder = rebuilder
+        self._on_foreign = on_foreign
         self.queue: dict[bytes, tuple[str, int, float]] = {}
         self.lost: set[bytes] = set()  # chunks that no server has
         self.repaired = 0
@@ -176,4 +180,6 @@ class Repair(TransferWorker):
             )
             await store.sync()
         await store.release_quarantine(chunk_id)
+        if store.has(chunk_id) and not self._peers.is_replica(chunk_id):
+            self._on_foreign()
         return True

@@ -92,7 +92,7 @@ class ChunkNode:
         )
         rate = RepairRate(env.clock, lambda: self.settings.current.repair_rate)
         self.rebuilder = FragmentRebuilder(env, peers)
-        self.repair = Repair(env, store, peers, self.rebuilder, rate)
+        self.repair = Repair(env, store, peers, self.rebuilder, rate, self._wake_hand_over)
         self.scrub = Scrub(
             env,
             store,
@@ -222,6 +222,9 @@ class ChunkNode:
 
     def _map_changed(self, _old: ClusterMap, new: ClusterMap) -> None:
         self.catch_up.map_changed(new)
+        self.hand_over.wake()
+
+    def _wake_hand_over(self) -> None:
         self.hand_over.wake()
 
     def _peer_status(self, number: int) -> str:

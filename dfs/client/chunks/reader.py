@@ -8,7 +8,8 @@ reported to its server, which checks its copy.
 
 While replicas move, the preference list has the new replicas and then the old ones, so one of the W
 copies is among the first 2N nodes. A server that lacks the chunk and has a newer map returns that
-map. The reader then asks all servers again.
+map. The reader then asks all servers again. A chunk can also be handed over to its replicas during
+a search, so the reader asks them once more before it gives up.
 """
 
 from collections import deque
@@ -186,7 +187,7 @@ class ChunkReader:
                 epoch=cluster.epoch,
             )
 
-        epoch = self._get_map().epoch
+        epoch, asked_again = self._get_map().epoch, False
         ask()
         while True:
             while answers:
@@ -208,6 +209,9 @@ class ChunkReader:
                     if not candidates and self._get_map().epoch > epoch:
                         epoch = self._get_map().epoch
                         candidates += (n for n in order() if n not in waiting)
+                    if not (candidates or waiting or answers or asked_again):
+                        asked_again = True
+                        candidates += self._possible_recipients(chunk_id, failures)
                     if candidates:
                         ask()
                 else:
@@ -236,6 +240,12 @@ class ChunkReader:
             return chunks.decode_range(*wanted)
         plain: Buffer = await self._offload(chunks.decode_range, *wanted)
         return plain
+
+    def _possible_recipients(self, chunk_id: bytes, failures: dict[int, DfsError]) -> list[int]:
+        """Return the replicas that may have received the chunk since they reported it absent."""
+        replicas = chunk_replicas.replicas_of(self._get_map(), chunk_id)
+        absent = {node for node, e in failures.items() if isinstance(e, NotFound)}
+        return [node for node in replicas if node in absent] if absent - {*replicas} else []
 
     def _give_up(self, chunk_id: bytes, failures: dict[int, DfsError]) -> DfsError:
         """Return the error for a chunk that no server has delivered."""

@@ -204,9 +204,10 @@ async def _locate(cluster: Cluster, ids: list[bytes]) -> tuple[set[bytes], tuple
             break
         await ask_all(first)
         rank += 1
-    if left:
-        servers = [n.number for n in node_map.nodes if n.chunk_addr]
-        await ask_all({number: list(left) for number in servers if number not in unresponsive})
+    servers = [n.number for n in node_map.nodes if n.chunk_addr]
+    for _ in range(2):  # The first round misses a chunk that is handed over between two replies.
+        if left:
+            await ask_all({number: list(left) for number in servers if number not in unresponsive})
     return set(left), tuple(sorted(unresponsive))
 
 
@@ -245,6 +246,9 @@ async def _ask_all(cluster: Cluster, chunk_id: bytes) -> CheckedChunk:
                 n.number for n in node_map.nodes if n.chunk_addr and n.number not in part.replicas
             ]
             part.others = {n: await _ask(cluster, n, part_id) for n in others}
+            if others and part.lost:  # One of them may have handed it over meanwhile.
+                absent = [n for n, state in part.replicas.items() if state in ABSENT]
+                part.replicas |= {n: await _ask(cluster, n, part_id) for n in absent}
     return found
 
 
