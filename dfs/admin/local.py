@@ -47,6 +47,7 @@ from dfs.system import linux
 from dfs.system.command_line import command_line
 from dfs.system.configfile import FILE as CONFIG
 from dfs.system.configfile import VARIABLE
+from dfs.system.logs import LOG_VARIABLE
 from dfs.system.mountinfo import KIND, canonical, mounts
 from dfs.system.systemd import VARIABLES as NOT_PASSED  # they address our own supervisor
 
@@ -387,7 +388,7 @@ def spawn(
     variables: Mapping[str, str] | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start a detached program with its log and pid file. `variables` override the environment."""
-    ours = environment(process.command[1])
+    ours = environment(process.command[1]) | {LOG_VARIABLE: str(process.log.absolute())}
     process.pid_file.parent.mkdir(parents=True, exist_ok=True)
     process.log.parent.mkdir(parents=True, exist_ok=True)
     with process.log.open("ab") as log:

@@ -269,8 +269,8 @@ class Registry:
     async def genesis(self, info: VolumeInfo) -> None:
         """Create the journal on all of the volume's replicas. A majority must succeed.
 
-        It may be repeated while the volume's state is "creating".  Raises `NoQuorum`, and
-        `VolumeNotFound` when it was deleted meanwhile.
+        It may be repeated while the volume's state is "creating".  Raises `NoQuorum`,
+        `InvalidArgument` at a limit, and `VolumeNotFound` when it was deleted meanwhile.
         """
         cluster_map = self.cluster.get_map()
         replicas = tuple(cluster_map.volume_replicas(info.volume_id))
@@ -297,6 +297,9 @@ class Registry:
             raise _deleted_meanwhile(info)
         done = len(replicas) - len(failures)
         if done < majority:
+            for e in failures.values():
+                if isinstance(e, InvalidArgument):  # More nodes would not help.
+                    raise InvalidArgument(f"volume {info.name!r} cannot be created: {e}")
             name = cluster_map.name_of
             reasons = "; ".join(f"{name(n)}: {why}" for n, why in sorted(failures.items()))
             raise NoQuorum(

@@ -344,10 +344,11 @@ _TYPES = (
         "LIMIT_NEAR",
         WARNING,
         "A fixed limit is nearly used up",
-        "80 % are used of a node's session IDs, of a volume's open sessions or snapshots, or of the"
-        " cluster's node numbers or map changes. At the limit, requests for more are refused.",
-        "Replace the node, unmount clients, delete snapshots or move to a new cluster, as"
-        " docs/reference/counters.md describes.",
+        "80 % are used of a node's session IDs or records of deleted volumes, of a volume's open"
+        " sessions, snapshots or starts of site workers, or of the cluster's node numbers or map"
+        " changes. At the limit, requests for more are refused; sites only become slower.",
+        "Replace the node, unmount clients, delete snapshots, link the sites anew or move to a new"
+        " cluster, as docs/reference/counters.md describes.",
         "reference/counters.md#limits-with-a-warning",
     ),
     CheckType(

@@ -8,6 +8,7 @@ from dfs.cluster.eras import ERA
 from dfs.monitor.observation import ClusterObservation, Finding
 
 NEAR = 0.8  # of a limit
+MAX_SITE_ACTORS = 100_000  # Nothing fails beyond it, but every merge reads the whole vector.
 
 
 def check_limits(seen: ClusterObservation) -> Iterator[Finding]:
@@ -23,6 +24,7 @@ def _usage(seen: ClusterObservation) -> Iterator[tuple[str, str, int, int]]:
     yield "cluster", "changes of the cluster map", seen.map.epoch % ERA, ERA
     for volume in seen.volumes:
         yield volume.name, "snapshots", volume.snapshots, MAX_SNAPSHOTS
+        yield volume.name, "starts of site workers", volume.site_actors, MAX_SITE_ACTORS
     for daemon in seen.daemons():
         for what, used, limit in daemon.status.get("limits", ()):
             yield daemon.node, what, used, limit

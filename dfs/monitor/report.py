@@ -128,6 +128,7 @@ class VolumeSummary:
     paused: bool = False  # the replication to and from `peers`
     conflicts: int = 0
     backups: list[BackupSummary] = field(default_factory=list)
+    site_actors: int = 0  # items in the version vector of a site
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,7 @@ class VolumeTracker:
             if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):
                 links[key] = settings, ReportReader(self._cluster, key)
             else:
-                volume.peers, volume.paused, volume.conflicts = [], False, 0
+                volume.peers, volume.paused, volume.conflicts, volume.site_actors = [], False, 0, 0
         self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
         self._idle = {key: position for key, position in self._idle.items() if key in volumes}
 
@@ -127,6 +127,7 @@ class VolumeTracker:
             report = GeoReport(links.site, conflicts=volume.conflicts, errors={links.site: str(e)})
         now = self._cluster.clock.elapsed_ns()
         volume.paused, volume.conflicts = links.paused, report.conflicts
+        volume.site_actors = report.actors or volume.site_actors
         volume.peers = [
             _peer(report, name, role, now) for name, (role, _) in sorted(links.peers.items())
         ]

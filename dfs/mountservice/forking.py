@@ -18,6 +18,7 @@ from dfs.admin.local import ManagedProcess, environment
 from dfs.errors import DfsError
 from dfs.system import systemd
 from dfs.system.command_line import PADDING
+from dfs.system.logs import LOG_VARIABLE
 
 FORK_TIMEOUT = 60.0  # seconds, which include loading the program on a busy machine
 
@@ -75,7 +76,7 @@ class ForkServerClient:
         """A `dfs.admin.mounts.Launcher`.  With `take_over`, it replaces the running `process`."""
         request = {
             "arguments": arguments,
-            "variables": dict(variables),
+            "variables": {**variables, LOG_VARIABLE: str(process.log.absolute())},
             "pid_file": str(process.pid_file),
             "take_over": take_over,
         }

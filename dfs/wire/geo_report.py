@@ -49,6 +49,7 @@ class GeoReport:
     errors: dict[str, str] = field(default_factory=dict)  # of links, and of this site
     fetched_bytes: dict[str, int] = field(default_factory=dict)
     newest: dict[str, int] = field(default_factory=dict)  # the wall clock of the last change
+    actors: int = 0  # items in the version vector
 
     @property
     def own(self) -> SiteProgress:
@@ -86,6 +87,7 @@ class GeoReport:
                 f"the other side replicates in format {value.get('format')}, and this release in"
                 f" format {FORMAT}: upgrade the older one"
             )
+        value = {"actors": 0} | value  # COMPAT(0.3): its reports lack the field.
         report = cls(**{f.name: value[f.name] for f in fields(cls)})
         report.progress = {
             n: SiteProgress(*row).shifted(shift) for n, row in report.progress.items()

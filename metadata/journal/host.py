@@ -37,6 +37,7 @@ from dfs.metadata.journal.retries import RetryBudget
 TICK = 0.02  # seconds between timer checks of busy journals
 IDLE_LOOK = 1.0  # seconds between checks of distant timers
 MAX_ERRORS = 100
+MAX_DELETED = 1_000_000  # volumes; their records stay in memory, and each start reads them all
 
 __all__ = ["JournalHandle", "JournalHost", "Trimmed"]
 
@@ -424,6 +425,11 @@ class JournalHost:
         volume, entry = args
         self.check()
         self._check_not_deleted(volume)
+        if len(self.deleted) >= MAX_DELETED and volume not in self._journals:
+            raise InvalidArgument(
+                f"node {self.number} has the records of {len(self.deleted):,} deleted volumes,"
+                " which is the limit for one node: reuse a volume, or move to a new cluster"
+            )
         journal = self._journals.get(volume) or self._blank(volume)
         if journal.replica.state.blank:
             journal.genesis_entry(entry)

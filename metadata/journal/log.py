@@ -44,6 +44,7 @@ OFFSET_BITS = 32  # of a position, below the number of the segment
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk
 IDLE_MARK = 0.2  # seconds of idleness before the last sync is marked
 CARRY_SHARE = 4  # a sealed segment with less than 1/4 live bytes is emptied
+CARRY_ENDS = 2000  # `ENDED` records that are copied without yielding to other tasks
 
 Later = Callable[[Callable[[], None]], bool]  # see `dfs.env.Rpc.later`
 
@@ -513,7 +514,7 @@ class JournalLog:
             fresh = {(v, r[1]) for v, r, _ in self._buffer if r[0] == ENTRY}
             for volume, index in list(self._index.items()):
                 self._carry(volume, index, oldest.number, fresh)
-            self._carry_ends(oldest.number)
+            await self._carry_ends(oldest.number)
             await self.sync()  # the copies, and the bases that made the originals superfluous
             del self._segments[oldest.number]
             await self._disk.run(self._remove, oldest)
@@ -545,9 +546,11 @@ class JournalLog:
                     raise self._fail(name, f"at offset {start}: a live record is damaged")
                 self.append(volume, decode(ENTRY, data[RECORD.size :]))
 
-    def _carry_ends(self, number: int) -> None:
-        for volume in [v for v, at in self.deleted.items() if at == number]:
+    async def _carry_ends(self, number: int) -> None:
+        for count, volume in enumerate([v for v, at in self.deleted.items() if at == number], 1):
             self.append(volume, ENDED)
+            if not count % CARRY_ENDS:
+                await self.sync()
 
     def _remove(self, segment: JournalSegment) -> None:
         segment.file.close()

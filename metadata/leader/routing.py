@@ -40,7 +40,7 @@ from dfs.errors import (
     VolumeNotFound,
     to_wire,
 )
-from dfs.metadata.journal.host import JournalHost
+from dfs.metadata.journal.host import MAX_DELETED, JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader import session_owners
 from dfs.metadata.leader.checkpoint import TreeBuilder, inline_builder
@@ -220,13 +220,14 @@ class VolumeDispatcher:
         return found
 
     def limits(self) -> tuple[tuple[str, int, int], ...]:
-        """Return (what, used, limit) of the session IDs, and of the most sessions on a volume."""
+        """Return (what, used, limit) of each limit that `LIMIT_NEAR` watches on this node."""
         found = [("session IDs", self._sids.reserved(), MAX_SESSION_IDS)]
         cores = {v: s.replica.term.core for v, s in self._services.items() if s.replica.term}
         if cores:
             volume, core = max(cores.items(), key=lambda item: len(item[1].sessions))
             name = core.params.get("name") or volume.hex()
             found.append((f"open sessions on volume {name}", len(core.sessions), MAX_SESSIONS))
+        found.append(("deleted volumes", len(self._journals.deleted), MAX_DELETED))
         return tuple(found)
 
     def statistics(self) -> dict[str, int]:

@@ -171,7 +171,8 @@ async def test_a_paused_site_exchanges_changes_only_on_sync():
         assert (await a.files(), await b.files()) == ({"f": b"1"}, {"g": b"2"})
         await a.operate(control.synchronize, 30)
         assert await a.files() == await b.files() == {"f": b"1", "g": b"2"}
-        assert (await a.operate(control.current_report)).paused
+        report = await a.operate(control.current_report)
+        assert (report.paused, report.actors) == (True, 2)
 
 
 @full

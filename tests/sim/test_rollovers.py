@@ -9,6 +9,7 @@ from click.testing import CliRunner
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli import check_cmd
 from dfs.client.data import dirty, writeback
+from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
 from dfs.cluster.map import METADATA
 from dfs.errors import InvalidArgument
@@ -84,6 +85,24 @@ async def test_a_node_reports_its_session_ids_and_refuses_at_their_end():
                 leader = session.statistics()["owner"]
                 address = world.map.address(METADATA, leader)
                 (status,), _ = await cluster.rpc.call(address, "node.status", (), timeout=5)
-                assert [row[1:] for row in status["limits"]] == [(10, 10), (1, 4096)]
+                assert [row[1:] for row in status["limits"][:2]] == [(10, 10), (1, 4096)]
                 world.machines[leader - 1].crash()
                 await open_sessions(1)
+
+
+async def test_nodes_report_their_deleted_volumes_and_refuse_new_ones_at_the_limit():
+    with shrunk({"metadata.journal.host:MAX_DELETED": 1}):
+        async with make_whole_cluster(Random(1)) as world:
+            cluster = world.connect("client")
+            async with open_registry(cluster) as registry:
+                await registry.create("old")
+                for node in world.map.nodes:
+                    address = node.metadata_addr
+                    await cluster.rpc.call(address, "jrnl.forget", ((b"d" * 16,),), timeout=5)
+                    (status,), _ = await cluster.rpc.call(address, "node.status", (), timeout=5)
+                    assert ("deleted volumes", 1, 1) in status["limits"]
+                with pytest.raises(InvalidArgument, match=r"'new'.*deleted volumes.*reuse"):
+                    await registry.create("new")
+                for name in "new", "old":
+                    await registry.delete(name)
+                assert await registry.list() == []

@@ -98,6 +98,7 @@ class SiteRole(VolumeRole):
         report, state = self._report, self._replica.state
         self._vector, report.conflicts = await state.vector(), len(await state.conflicts())
         report.shared, report.newest = self._store.root(SHARED), self._vector.by_site()
+        report.actors = len(self._vector)
 
 
 class _SessionVolume:

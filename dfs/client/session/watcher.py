@@ -52,6 +52,7 @@ DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
 NO_FOLLOW_SECONDS = 10.0  # seconds until a request that the leader did not know is tried again
 HOLDER_WAIT = 1.0  # seconds for which the leader may hold a look, until lease holders answer
 QUIET = 0.05  # seconds between watches whose entries the view already had
+MAX_LAST_COMMITS = 1000  # ended sessions; a commit of an older one has an unknown outcome
 
 Need = tuple[Ino, Ino, int]  # see `vol.tail`
 _FLUSH_WHOLE = (ROOT_INO, 0, int(LeaseNeed.FLUSH))
@@ -116,6 +117,7 @@ class Watcher:
         asked_at, (sid, seq, base, root, tail, leader, params, *extra) = reply
         commits = extra[0] if extra else ()  # Only `vol.succeed` returns them.
         state.last_commits.update(zip(state.recovery.predecessors, commits, strict=False))
+        state.last_commits = dict([*state.last_commits.items()][-MAX_LAST_COMMITS:])
         state.nonce, state.traced_nonce, self._nonce = self._nonce, b"", b""
         state.recovery.after_open(commits)
         self._subtrees.renew(asked_at)  # for those that it inherits

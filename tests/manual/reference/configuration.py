@@ -87,6 +87,7 @@ VARIABLES = """
 | `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service, so that its mounts share a [memory budget](../mount-memory.md). |
+| `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |
 | `DFS_KEY_COMMAND` | none | Command that prints the key. It runs without a shell. |
 | `DFS_S3_INSTANCE_CREDENTIALS` | `0` | `1` lets [backups to S3](../backup.md#backing-up-to-s3) use the IAM role of the machine or pod if no access key is set. |

@@ -132,6 +132,7 @@ CASES = [
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
     ("", {"m1": {"old_clients": (("node2/metadata", "10.0.0.1", (b"\0",)),)}}),
     ("LIMIT_NEAR v", {"volume": {"snapshots": 8000}}),
+    ("LIMIT_NEAR v", {"volume": {"site_actors": 80_000}}),
     ("LIMIT_NEAR node2", {"m2": {"limits": (("session IDs", 80, 100),)}}),
     ("", {"m2": {"limits": (("session IDs", 79, 100),)}, "volume": {"snapshots": 7999}}),
     ("LIMIT_NEAR cluster", {"node_map": replace(MAP, banned=((7000, b"n" * 16),))}),

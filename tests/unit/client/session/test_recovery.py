@@ -64,3 +64,14 @@ async def test_a_home_of_an_older_version_is_asked_as_before(monkeypatch):
             assert 15 <= trio.current_time() - start < 16
     assert heir.last_commits == ()
     assert home.calls["vol.succeed"] == 1
+
+
+async def test_only_the_results_of_the_newest_ended_sessions_are_kept(monkeypatch):
+    monkeypatch.setattr("dfs.client.session.watcher.MAX_LAST_COMMITS", 2)
+    home, heir = new_home(), Heir()
+    async with filesystem(home, mode="rw", succession=heir) as fs:
+        for _ in range(4):
+            heir.predecessors = (heir.asked[-1],)
+            home.fence(VOLUME, fs.session.sid)
+            await trio.sleep(5)
+        assert list(fs.session._state.last_commits) == heir.asked[-3:-1]

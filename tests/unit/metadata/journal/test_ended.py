@@ -25,6 +25,26 @@ def test_the_record_is_as_it_was():
     assert record.hex() == f"f677087a0b00000003{V.hex()}{body}"
 
 
+async def test_many_records_of_deleted_volumes_are_copied_in_small_batches(monkeypatch):
+    monkeypatch.setattr("dfs.metadata.journal.log.CARRY_ENDS", 10)
+    disk, volumes = SimDisk(random.Random(1)), {b"%016d" % i for i in range(95)}
+    log, _ = await running(disk, segment_bytes=20_000)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(log.run)
+        for volume in sorted(volumes):
+            log.end(volume)
+        for ballot in range(1, 1000):
+            log.append(V, (PROMISED, (ballot, 1)))
+            await log.sync()
+        before = log.batch
+        assert await log.collect()
+        assert log.batch - before >= 10
+        nursery.cancel_scope.cancel()
+    disk.crash()
+    log, _ = await running(disk, segment_bytes=20_000)
+    assert log.deleted.keys() == volumes
+
+
 def as_older_versions_see_it(disk):
     """The state of every journal for a program that takes `ENDED` for a base like any other."""
     records = {}
