@@ -40,6 +40,7 @@ CONSTANTS = {
     ("Key-value store", "Recent puts that a key remembers"): "dfs.metadata.kv.receipts:FIRST_COUNT",
     ("Key-value store", "Resent puts that a key remembers"): "dfs.metadata.kv.receipts:RESENT_COUNT",
     ("Cluster", "Sessions over the life of a metadata node"): "dfs.metadata.leader.sessionids:MAX_SESSION_IDS",
+    ("Cluster", "Deleted volumes that a metadata node records"): "dfs.metadata.journal.host:MAX_DELETED",
     ("Cluster", "Partitions"): "dfs.base.hashing:PARTITIONS",
     ("Cluster", "Disks (chunkservers)"): "dfs.cluster.disks:MAX_DISKS",
     ("Cluster", "Voters"): "dfs.cluster.mapformat:MAX_VOTERS",

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli import check_cmd
+from dfs.cli.commands import cli
 from dfs.client.data import dirty, writeback
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
@@ -60,10 +61,10 @@ def test_the_command_shrinks_limits_and_reports_a_crash_with_its_seed(monkeypatc
     monkeypatch.setattr(check_cmd, "scenarios", lambda: toys)
     monkeypatch.setattr(limits, "SCENARIOS", tuple(toys))
     monkeypatch.setattr(limits, "choose_limits", lambda seed: {"client.data.dirty:MAX_DIRTY": seed})
-    result = CliRunner().invoke(check_cmd.sim, "--shrink-limits --seeds 2..3")
+    result = CliRunner().invoke(cli, "sim --shrink-limits --seeds 2..3")
     assert result.exit_code == 1
     assert result.output.startswith("seed 2: even: limit 2\nseed 3: odd: crash: ")
-    result = CliRunner().invoke(check_cmd.sim, "--shrink-limits --seeds 2..99 --seconds 1e-9")
+    result = CliRunner().invoke(cli, "sim --shrink-limits --seeds 2..99 --seconds 1e-9")
     assert result.output.endswith("\n1 seeds, 1 violations\n")
 
 
