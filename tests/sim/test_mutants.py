@@ -37,7 +37,7 @@ PINS = {
     },
     "chunks": {
         "ack-before-sync": (0, "C1a:"),
-        "sync-ignores-boot": (0, "C1a:"),
+        "sync-ignores-boot": (3, "C1a:"),
         "read-without-verify": (0, "C3:"),
         "ingest-without-verify": (1, "C1a:"),
         "fewer-acks": (0, "C1a:"),
@@ -45,7 +45,7 @@ PINS = {
         "resurrect": (2, "C4:"),
         "trust-cache": (0, "C1a:"),
     },
-    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (0, "C4:")},
+    "collect_stripes": {"not_expanded": (0, "C6:"), "unreferenced": (2, "C4:")},
     "collect": {
         "late_commit": (7, "C4:"),
         "this_round": (3, "liveness: after the faults the volume is not usable"),
