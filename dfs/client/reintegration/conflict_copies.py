@@ -8,7 +8,7 @@ its owner's permissions, because another client may have restricted the original
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -17,18 +17,16 @@ from dfs.client.data.inode_paths import InodePaths
 from dfs.client.posix.attributes import FLAG_XATTRS, get_inode, patch_inode
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration.merge import find_inode
+from dfs.client.reintegration.old_view import read_view
 from dfs.client.reintegration.replay import renew_extents
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import extents, items
 from dfs.volume.items import DIR, LNK, REG, Inode
-from dfs.volume.localtxn import LocalTxn
-from dfs.volume.tree import Missing
 from dfs.volume.view import Txn, View
 
 log = logging.getLogger(__name__)
-T = TypeVar("T")
 Step = Callable[[Txn], None]
 
 PARALLEL = 64  # files that are copied at once, and so share commits
@@ -40,16 +38,6 @@ class SavedCopy(NamedTuple):
 
     ino: int
     whole: bool  # False: garbage collection had deleted a part of the data
-
-
-async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
-    """Run a read on an old view. Raises `NotFound` if its tree was deleted."""
-    while True:
-        try:
-            return op(LocalTxn(view))
-        except Missing as e:
-            found = await session.cluster.blobs.get_many(e.hashes, timeout=session.deadline)
-            view.nodes.add(found)
 
 
 class ConflictCopies:

@@ -80,6 +80,18 @@ def written_extents(op: StrandedOperation) -> dict[int, list[extents.Extent]]:
     return {ino: extents.decode(sorted(pairs)) for ino, pairs in found.items()}
 
 
+def destroyed(op: StrandedOperation) -> Iterator[int]:
+    """The inodes of which an operation removes a name, or cuts or overwrites data."""
+    keys = [*op.txn.changes, *(start for start, _ in op.txn.ranges)]
+    for ino, before, after in inode_changes(op):
+        if before is None or (after is not None and after.kind == DIR):
+            continue
+        start, end = items.group(ino, items.EXTENT), items.extent_key(ino, before.size)
+        shrunk = after is None or after.nlink < before.nlink or after.size < before.size
+        if shrunk or (before.size and any(start <= key < end for key in keys)):
+            yield ino
+
+
 def is_housekeeping(op: StrandedOperation) -> bool:
     """Whether an operation only rearranges extents, sets access times or purges orphans."""
     kinds = (items.INODE, items.EXTENT, items.ORPHAN, items.USAGE)

@@ -2,7 +2,6 @@
 
 import errno
 import logging
-from collections.abc import Iterator
 from functools import partial
 
 from dfs.client.chunks.store import ChunkStore
@@ -10,7 +9,8 @@ from dfs.client.data.files import Files
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
-from dfs.client.reintegration.conflict_copies import ConflictCopies, read_view
+from dfs.client.reintegration.conflict_copies import ConflictCopies
+from dfs.client.reintegration.old_view import items_of, read_view
 from dfs.client.reintegration.replay import StrandedReplay
 from dfs.client.session import closing
 from dfs.client.session.router import VolumeRouter
@@ -85,7 +85,7 @@ class Reintegration:
         self._errors = files.errors
         self._stranded = stranded
         self._router = VolumeRouter(session.cluster, session.volume)
-        self._paths = InodePaths(_items_of(stranded))
+        self._paths = InodePaths(items_of(stranded))
         self._replay = StrandedReplay(stranded, namespace, chunks)
         self._copies = ConflictCopies(stranded.view, self._paths, namespace, chunks)
         self._failures = 0
@@ -188,12 +188,6 @@ class Reintegration:
             return merge.same_version(theirs, await read_view(session, self._stranded.view, find))
         except NotFound:
             return False
-
-
-def _items_of(stranded: StrandedChanges) -> Iterator[tuple[bytes, bytes | None]]:
-    for op in stranded.operations:
-        yield from op.txn.seen.items()
-        yield from op.txn.changes.items()
 
 
 def _now_under_names(rejected: LocalTxn, txn: Txn) -> set[int]:

@@ -10,6 +10,7 @@ from dfs.client.chunks.store import ChunkStore
 from dfs.client.posix.namespace import Namespace
 from dfs.client.reintegration import merge
 from dfs.client.reintegration.journal_search import last_commit_of
+from dfs.client.reintegration.moved_directories import MovedDirectories
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import Session
 from dfs.client.session.stranded import StrandedChanges, StrandedOperation
@@ -55,6 +56,7 @@ class StrandedReplay:
         self._sent: SentOperations | None
         self._sent = SentOperations(stranded.sid, stranded.since, sent, None)
         self._barred: set[int] = set()
+        self._stranded = stranded
         self._namespace = namespace
         self._chunks = chunks
 
@@ -67,6 +69,8 @@ class StrandedReplay:
             await self._resolve_sent(self._sent, session, router)
         self._sent = None
         oldest = await self._renew(session)
+        moved = MovedDirectories(self._stranded, self._namespace, session)
+        self._barred |= await moved.endangered_by(self.waiting)
         while self.waiting:
             sizes = accumulate(op.size for op in self.waiting[:GROUP])
             group = self.waiting[: max(1, sum(size <= GROUP_BYTES for size in sizes))]

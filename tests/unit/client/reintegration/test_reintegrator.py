@@ -280,3 +280,31 @@ async def test_a_file_that_was_published_by_a_hard_link_is_saved_under_its_last_
             await write_file(other, o.top, b"new", b"theirs")
         files = await o.files()
         assert (files["new"], files.get("new~")) == (b"theirs", b"ours")
+
+
+@pytest.mark.parametrize("mover", ["other", "holder"])
+async def test_nothing_is_destroyed_below_a_directory_that_another_client_has_renamed(mover):
+    async with outage() as o:
+        tree = (await o.fs.mkdir(o.top, b"tree", 0o755)).ino
+        await o.fs.mkdir(tree, b"empty", 0o755)
+        await write_file(o.fs, tree, b"file", b"file")
+        log, cut = [await write_file(o.fs, o.top, name, name) for name in (b"log", b"cut")]
+        await disconnect(o.fs)
+        await o.fs.unlink(tree, b"file")
+        await o.fs.rmdir(tree, b"empty")
+        await o.fs.rmdir(o.top, b"tree")
+        await put(o.fs, o.old, b"new", 0)
+        await o.fs.setattr(cut, size=1)
+        await put(o.fs, log, LARGE)
+        await write_file(o.fs, o.top, b"added", b"added")
+        if mover == "holder":
+            await o.fs.rename(ROOT_INO, b"top", ROOT_INO, b"kept")
+        async with o.takeover() as other:
+            if mover == "other":
+                await other.rename(ROOT_INO, b"top", ROOT_INO, b"kept")
+        expected = {"added": b"added", "log": b"log" + LARGE, "old": b"new", "cut": b"c"}
+        if mover == "other":
+            expected |= {"old": b"old", "old~": b"new", "cut": b"cut", "cut~": b"c"}
+            expected["tree"] = {"empty": {}, "file": b"file"}
+        assert await o.files() == expected
+        assert bool(o.fs.files.errors.report.count) == (mover == "other")
