@@ -166,6 +166,7 @@ async def mounted(
     invalidator = rooted_invalidator(transport, root)
     atimes = AccessTimes(fs.session) if options.relatime and not options.read_only else None
     squashed = options.anonymous is not None
+    cache_prober = StatProber(options.mountpoint)
     cache = KernelCache(
         fs,
         invalidator,
@@ -176,6 +177,7 @@ async def mounted(
         can_expire=transport.can_expire if recovery is None else None,
         brief=squashed,  # the kernel shows its cache to root without asking
         hooks=None if recovery is None else recovery.hooks(),
+        prober=cache_prober,
     )
     prober = StatProber(options.mountpoint)
     locks = None
@@ -247,6 +249,7 @@ async def mounted(
         there = mounts_at(options.mountpoint)
         transport.close(unmount=bool(there) and there[-1].device == where)
         prober.close()
+        cache_prober.close()
 
 
 async def serve(
@@ -256,13 +259,14 @@ async def serve(
     recovery: MountRecovery | None = None,
     governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
     disk_cache: DiskCache | None = None,
+    on_unmounted: Callable[[], None] = lambda: None,
 ) -> None:
     """Mount, call `ready`, and serve until SIGTERM, SIGINT or an unmount; then commit dirty data.
 
     An exclusive mount also ends when it loses its session, because the kernel's cached writes would
     overwrite the later changes of other clients.
 
-    `governor` runs beside the mount and limits its memory.
+    `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
 
     Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
     """
@@ -296,6 +300,7 @@ async def serve(
                 nursery.start_soon(recovery.exit_with_supervisor)
                 recovery.serving()
             await transport.serve()
+            on_unmounted()
             nursery.cancel_scope.cancel()
         if options.exclusive and fs.session.over:
             raise FsError(_LOST, errno.EIO)

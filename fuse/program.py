@@ -12,7 +12,7 @@ from typing import Any
 import trio
 
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
-from dfs.admin.mount_outcome import MountOutcome
+from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
@@ -206,7 +206,12 @@ async def mount(
                     disk_cache = volume.chunks.use_disk_cache(directory)
                 async with disk_cache.filling() if disk_cache else contextlib.nullcontext():
                     on_ready = partial(ready.report, "ready")
-                    await serve(volume.fs, options, on_ready, recovery, governor, disk_cache)
+                    ending = partial(_publish_unfinished, volume.fs, None if recovery else outcome)
+                    await serve(
+                        volume.fs, options, on_ready, recovery, governor, disk_cache, ending
+                    )
+                    if outcome is not None:
+                        outcome.set("")
                 log.info("unmounted %s", options.mountpoint)
         nursery.cancel_scope.cancel()
 
@@ -216,6 +221,12 @@ def _publish_losses(fs: FileSystem, outcome: MountOutcome) -> None:
     errors = fs.files.errors
     outcome.set(errors.report.summary())
     errors.listeners.append(lambda _ino: outcome.set(errors.report.summary()))
+
+
+def _publish_unfinished(fs: FileSystem, outcome: MountOutcome | None) -> None:
+    """Make `dfs umount` fail if this process, which has no successor, is killed from now on."""
+    if outcome is not None and not fs.read_only:
+        outcome.set(fs.files.errors.report.summary() or UNFINISHED)
 
 
 def _detach() -> ReadyNotifier:

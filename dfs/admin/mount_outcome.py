@@ -14,6 +14,8 @@ from typing import BinaryIO
 from dfs.system import linux
 
 NAME = "dfs-outcome"
+# The message during the last commit. It holds only if the process exits without replacing it.
+UNFINISHED = "the mount process died before its last commit was confirmed; check the latest files"
 
 
 class MountOutcome:

@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 
 from dfs.admin.local import ClusterDir, stop
-from dfs.admin.mount_outcome import open_outcomes
+from dfs.admin.mount_outcome import UNFINISHED, open_outcomes
 from dfs.admin.mount_users import (
     MountCopy,
     copies,
@@ -52,6 +52,7 @@ def unmount(path: Path, *, lazy: bool = False) -> None:
         _run_umount(mount, servers, lazy=lazy)
         exited = _wait_for_exit(mount, servers, lazy=lazy)
         errors = [file.read().decode(errors="replace") for file in files]
+    errors = [error for error in errors if exited or error != UNFINISHED]
     # A supervisor, a process that it has started since, and older releases only write to the log.
     for log, before in logs if exited else ():
         said = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.openfile import OpenFile
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import FsError
@@ -22,6 +22,7 @@ from dfs.fuse.cache.appends import AppendTracker
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.lingering import LingeringFiles
+from dfs.fuse.cache.outdated import OutdatedInodes
 from dfs.fuse.cache.pins import OpenRetryPins
 from dfs.fuse.cache.prefill import PagePrefill, Store
 from dfs.fuse.cache.removed import RemovedInodes
@@ -30,6 +31,7 @@ from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.cache.validity import SHORT, CacheValidity
 from dfs.fuse.cache.walks import KernelWalks
 from dfs.fuse.handles import OpenInodes
+from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
 from dfs.volume.coverage import is_directory
 from dfs.volume.tree import Missing
@@ -64,10 +66,12 @@ class KernelCache:
         can_expire: Callable[[], bool] | None = None,
         brief: bool = False,
         hooks: RecoveryHooks | None = None,
+        prober: StatProber | None = None,
     ) -> None:
         """Subscribe to the changes of other clients; `root` is the inode that is mounted.
 
         `PagePrefill` describes `store`, and `CacheValidity` describes `can_expire` and `brief`.
+        `prober` is for `OutdatedInodes`.
         """
         hooks = hooks or RecoveryHooks()
         self._fs = fs
@@ -84,6 +88,7 @@ class KernelCache:
             fs.session, invalidator.expire, can_expire, brief=brief, on_exposed=hooks.on_exposed
         )
         self.walks = KernelWalks(fs.session, self.validity)
+        self.outdated = OutdatedInodes(fs, self.inodes, invalidator, prober)
         self.removed = RemovedInodes(hooks.on_removed)
         self.replaced = ReplacedDirectories(fs, self.inodes, self.removed)
         self.sizes = StaleSizes(hooks.on_retry)
@@ -121,6 +126,7 @@ class KernelCache:
             for ino in cached:
                 invalidator.queue_inode(ino)
             self.sizes.changed(*cached)
+            self.outdated.changed(inodes.root, *(ino for ino in cached if ino < HISTORY_INO))
             self.prefill.forget_all()
             return
         for key in keys:
@@ -131,6 +137,7 @@ class KernelCache:
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
             elif kind in (items.INODE, items.EXTENT) and ino in inodes:
+                self.outdated.changed(ino)
                 if kind == items.INODE and self._is_uncached_directory(ino):
                     continue
                 invalidator.queue_inode(ino)
@@ -157,6 +164,7 @@ class KernelCache:
     def evicted(self, ino: int) -> None:
         """Drop all state of an inode that the kernel has forgotten."""
         self.removed.forget(ino)
+        self.outdated.forget(ino)
         self.lingering.release(ino)
         self.sizes.evicted(ino)
         self.prefill.forget(ino)

@@ -98,8 +98,8 @@ class Operations(binding.Operations):
         self._time_ns = fs.session.cluster.clock.time_ns
 
     def awaits_peer(self) -> bool:
-        """Return whether a request waits for another mount."""
-        return self._fs.session.awaits_holder
+        """Return whether a request waits for another mount, or for a request of a helper."""
+        return self._fs.session.awaits_holder or self.cache.outdated.awaits_helper
 
     @property
     def reports_targets(self) -> bool:
@@ -139,6 +139,7 @@ class Operations(binding.Operations):
         """Copy attributes into a `_blank` or reused entry; subclasses translate IDs here."""
         if self._atimes is not None:
             self._atimes.overlay(attr)
+        self.cache.outdated.reported(attr)
         entry.st_ino = attr.ino
         entry.st_mode = attr.kind << 12 | attr.mode
         entry.st_nlink = attr.nlink if attr.nlink < 1 << 32 else 1  # as ext4 says "too many"
@@ -363,6 +364,7 @@ class Operations(binding.Operations):
         try:
             if not opened:
                 await self.cache.walks.before_attributes(ino)
+                await self.cache.outdated.correct(ino, ctx)
             attr = await self.cache.replaced.attributes(ino)
         except FsError as e:
             if not opened:

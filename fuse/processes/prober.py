@@ -1,8 +1,8 @@
-"""A helper process that calls `stat` on files of the mount, so that the kernel fetches their size.
+"""A helper process that calls `stat` on files of the mount, so that the kernel fetches them again.
 
 The mount's own threads must not access the mount (see `dfs.fuse.processes.visitor`), and a new
-process per file would cost more than the lock that needs it. The helper starts at its first use and
-exits when its socket is closed.
+process per file would cost more than the request that needs it. The helper starts at its first use
+and exits when its socket is closed.
 """
 
 import contextlib
@@ -46,6 +46,11 @@ class StatProber:
         self._running: tuple[subprocess.Popen[bytes], trio.socket.SocketType] | None = None
         self._unanswered = 0  # a caller that was cancelled leaves its answer behind
 
+    @property
+    def pid(self) -> int | None:
+        """The ID of the process, if there is one."""
+        return None if self._running is None else self._running[0].pid
+
     async def stat(self, ino: int, path: bytes, pid: int) -> None:
         """Call `stat` on a file by its `path` in the mount, or else by a descriptor of `pid`.
 
@@ -61,7 +66,7 @@ class StatProber:
                 if not self._unanswered:
                     return
             except OSError as e:
-                log.warning("the process that refreshes file sizes after a lock failed: %s", e)
+                log.warning("the process that refreshes the kernel's attributes failed: %s", e)
             self.close()
 
     def _start(self) -> "tuple[subprocess.Popen[bytes], trio.socket.SocketType]":

@@ -3,11 +3,15 @@
 import os
 import signal
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from localcluster import wait_gone, wait_until
 
+from dfs.admin.mount_outcome import open_outcomes
 from dfs.admin.mounts import servers_of
+from dfs.admin.unmount import unmount
+from dfs.errors import DfsError
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
@@ -63,3 +67,18 @@ def test_a_durable_close_survives_the_mount_process(cluster, tmp_path):
         wait_gone(pid)
         again = cluster.mount(volume, tmp_path / f"{volume}-again")
         assert (again / "last").read_text() == "closed"
+
+
+def test_an_unmount_fails_if_the_process_dies_before_its_last_commit(cluster, tmp_path):
+    one = tmp_path / "one"
+    pid, _ = mount_with_lease(cluster, one, "v")
+    subprocess.run(["sync", one], check=True)
+    for node in ("node1", "node2", "node3"):
+        cluster.kill(node, ["metadata"])
+    (one / "last").write_text("closed")
+    with ThreadPoolExecutor(1) as pool, open_outcomes([pid]) as files:
+        unmounting = pool.submit(unmount, one)
+        wait_until(lambda: any(file.read() for file in files), what="the last commit")
+        os.kill(pid, signal.SIGKILL)
+        with pytest.raises(DfsError, match="died before"):
+            unmounting.result()

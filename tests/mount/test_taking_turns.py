@@ -2,8 +2,9 @@
 
 import os
 import signal
+import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from localcluster import LocalCluster
@@ -98,3 +99,42 @@ def test_the_successor_of_a_killed_mount_process_uses_no_stale_name(sides, lease
         os.kill(serving, signal.SIGKILL)
         (other / "top" / "run").rename(other / "top" / "archived")
         assert not (survivor / "top" / "run" / "file").exists()
+
+
+@pytest.mark.full
+def test_the_parent_of_an_open_directory_follows_a_move_by_another_mount(sides):
+    with taking_turns(sides.cluster, "moved", [[], []]) as turns:
+        mover, user = turns.mounts
+        (mover / "0" / "a" / "b").mkdir(parents=True)
+        directory = os.open(user / "0" / "a" / "b", os.O_RDONLY)
+        try:
+            for n in range(1, 6):
+                (mover / str(n)).mkdir()
+                (mover / f"{n - 1}/a").rename(mover / f"{n}/a")
+                os.mkdir("../../made", dir_fd=directory)
+                assert (mover / f"{n}/made").exists()
+        finally:
+            os.close(directory)
+
+
+@pytest.mark.full
+def test_a_busy_directory_has_the_permissions_that_another_mount_has_just_set(sides):
+    with taking_turns(sides.cluster, "busy", [[], []]) as turns, ThreadPoolExecutor(3) as pool:
+        owner, user = turns.mounts
+        directory, done = os.open(user.path, os.O_RDONLY), threading.Event()
+
+        def keep_busy():
+            while not done.wait(0.001):
+                os.fstat(directory)
+
+        busy = [pool.submit(keep_busy) for _ in range(3)]
+        try:
+            os.setresuid(99, 0, 0)  # access(2) checks for the real user.
+            for allowed in [False, True] * 60:
+                owner.path.chmod(0o755 if allowed else 0o700)
+                assert os.access(f"/proc/self/fd/{directory}", os.R_OK) == allowed
+        finally:
+            os.setresuid(0, 0, 0)
+            done.set()
+            wait(busy)
+            os.close(directory)

@@ -1,0 +1,133 @@
+"""The correction of old permissions and parents, which a reply to GETATTR cannot achieve.
+
+The kernel sends GETATTR before it checks a permission. It ignores the reply if another reply or an
+invalidation has arrived in the meantime, and then checks against what it had before. It also
+resolves `..` by itself, and learns that a directory has moved only from a lookup of the new name.
+
+If another client has changed either, the GETATTR therefore waits until a helper process has called
+`stat` on the inode's current path.
+"""
+
+import logging
+from functools import partial
+from typing import Any
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data.inode_paths import InodePaths
+from dfs.client.filesystem import Attr, FileSystem
+from dfs.errors import NotFound
+from dfs.fuse.cache.inodes import InodeTable
+from dfs.fuse.cache.invalidator import Invalidator
+from dfs.fuse.processes.prober import StatProber
+from dfs.volume import items
+from dfs.volume.view import Txn
+
+log = logging.getLogger(__name__)
+
+MAX_REPORTED = 10_000  # inodes whose permissions are remembered; forgetting one can cost a `stat`
+TIMEOUT = 2.0  # seconds; the helper may need a lock in the kernel that the caller holds
+LONGEST_PATH = 4096  # bytes
+Permissions = tuple[int, int, int]  # mode, owner and group
+
+
+class OutdatedInodes:
+    """The inodes of which the kernel may have old permissions or an old parent."""
+
+    def __init__(
+        self,
+        fs: FileSystem,
+        inodes: InodeTable,
+        invalidator: Invalidator,
+        prober: StatProber | None,
+    ) -> None:
+        """Without a `prober`, which must have no other user, nothing is corrected."""
+        self._fs = fs
+        self._inodes = inodes
+        self._invalidator = invalidator
+        self._prober = prober
+        self._reported: dict[int, Permissions] = {}  # only where the kernel can have no others
+        self._changed: set[int] = set()  # by other clients, in any way
+        self._probing = 0  # the inode on which the helper works
+        self._turn = trio.Lock()
+
+    @property
+    def awaits_helper(self) -> bool:
+        """Whether a request waits for the helper, whose own requests must then be served."""
+        return self._turn.locked()
+
+    def reported(self, attr: Attr) -> None:
+        """Note the attributes in a reply."""
+        permissions = attr.mode, attr.uid, attr.gid
+        if attr.ino not in self._changed:
+            if len(self._reported) >= MAX_REPORTED:
+                self._reported.clear()
+            self._reported[attr.ino] = permissions
+        elif self._reported.get(attr.ino) != permissions:
+            self._reported.pop(attr.ino, None)
+
+    def changed(self, *inos: int) -> None:
+        """Note that another client has changed these cached inodes."""
+        self._changed.update(inos)
+
+    def forget(self, ino: int) -> None:
+        """Drop the state of an inode that the kernel has forgotten."""
+        self._changed.discard(ino)
+        self._reported.pop(ino, None)
+
+    async def correct(self, ino: int, ctx: Any) -> None:
+        """Return when the kernel has the permissions and the parent that the view has."""
+        prober, peek = self._prober, self._fs.session.peek
+        suspect = ino in self._changed or ino == self._probing
+        if not suspect or prober is None or ctx.pid == prober.pid:
+            return
+        if not await peek(partial(self._check, ino)) and ino != self._probing:
+            return
+        with trio.move_on_after(TIMEOUT):
+            async with self._turn:
+                try:
+                    if (path := await peek(partial(self._begin_probe, ino))) is not None:
+                        await self._invalidator.wait_current(ino)
+                        self._invalidator.expire_attributes(ino)  # This voids all older replies.
+                        await prober.stat(ino, path, ctx.pid)
+                finally:
+                    self._probing = 0
+            return
+        log.warning("the kernel did not fetch inode %x again within %g s", ino, TIMEOUT)
+
+    def _check(self, ino: int, txn: Txn) -> bool:
+        """Return whether the kernel may be wrong about an inode, and stop suspecting it if not."""
+        if ino in self._changed and (value := txn.get(items.inode_key(ino))):
+            inode, place = items.Inode.decode(value), self._inodes.name_of(ino)
+            moved = inode.kind == items.DIR and place is not None and place[0] != inode.parent
+            if moved or self._reported.get(ino) != (inode.mode, inode.uid, inode.gid):
+                return True
+        self._changed.discard(ino)
+        return False
+
+    def _begin_probe(self, ino: int, txn: Txn) -> bytes | None:
+        """Return the path for the helper, or None if an earlier request has done the work."""
+        if not self._check(ino, txn):
+            return None
+        path = self._path(ino, txn)
+        self._changed.discard(ino)
+        self._reported.pop(ino, None)
+        self._probing = ino
+        return path
+
+    def _path(self, ino: int, txn: Txn) -> bytes:
+        """The current path of an inode inside the mount; empty if there is none."""
+        path = b""
+        while ino != self._inodes.root:
+            if ino == ROOT_INO or len(path) > LONGEST_PATH:
+                return b""
+            place = self._inodes.name_of(ino)
+            entry = self._fs.namespace.find(txn, *place) if place else None
+            if place is None or entry is None or entry[1] != ino:
+                try:
+                    place = InodePaths().place(ino, txn)
+                except NotFound:
+                    return b""
+            ino, path = place[0], b"/" + place[1] + path
+        return path
