@@ -142,6 +142,11 @@ class _Job:
         await self._settle(self.catalog.chains, backup)  # frees space before more is needed
         if backup is None:
             backup = await self._begin(base)
+        elif backup.name.endswith(BEHIND):
+            self.outcome.warnings.append(
+                f"the volume was behind when backup {backup.name} began, so changes from other"
+                " clusters may be missing"
+            )
         try:
             backup = await self._upload(backup, base.name if base and backup.base else "")
             self.progress.expect(backup.size)

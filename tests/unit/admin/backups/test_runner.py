@@ -20,6 +20,7 @@ from dfs.admin.backups.restoring import restore_chain
 from dfs.admin.backups.runner import BackupRunner
 from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
 from dfs.client.backup import parts, sending
+from dfs.client.geo.staleness import StaleCopy
 from dfs.client.kv import KV
 from dfs.client.rollback import roll_back
 from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshots, mark_now
@@ -176,6 +177,22 @@ async def test_a_full_target_loses_nothing_and_the_backup_resumes():
         assert resumed.resumed
         assert len((await site.stored())[0].parts) > 1
         assert await site.restore() == resumed.root
+
+
+@full
+async def test_a_resumed_backup_still_warns_that_its_site_was_behind(monkeypatch):
+    async def behind(*_):
+        return StaleCopy("site", b"", "the link is down")
+
+    monkeypatch.setattr("dfs.admin.backups.snapshots.catch_up", behind)
+    async with make_site(keep=1, full_every=1) as site:
+        await site.back_up()
+        fail(site.store, DiskFull("full"), "/00000004.")
+        assert (await site.back_up()).error == "full"
+        del site.store.before
+        (resumed,) = await site.runner.run()
+        assert resumed.resumed
+        assert any("was behind" in warning for warning in resumed.warnings)
 
 
 @full
