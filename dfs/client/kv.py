@@ -102,7 +102,7 @@ class _Call:
     method: str
     args: tuple[Any, ...]
     deadline: float  # monotonic seconds
-    attempts: int = 0
+    attempts: int = 0  # not counting those that a full coordinator has refused
 
 
 def partition_of_key(key: bytes, space: int = USER_SPACE) -> int:
@@ -296,6 +296,8 @@ class KV:
                 limit = ATTEMPT * 2.0 ** (attempt // len(order))
                 return await self._send(node, call, min(left, limit))
             except (NoQuorum, DiskFull) as e:
+                if isinstance(e, DiskFull) and not e.details:  # Nothing was written.
+                    call.attempts -= 1
                 error = e if isinstance(e, NoQuorum) or error is None else error
                 tried += 1
                 without.add(node)

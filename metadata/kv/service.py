@@ -21,6 +21,7 @@ from dfs.errors import (
     Busy,
     DeadlineExceeded,
     DfsError,
+    DiskFull,
     InvalidArgument,
     NotHome,
     TooManySiblings,
@@ -221,6 +222,10 @@ class KvService:
             except TooManySiblings as e:
                 if tried:  # The client would conclude that no attempt was applied.
                     raise Busy(f"the outcome of a forwarded put is unknown: {error}; {e}") from e
+                raise
+            except DiskFull as e:
+                if tried and not e.details:  # Without details, the client would conclude the same.
+                    raise DiskFull(str(e), str(error)) from e
                 raise
             else:
                 return result, b""

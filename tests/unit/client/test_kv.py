@@ -258,17 +258,20 @@ async def test_a_plain_put_is_safe_with_nodes_of_release_0_3() -> None:
         assert [args[3] for _, _, args, _ in w.asked[1:]] == [b"read"] * 3
 
 
-@pytest.mark.parametrize(("first", "reads"), [(TooManySiblings, 3), (Busy, 1)])
+@pytest.mark.parametrize(
+    ("first", "reads"),
+    [(TooManySiblings(), 3), (Busy(), 1), (DiskFull(), 2), (DiskFull("", "2 of 3", {}), 1)],
+)
 async def test_a_refused_plain_put_reads_again_unless_it_may_be_stored(
     first: Any, reads: int
 ) -> None:
-    errors = [TooManySiblings, first]
+    errors = [TooManySiblings(), first]
 
     def answer(_node: int, method: str, _args: Any) -> Any:
         if method == "kv.get":
             return (), b"read %d" % len(errors), {}
         if errors:
-            raise errors.pop()("not now")
+            raise errors.pop()
         return b"new", 1, {}
 
     async with world(answer) as w:

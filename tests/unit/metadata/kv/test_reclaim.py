@@ -22,6 +22,12 @@ async def fill(world):
         await world.call(0, "kv.put", 0, key, Random(key).randbytes(1 << 19), None, {"w": 3})
 
 
+def client_of(world):
+    clock, get_map = SimClock(), world.keepers[0]
+    blobs = BlobClient(world.client, get_map, clock)
+    return KV(Cluster(world.client, get_map, blobs, clock, Random(1)))
+
+
 def used(world):
     return max(total - free for total, free in (disk.usage() for disk in world.disks.values()))
 
@@ -62,9 +68,7 @@ async def test_slightly_smaller_values_cannot_use_up_the_reserve(monkeypatch):
 
 async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(monkeypatch):
     async with running() as world:
-        clock, get_map = SimClock(), world.keepers[0]
-        blobs = BlobClient(world.client, get_map, clock)
-        keys = KV(Cluster(world.client, get_map, blobs, clock, Random(1)))
+        keys = client_of(world)
         await keys.put(b"k", bytes(5000), w=3)
         full = [world.stores[node]._state.reserve for node in world.homes(b"k")[1:]]
         monkeypatch.setattr(Reserve, "missing", property(lambda reserve: reserve in full))
@@ -72,3 +76,14 @@ async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(
             await keys.put(b"k", bytes(6000))
         await keys.delete(b"k")
         assert (await keys.get(b"k")).values == ()
+
+
+async def test_plain_puts_to_a_busy_key_succeed_although_its_first_replica_is_full(monkeypatch):
+    async with running() as world:
+        keys = client_of(world)
+        full = world.stores[world.homes(b"k")[0]]._state.reserve
+        monkeypatch.setattr(Reserve, "missing", property(lambda reserve: reserve is full))
+        async with trio.open_nursery() as writers:
+            for n in range(12):
+                writers.start_soon(keys.put, b"k", bytes([n]) * 300_000)
+        assert 1 <= len((await keys.get(b"k")).values) <= 3

@@ -181,6 +181,20 @@ async def test_nobody_forwards_twice():
             await w.call(stranger, "kv.get", 0, b"k", {})
 
 
+async def test_a_full_replica_does_not_hide_an_earlier_attempt_of_a_forwarded_put():
+    def admit(_size):
+        if error := next(answers):
+            raise error
+
+    answers = iter([None, DiskFull(), None, Busy(), DiskFull()])  # None admits at the forwarder.
+    async with running(5, admit=admit) as w:
+        stranger = next(n for n in range(5) if n not in w.homes(b"k"))
+        for may_be_stored in (False, True):
+            with pytest.raises(DiskFull) as refusal:
+                await w.call(stranger, "kv.put", 0, b"k", b"v", b"", {})
+            assert bool(refusal.value.details) == may_be_stored
+
+
 async def test_bad_arguments_are_refused():
     async with running(3) as w:
         for args in ((0, b"", {}), (256, b"k", {}), (0, b"k", {"level": "most"}), (0, b"k", 7)):
