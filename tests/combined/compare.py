@@ -60,7 +60,8 @@ def read_all(fd):
 
 def read_xattrs(file):
     """The extended attributes of a path or descriptor, without that of the S3 gateway."""
-    names = set(os.listxattr(file)) - {"user.dfs.s3", "user.dfs.s3.content"}
+    names = {name for name in os.listxattr(file) if not name.startswith("user.dfs.s3.content")}
+    names.discard("user.dfs.s3")
     return {name: os.getxattr(file, name) for name in sorted(names)}
 
 

@@ -12,6 +12,8 @@ from dfs.admin.backups.catalog import DATA, read_catalog
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.admin.backups.runner import BackupRunner
 from dfs.admin.backups.snapshots import own_snapshots
+from dfs.base.ids import redundancy_of
+from dfs.client.data.replication import set_copies
 from dfs.client.geo import control, staleness
 from dfs.client.paths import resolve, write_path
 from dfs.client.registry import open_registry
@@ -21,6 +23,7 @@ from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.test_geo import linked, sent, write
+from tests.sim.test_site_redundancy import chunks_of
 from tests.unit.s3.store.support import get, put, upload
 
 pytestmark = pytest.mark.full
@@ -115,10 +118,12 @@ async def bucket_at(site):
         yield Bucket(fs), fs
 
 
-async def test_objects_and_uploads_keep_their_etags_at_another_site():
+@pytest.mark.parametrize("copies", [0, 4])
+async def test_objects_and_uploads_keep_their_etags_at_another_site(copies):
     large = Random(1).randbytes(100_000)
     objects = {b"empty": b"", b"small": b"hello", b"large": large, b"edited": large}
-    async with linked() as (a, b), bucket_at(a) as (here, fs), bucket_at(b) as (there, _):
+    async with linked() as (a, b), bucket_at(a) as (here, fs), bucket_at(b) as (there, other):
+        await set_copies(other.session, copies)
         stored = {key: await put(here, key, data, color="red") for key, data in objects.items()}
         begun = await upload(here, b"multipart", large)
         edited = await resolve(fs, b"edited")
@@ -127,7 +132,9 @@ async def test_objects_and_uploads_keep_their_etags_at_another_site():
         await sent(a)
         assert (await there.head(b"edited")).etag != stored.pop(b"edited").etag
         assert {key: await there.head(key) for key in stored} == stored
+        assert [*map(redundancy_of, await chunks_of(b, "large"))] == [copies]
         completed = await there.uploads.complete(*begun)
         await sent(b)
         assert await here.head(b"multipart") == completed
         assert await get(here, b"multipart") == large
+        assert await here.head(b"large") == stored[b"large"]

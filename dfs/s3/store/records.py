@@ -1,7 +1,7 @@
 """The extended attributes in which objects and uploads keep what a file does not have.
 
     user.dfs.s3         "S3O" 1 | msgpack (version, ETag, headers, checksums, part runs, upload ID)
-    user.dfs.s3.content "S3C" 1 | 16 bytes of a hash of the attribute above and the file's extents
+    user.dfs.s3.content see `dfs.client.posix.object_marks`
     user.dfs.s3.upload  "S3U" 1 | msgpack (key, initiated, headers, checksum algorithm and type)
     user.dfs.s3.parent  "S3P" 1 | msgpack (uid, gid, mode) of a directory that a gateway created
 
@@ -15,20 +15,25 @@ from typing import Any, NamedTuple
 from dfs.base.codec import pack, unpack
 from dfs.base.hashing import digest
 from dfs.client.posix.attributes import Attr, get_inode, set_xattr
+from dfs.client.posix.object_marks import (
+    CONTENT_XATTR,
+    OBJECT_XATTR,
+    content_mark,
+    is_marked,
+    xattr_value,
+)
 from dfs.errors import RemoteProtocolError
 from dfs.s3.errors import S3Error
 from dfs.s3.store.objects import ObjectInfo
 from dfs.volume import items
 from dfs.volume.view import Txn
 
-OBJECT_XATTR, OBJECT_MAGIC = b"user.dfs.s3", b"S3O\x01"
-CONTENT_XATTR, CONTENT_MAGIC = b"user.dfs.s3.content", b"S3C\x01"
+OBJECT_MAGIC = b"S3O\x01"
 UPLOAD_XATTR, UPLOAD_MAGIC = b"user.dfs.s3.upload", b"S3U\x01"
 PARENT_XATTR, PARENT_MAGIC = b"user.dfs.s3.parent", b"S3P\x01"
 MAX_HEADERS = 16 << 10  # encoded bytes
 MAX_PARTS = 10_000
 MAX_RUNS = 4000  # more sizes of parts do not fit into an extended attribute
-MAX_EXTENTS = 4096  # that a request reads to recognize a copy of an object
 EMPTY_MD5 = "d41d8cd98f00b204e9800998ecf8427e"
 _ETAG = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?")
 _CONTROL = re.compile(r"[\0\r\n]")
@@ -80,25 +85,8 @@ def write_object(txn: Txn, attr: Attr, record: ObjectRecord, now: int) -> None:
     if len(record.part_runs) > MAX_RUNS:
         record = record._replace(part_runs=())
     set_xattr(txn, attr.ino, OBJECT_XATTR, OBJECT_MAGIC + pack((version_of(attr), *record)), now)
-    if not attr.is_dir and (mark := _content_mark(txn, attr.ino)):
+    if not attr.is_dir and (mark := content_mark(txn, attr.ino)):
         set_xattr(txn, attr.ino, CONTENT_XATTR, mark, now)
-
-
-def _content_mark(txn: Txn, ino: int) -> bytes:
-    """Tie a record to the file's content in a way that holds at every site; b"" if too large.
-
-    COMPAT(0.3): this is an attribute of its own, because that release ignores a longer record.
-    """
-    extents = txn.scan(items.group(ino, items.EXTENT), limit=MAX_EXTENTS + 1)
-    if len(extents) > MAX_EXTENTS:
-        return b""
-    by_offset = [(key[-8:], value) for key, value in extents]
-    return CONTENT_MAGIC + digest(pack((_value(txn, ino, OBJECT_XATTR), by_offset)))[:16]
-
-
-def _has_recorded_content(txn: Txn, ino: int) -> bool:
-    mark = _value(txn, ino, CONTENT_XATTR)
-    return bool(mark) and mark == _content_mark(txn, ino)
 
 
 def has_record(txn: Txn, ino: int) -> bool:
@@ -129,7 +117,7 @@ def describe(txn: Txn, key: bytes, attr: Attr) -> ObjectInfo:
         return ObjectInfo(key, 0, attr.btime, EMPTY_MD5, record.headers, record.checksums)
     version = version_of(attr)
     touched, copied = stored[:2] == version[:2], stored[2:] == version[2:]
-    if stored != version and not (copied and _has_recorded_content(txn, attr.ino)):
+    if stored != version and not (copied and is_marked(txn, attr.ino)):
         record = ObjectRecord(opaque_etag(attr), record.headers if touched or copied else {}, {})
     return ObjectInfo(key, attr.size, attr.mtime, *record)
 
@@ -163,13 +151,8 @@ def end_upload(txn: Txn, ino: int) -> None:
     txn.delete(items.xattr_key(ino, UPLOAD_XATTR))
 
 
-def _value(txn: Txn, ino: int, name: bytes) -> bytes:
-    item = txn.get(items.xattr_key(ino, name))
-    return b"" if item is None else items.decode_xattr(item)
-
-
 def _read(txn: Txn, ino: int, name: bytes, magic: bytes) -> Any:
-    value = _value(txn, ino, name)
+    value = xattr_value(txn, ino, name)
     try:
         return unpack(value[len(magic) :]) if value.startswith(magic) else None
     except RemoteProtocolError:

@@ -257,7 +257,9 @@ class ChangeApplier:
             )
             if not await arriving.are_readable():
                 return None
-            content = content._replace(needs_new_inode=lost or bool(content.orphan))
+            content = content._replace(
+                needs_new_inode=lost or bool(content.orphan), originals=arriving.originals
+            )
         path = b""
         if file and content.needs_new_inode:
             path = await self._path(file.locations[0])

@@ -7,6 +7,7 @@ from typing import Protocol
 from dfs.base.ids import Redundancy
 from dfs.client.data.contents import find_extents
 from dfs.client.geo.trees import TreeReader
+from dfs.client.posix.object_marks import MAX_EXTENTS
 from dfs.volume import extents, items
 from dfs.volume.extents import Extent
 from dfs.volume.view import Txn
@@ -33,6 +34,7 @@ class ArrivingExtents:
     def __init__(
         self, chunks: ArrivingChunks, trees: TreeReader, captured: Txn, inos: Sequence[int]
     ) -> None:
+        self.originals: dict[bytes, bytes] = {}  # translated value -> different shared value
         self._chunks = chunks
         self._trees = trees
         self._captured = captured
@@ -48,7 +50,10 @@ class ArrivingExtents:
         chunk_id = await self._chunks.choose(extent, held, setting)
         if chunk_id not in held:
             self._added.add(chunk_id)
-        return items.encode_chunk(extent.length, chunk_id, extent.chunk_offset, extent.chunk_length)
+        own = items.encode_chunk(extent.length, chunk_id, extent.chunk_offset, extent.chunk_length)
+        if own != value and len(self.originals) < MAX_EXTENTS:
+            self.originals[own] = value
+        return own
 
     async def are_readable(self) -> bool:
         """Whether the translated extents can be read.

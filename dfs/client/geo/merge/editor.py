@@ -39,6 +39,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.attributes import FLAG_XATTRS, REPLACED_XATTR, get_inode, patch_inode
 from dfs.client.posix.limits import VolumeLimits
 from dfs.client.posix.namespace import Namespace
+from dfs.client.posix.object_marks import mark_converted
 from dfs.client.site_names import conflict_name
 from dfs.errors import FsError
 from dfs.volume import holes, items
@@ -59,6 +60,7 @@ class NewContent(NamedTuple):
     orphan: int = 0
     replaced: Mapping[bytes, bytes] | None = None  # if given, the other extents stay
     needs_new_inode: bool = False  # whether it replaces the file as a rename would
+    originals: Mapping[bytes, bytes] | None = None  # the shared values of converted extents
 
 
 class FileUpdate(NamedTuple):
@@ -130,6 +132,8 @@ class VolumeEditor:
         if not (is_current and update.sets_mtime) or self._would_backdate_write(ino, wanted):
             wanted.pop(MTIME, None)
         self._update_attributes(ino, wanted)
+        if is_current and update.content.originals:  # The next capture shares the new mark.
+            mark_converted(self._txn, ino, update.content.originals)
 
     # ------------------------------------------------------------------ local changes
 

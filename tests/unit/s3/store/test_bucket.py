@@ -13,6 +13,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.lifetime import open_filesystem
 from dfs.client.paths import read_path, resolve, write_path
 from dfs.client.posix.attributes import Attr, get_xattr, set_attr
+from dfs.client.posix.object_marks import mark_converted
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store import emptiness, records, sharing
@@ -263,6 +264,11 @@ async def test_the_stored_formats_are_stable():
         records.write_object(txn, attr, record, 0)
         mark = get_xattr(txn, ROOT_INO, b"user.dfs.s3.content")
         assert mark.hex() == golden.with_name("s3-content-v1.txt").read_text().strip()
+        txn.put(items.group(ROOT_INO, items.EXTENT) + bytes(8), b"converted")
+        records.write_object(txn, attr, record, 0)
+        txn.put(items.group(ROOT_INO, items.EXTENT) + bytes(8), b"extent")
+        mark_converted(txn, ROOT_INO, {b"extent": b"converted"})
+        assert get_xattr(txn, ROOT_INO, b"user.dfs.s3.content." + mark.hex().encode()) == b""
 
 
 @pytest.mark.parametrize("target", ["same", "clone", "unrelated"])
