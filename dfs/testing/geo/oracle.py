@@ -1,8 +1,8 @@
 """Judges the contents at a site by what users have called and seen. It knows nothing of dots.
 
 Content may disappear only if a user who had seen it has removed or overwritten it. A user who
-renames or links a file, or keeps it in a conflict, makes a *choice*. Only a user who may have seen
-that choice can undo it by removing the file.
+renames or links a file, or keeps it in a conflict, makes a *choice*. A removal of the file undoes
+that choice only if the choice could have been visible at the time of the removal.
 """
 
 from collections import Counter
