@@ -7,6 +7,8 @@ from it has yet to be applied. Bindings never leave the site. They are stored in
     MAGIC | 1 | inode u64       (1, file ID, kind, btime, dataver, version, aspects)
     MAGIC | 2 | file ID         (1, inode)
     MAGIC | 3 | family ID       (1,)     the volume may lack changes of this family
+    MAGIC | 4 | ...             see `removals.py`
+    MAGIC | 5 | ...             must stay unused, because GC would take the value for an extent
 
 An *aspect* is a name or an attribute. Its key is the field of its facts, except that a name has the
 inode number of its directory, and that the mtime has no dot. The aspect KEPT is not stored in

@@ -48,6 +48,7 @@ from dfs.client.geo.merge.records import (
     mtime_field,
     name_field,
 )
+from dfs.client.geo.merge.removals import record_removal
 from dfs.client.geo.merge.resolutions import chosen_files
 from dfs.client.geo.merge.rules import JoinedFamily
 from dfs.client.geo.merge.state import SharedState, SiteActor
@@ -144,6 +145,8 @@ class LocalCapture:
         old, new = await bindings.of_inode(ino), await read_receipt(self._volume, ino)
         if old and new and old.dataver > new.dataver:  # the late commit of a killed worker
             new = new._replace(dataver=old.dataver, version=old.version)
+        if old and new is None and (inode := await self._captured_inode(ino)):
+            await record_removal(bindings.tree, old, inode)
         displaced = None
         if new is not None and (old is None or old.file_id != new.file_id):
             displaced = await bindings.of_file(new.file_id)
@@ -156,6 +159,10 @@ class LocalCapture:
         for binding in filter(None, (old, new, displaced)):
             self._suspects[binding.ino] += binding.names
             merger.changed.add(binding.file_id[:FAMILY_SIZE])
+
+    async def _captured_inode(self, ino: int) -> Inode | None:
+        captured = self._trees.transaction(self._roots[0])
+        return await self._trees.run(partial(linked_inode, captured, ino))
 
     async def _observe(self, ino: int, binding: InodeBinding | None) -> _Observed | None:
         names = {*self._suspects.get(ino, ()), *(binding.names if binding else ())}

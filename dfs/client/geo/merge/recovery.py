@@ -6,13 +6,12 @@ sites as a deletion or an overwrite. All other inodes keep their bindings, so th
 other sites have done meanwhile.
 """
 
-from functools import partial
-
-from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, linked_inode, local_names
+from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, local_names
 from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, new_receipts, read_receipt
 from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR
+from dfs.client.geo.merge.removals import RemovedInode, recorded_removals, state_hash
 from dfs.client.posix import acl
 from dfs.volume.items import DIR, Inode
 
@@ -29,6 +28,22 @@ class RecoveryCapture(LocalCapture):
                 self._suspects[ino] += binding.names
                 await self._bindings.replace(binding, await self._trusted_part(binding))
                 merger.changed.add(binding.file_id[:FAMILY_SIZE])
+        removals = recorded_removals(self._bindings.tree)
+        for removed in [each async for each in removals if each.ino in self._suspects]:
+            await self._bind_again(removed, merger)
+
+    async def _bind_again(self, removed: RemovedInode, merger: StateMerger) -> None:
+        """Bind an unchanged inode whose removal was lost, so that the next turn repeats it."""
+        ino, file_id, version, state = removed
+        if await self._bindings.of_inode(ino) or await self._bindings.ino_of(file_id):
+            return
+        seen = await self._observe(ino, None)
+        if seen is None or state_hash(inode := seen.inode, local_names(seen.values)) != state:
+            return
+        binding = InodeBinding(ino, file_id, inode.kind, inode.btime, inode.dataver, version, {})
+        binding.aspects.update({k: (fingerprint(value), ()) for k, value in seen.values.items()})
+        await self._bindings.replace(None, binding)
+        merger.changed.add(file_id[:FAMILY_SIZE])
 
     async def _valid_receipts(self) -> list[int]:
         """The inodes with receipts that are newer than the bindings, but not than the state."""
@@ -47,8 +62,8 @@ class RecoveryCapture(LocalCapture):
 
     async def _trusted_part(self, binding: InodeBinding) -> InodeBinding | None:
         """The binding to continue with. Without one, the shared file is applied anew."""
-        ino, captured = binding.ino, self._trees.transaction(self._roots[0])
-        old = await self._trees.run(partial(linked_inode, captured, ino))
+        ino = binding.ino
+        old = await self._captured_inode(ino)
         seen = await self._observe(ino, binding)
         if old is None or seen is None or not await self._is_same_file(ino, old, seen.inode):
             return None

@@ -320,6 +320,17 @@ def test_the_formats_are_those_of_the_golden_file():
     assert golden_lines() == GOLDEN_WITH_MARKS.read_text().splitlines()
 
 
+def removal_lines():
+    a, b = make_sites("mkdir d; write d/f 0")
+    a.do("rm d/f; rmdir d")
+    converge(a, b)
+    return [f"{k.hex()} {v.hex()}" for k, v in items_of(b, BINDINGS) if k >= b"dfs-bind\4"]
+
+
+def test_removed_inodes_are_recorded_as_in_the_golden_file():
+    assert removal_lines() == GOLDEN.with_name("site-removals-v1.txt").read_text().splitlines()
+
+
 def test_a_site_continues_from_the_golden_file():
     new, old = make_sites(names="cd")
     rows = [line.split() for line in GOLDEN.read_text().splitlines()]

@@ -138,3 +138,39 @@ def test_a_later_change_of_an_inode_does_not_spread_its_losses(lost, afterwards,
     recover(b)
     converge(a, b)
     assert (a.inode(path).mode, a.inode(path).uid) == (mode, uid)
+
+
+@pytest.mark.parametrize(
+    ("lost", "afterwards", "result"),
+    [
+        ("rm f", "", "d/ d/x=9"),
+        ("rm d/x; rmdir d", "", "f=0"),
+        ("write t 1; mv t f", "", "d/ d/x=9 f=1"),
+        ("mv d/x y; rmdir d", "", "f=0 y=9"),
+        ("rm d/x; rmdir d", "write d/new 1", "d/ d/new=1 f=0"),
+        ("rm f", "write f 1", "d/ d/x=9 f=1"),
+        ("rm f", "mv f g", "d/ d/x=9 g=0"),
+        ("rm f", "ln f g", "d/ d/x=9 f=0 g=0"),
+    ],
+)
+def test_a_lost_deletion_is_applied_again_unless_the_file_has_changed(lost, afterwards, result):
+    a, b = make_sites("mkdir d; write d/x 9; write f 0")
+    old = b.volume.checkpoint()
+    a.do(lost)
+    converge(a, b)
+    b.volume.restore(old)
+    b.do(afterwards)
+    recover(b)
+    assert converge(a, b) == result
+
+
+def test_a_site_remembers_only_its_last_removals(monkeypatch):
+    monkeypatch.setattr("dfs.client.geo.merge.removals.MAX_REMOVALS", 2)
+    a, b = make_sites("write f 1; write g 2; write h 3")
+    old = b.volume.checkpoint()
+    for name in "fgh":
+        a.do(f"rm {name}")
+        converge(a, b)
+    b.volume.restore(old)
+    recover(b)
+    assert converge(a, b) == "f=1"
