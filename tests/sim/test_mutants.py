@@ -197,7 +197,7 @@ PINS = {
         "overwrite_unnoticed": (17, "lost write"),
         "no_receipts": (0, "applying made a change"),
         "unfenced": (3, "resurrection"),
-        "same_actor": (8, "resurrection"),
+        "same_actor": (19, "resurrection"),
         "no_cycle_check": (4, "its own ancestor"),
         "no_revival": (14, "not applied"),
         "any_order": (0, "not applied"),
