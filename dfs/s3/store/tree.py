@@ -9,6 +9,7 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.lookups import read_current
 from dfs.client.posix.attributes import Attr, get_attr
 from dfs.client.posix.namespace import Caller
+from dfs.client.posix.object_marks import OBJECT_XATTR
 from dfs.errors import DfsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
@@ -163,7 +164,7 @@ class ObjectTree:
         if not path.is_dir:
             self._namespace.unlink(txn, found[-1], names[-1], now, is_open)
         elif records.has_record(txn, attr.ino):
-            txn.delete(items.xattr_key(attr.ino, records.OBJECT_XATTR))
+            txn.delete(items.xattr_key(attr.ino, OBJECT_XATTR))
         cookie = self._namespace.cookie(names[-1])
         for depth in range(len(found) - 1, 0, -1):
             ino, named = found[depth], depth == len(names)
