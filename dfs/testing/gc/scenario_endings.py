@@ -300,6 +300,10 @@ async def _own_eyes(cluster: Cluster, method: str, args: Any) -> Any:
     return await _ASK_ALL(cluster, method, args)
 
 
+async def _uncarried(_log: JournalLog, _number: int) -> None:
+    """Let the records of deleted volumes disappear with their segment."""
+
+
 _FORGET: Callable[..., Awaitable[int]] = deleted_volumes.forget
 _ASK_ALL: Callable[..., Awaitable[Any]] = deleted_volumes._ask_all
 
@@ -313,7 +317,7 @@ def _broken(mutant: str | None) -> Iterator[None]:
             (VolumeReplica, "is_deleted", _always),
         ],
         "volatile": [(JournalLog, "end", _volatile)],
-        "uncarried": [(JournalLog, "_carry_ends", lambda _self, _number: None)],
+        "uncarried": [(JournalLog, "_carry_ends", _uncarried)],
         "stranger": [(MetadataNode, "journals_class", _Stranger)],
         "own_eyes": [(deleted_volumes, "_ask_all", _own_eyes)],
     }
