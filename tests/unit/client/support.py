@@ -61,6 +61,7 @@ async def filesystem(
         yield fs
         if flush:
             await fs.shut_down()
+        fs.report_unfinished()
         nursery.cancel_scope.cancel()
 
 
