@@ -16,6 +16,7 @@ from dfs.client.session.session import Session
 from dfs.client.session.stranded import StrandedChanges, StrandedOperation
 from dfs.errors import NotFound
 from dfs.volume import items
+from dfs.volume.view import Txn
 
 
 class MovedDirectories:
@@ -27,6 +28,8 @@ class MovedDirectories:
         self._session = session
         self._paths = InodePaths()
         self._moved = {ROOT_INO: False}  # whether a directory or one above it has moved
+        self._places: dict[int, tuple[int, bytes]] = {}  # of the directories that have not moved
+        self._unseen: set[int] = set()  # inodes that did not exist before the replay
         self._own_places = {
             (int.from_bytes(key[:8]), name, ino)
             for key, value in items_of(stranded)
@@ -37,13 +40,25 @@ class MovedDirectories:
     async def endangered_by(self, operations: Iterable[StrandedOperation]) -> set[int]:
         """Return the inodes below such directories that would lose a name or data."""
         found = set()
+        self._moved, self._places = {ROOT_INO: False}, {}
         for op in operations:
             for ino in merge.destroyed(op):
-                if await self._session.read(partial(merge.find_inode, ino=ino)):
+                if not await self._session.read(partial(merge.find_inode, ino=ino)):
+                    self._unseen.add(ino)
+                elif ino not in self._unseen:
                     for change in merge.inode_changes(op):
                         if await self._path_has_changed(change.ino):
                             found.add(ino)
         return found
+
+    def confirm(self, txn: Txn) -> bool:
+        """Return whether the last `endangered_by` still holds, and make `txn` depend on that."""
+        for ino, place in self._places.items():
+            entry = self._namespace.find(txn, *place)
+            if entry is None or entry[1] != ino:
+                self._paths = InodePaths()
+                return False
+        return True
 
     async def _path_has_changed(self, ino: int) -> bool:
         visited, moved = set(), False
@@ -59,11 +74,20 @@ class MovedDirectories:
 
     async def _is_in_place(self, ino: int) -> bool:
         try:
-            parent, name = await self._session.read(partial(self._paths.place, ino))
-            if (parent, name, ino) in self._own_places:
-                return True
-            find = partial(self._namespace.find, parent=parent, name=name)
-            entry = await read_view(self._session, self._view, find)
+            parent, name = await self._find_place(ino)
+            if (parent, name, ino) not in self._own_places:
+                find = partial(self._namespace.find, parent=parent, name=name)
+                entry = await read_view(self._session, self._view, find)
+                if entry is None or entry[1] != ino:
+                    return False
         except NotFound:  # It has just moved, or the old tree is gone and cannot tell.
             return False
-        return entry is not None and entry[1] == ino
+        self._places[ino] = parent, name
+        return True
+
+    async def _find_place(self, ino: int) -> tuple[int, bytes]:
+        try:
+            return await self._session.read(partial(self._paths.place, ino))
+        except NotFound:  # The replay may have added the name after its directory was searched.
+            self._paths = InodePaths()
+            return await self._session.read(partial(self._paths.place, ino))

@@ -74,10 +74,18 @@ class StrandedReplay:
         while self.waiting:
             sizes = accumulate(op.size for op in self.waiting[:GROUP])
             group = self.waiting[: max(1, sum(size <= GROUP_BYTES for size in sizes))]
-            rejected = await session.transact(partial(self._merge, session, group), oldest=oldest)
-            self._advance(len(group), rejected)
+            self._barred |= await moved.endangered_by(group)
+            commit = partial(self._merge, session, group, moved)
+            if (rejected := await session.transact(commit, oldest=oldest)) is not None:
+                self._advance(len(group), rejected)
 
-    def _merge(self, session: Session, group: list[StrandedOperation], txn: Txn) -> set[int]:
+    def _merge(
+        self, session: Session, group: list[StrandedOperation], moved: MovedDirectories, txn: Txn
+    ) -> set[int] | None:
+        """Return the rejected operations, or change nothing and return None after a new rename."""
+        if not moved.confirm(txn):
+            self._sent = None
+            return None
         rejected = merge.merge(txn, self._namespace, group, self._barred)
         self._sent = SentOperations(session.sid, txn.base, group, rejected)
         return rejected

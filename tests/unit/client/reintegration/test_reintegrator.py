@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import struct
 
 import pytest
@@ -11,7 +12,8 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import scan_extents
 from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
-from dfs.client.reintegration import conflict_copies, reintegrator
+from dfs.client.reintegration import conflict_copies, reintegrator, replay
+from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume import entries, extents
 from dfs.volume.check import check
@@ -308,3 +310,28 @@ async def test_nothing_is_destroyed_below_a_directory_that_another_client_has_re
             expected["tree"] = {"empty": {}, "file": b"file"}
         assert await o.files() == expected
         assert bool(o.fs.files.errors.report.count) == (mover == "other")
+
+
+@pytest.mark.parametrize("commits", [0, 1])
+async def test_a_directory_that_is_renamed_during_the_replay_keeps_its_files(commits, monkeypatch):
+    async with outage() as o:
+        await write_file(o.fs, o.top, b"second", b"second")
+        await disconnect(o.fs)
+        await o.fs.unlink(o.top, b"old")
+        await o.fs.unlink(o.top, b"second")
+        await write_file(o.fs, o.top, b"temporary", b"temporary")
+        await o.fs.unlink(o.top, b"temporary")
+        transact, calls = Session.transact, itertools.count()
+
+        async def rename_first(session, *args, **options):
+            if next(calls) == commits:
+                async with filesystem(o.home, seed=3) as other:
+                    await other.rename(ROOT_INO, b"top", ROOT_INO, b"kept")
+                    await other.session.close()
+            return await transact(session, *args, **options)
+
+        async with o.takeover():
+            monkeypatch.setattr(replay, "GROUP", 1)
+            monkeypatch.setattr(Session, "transact", rename_first)
+        assert sorted(await o.files()) == ["old", "second"][commits:]
+        assert o.fs.files.errors.report.count == 2 - commits
