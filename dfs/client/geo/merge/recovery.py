@@ -6,11 +6,14 @@ sites as a deletion or an overwrite. All other inodes keep their bindings, so th
 other sites have done meanwhile.
 """
 
-from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, local_names
+from functools import partial
+
+from dfs.base.codec import pack
+from dfs.client.geo.merge.bindings import InodeBinding, fingerprint, local_names, read_attributes
 from dfs.client.geo.merge.capture import LocalCapture
 from dfs.client.geo.merge.merger import StateMerger
 from dfs.client.geo.merge.receipts import TURN_KEY, ApplyTurn, new_receipts, read_receipt
-from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR
+from dfs.client.geo.merge.records import FAMILY_SIZE, MODE, MTIME, NAME, OWNER, XATTR, Fact
 from dfs.client.geo.merge.removals import RemovedInode, recorded_removals, state_hash
 from dfs.client.posix import acl
 from dfs.volume.items import DIR, Inode
@@ -73,6 +76,26 @@ class RecoveryCapture(LocalCapture):
         aspects = {key: aspect for key, aspect in binding.aspects.items() if key not in lost}
         aspects |= {key: (fingerprint(seen.values[key]), ()) for key in lost & seen.values.keys()}
         return binding._replace(aspects=aspects)
+
+    async def _record(
+        self,
+        old: InodeBinding,
+        new: InodeBinding | None,
+        facts: dict[bytes, Fact],
+        merger: StateMerger,
+    ) -> None:
+        """A file whose content is in doubt counts as new, but it may also have lost a `chmod`.
+
+        If its permissions differ from the captured ones, only the captured owner gets access.
+        """
+        before = None if old.aspects or old.kind == DIR else await self._captured_inode(old.ino)
+        if facts and before is not None and before.btime == old.btime:
+            captured = self._trees.transaction(self._roots[0])
+            values = await self._trees.run(partial(read_attributes, captured, old.ino, before))
+            if any(facts[key].value != values[key] for key in (MODE, OWNER)):
+                facts[MODE] = facts[MODE]._replace(value=pack((before.mode & 0o700, None)))
+                facts[OWNER] = facts[OWNER]._replace(value=values[OWNER])
+        await super()._record(old, new, facts, merger)
 
     async def _is_same_file(self, ino: int, old: Inode, new: Inode) -> bool:
         """Inode numbers and values of `dataver` that were lost may have been used again."""

@@ -174,3 +174,26 @@ def test_a_site_remembers_only_its_last_removals(monkeypatch):
     b.volume.restore(old)
     recover(b)
     assert converge(a, b) == "f=1"
+
+
+@pytest.mark.parametrize(
+    ("lost", "afterwards", "permissions"),
+    [
+        ("chmod f 600", "write f 1", {(0o600, 0)}),
+        ("chmod f 600; write f 1", "", {(0o600, 0)}),
+        ("chown f 7", "write f 1", {(0o644, 7), (0o600, 7)}),
+        ("", "write f 1", {(0o644, 0)}),
+    ],
+)
+def test_a_differing_version_does_not_spread_lost_permissions(lost, afterwards, permissions):
+    a, b = make_sites("write f 0")
+    old = b.volume.checkpoint()
+    a.do(lost)
+    converge(a, b)
+    b.volume.restore(old)
+    b.do(afterwards)
+    recover(b)
+    converge(a, b)
+    found = [site.inode(path) for site in (a, b) for path in site.files()]
+    assert len(found) == 4
+    assert {(inode.mode, inode.uid) for inode in found} == permissions
