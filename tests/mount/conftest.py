@@ -55,6 +55,14 @@ class Sides:
         self.cluster.mounts.remove(where)
         return result
 
+    def umount_leftovers(self):
+        """Unmount all but the default mount, which ages through the whole session.
+
+        Tests leave broken mounts behind on purpose, so a failure is no error.  `close` removes those.
+        """
+        for key in [key for key in self._mounts if key != ("posix", (), 0)]:
+            self.cluster.dfs("umount", self._mounts.pop(key), check=False)
+
     def reference(self, options="noatime"):
         """A tmpfs mounted so."""
         if options not in self._references:
@@ -72,13 +80,22 @@ class Sides:
 
 
 @pytest.fixture(scope="session")
-def sides(tmp_path_factory):
-    """The cluster, its mounts and the tmpfs beside it."""
+def session_sides(tmp_path_factory):
     s = Sides(tmp_path_factory.mktemp("posix"))
     try:
         yield s
     finally:
         s.close()
+
+
+@pytest.fixture(scope="module")
+def sides(session_sides):
+    """The cluster, its mounts and the tmpfs beside it.
+
+    The mounts of a module end with it, because each idle mount costs about 1 % of a core.
+    """
+    yield session_sides
+    session_sides.umount_leftovers()
 
 
 @pytest.fixture
