@@ -5,6 +5,7 @@ that a virtual hour takes milliseconds and a seed gives one trace.  A test marke
 touches the kernel: sockets, processes, mounts) runs with the real clock.
 """
 
+import gc
 import inspect
 import os
 import random
@@ -18,6 +19,8 @@ from cputime import CpuTimes
 from localcluster import LocalCluster
 from randomness import Randomness
 from watchdog import LIMIT, SOAK_LIMIT, Watchdog
+
+from tests import fasttrio, preloaded
 
 # Thousands of processes are started.  Where Python is told not to keep what it compiles, each would
 # compile all of its modules once more, which is a third of what a start costs.
@@ -41,6 +44,12 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    gc.set_threshold(20_000, 10, 10)  # simulations create many objects, but few reference cycles
+    patch = pytest.MonkeyPatch()
+    config.add_cleanup(patch.undo)
+    fasttrio.install(patch)
+    if not config.getoption("--slow"):
+        os.environ.setdefault(preloaded.SWITCH, "1")
     config.addinivalue_line("markers", "realtime: a coroutine test that needs the real clock")
     config.pluginmanager.register(Randomness(config), "repeatable-randomness")
     if report := config.getoption("--cpu-times"):
@@ -60,6 +69,12 @@ def pytest_collection_modifyitems(config, items):
         (dropped if marks & excluded else kept).append(item)
     config.hook.pytest_deselected(items=dropped)
     items[:] = kept
+
+
+def pytest_collection_finish():
+    """Keep the modules and the collected tests out of all later garbage collections."""
+    gc.collect()
+    gc.freeze()
 
 
 def run_seeded(fn, *args, seed=0):

@@ -16,6 +16,7 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from localcluster import pause_after_poll
 from namespaces import forgets
 
 REPO = Path(__file__).resolve().parents[1]
@@ -212,13 +213,15 @@ class Machine:
 
     def until(self, condition, what, timeout=120):
         """Wait for a condition; no container may end meanwhile."""
-        end = time.monotonic() + timeout
+        began = time.monotonic()
+        end = began + timeout
         while not condition():
             ended = {n: p.returncode for n, p in self.processes.items() if p.poll() is not None}
             if ended or time.monotonic() > end:
                 said = "".join(self._said(name, 40) for name in ended)
                 raise AssertionError(f"{what}: ended {ended}, or time is up\n{said}{self.words()}")
-            time.sleep(0.1)
+            pause_after_poll(began)
+            began = time.monotonic()
 
     def words(self, lines=8):
         """The ends of all logs."""

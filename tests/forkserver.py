@@ -2,11 +2,12 @@
 
 Imports take three quarters of a short command's CPU time, and the suite runs thousands of commands.
 A fork runs the real `main` with the caller's arguments, environment, directory and umask.
-Daemons and mount processes still start as new interpreters.  So do the
-commands of `tests/manual` and of the quickstart, which therefore cover the imports.
+`tests.preloaded` does the same for the daemons and mounts that such a command starts.  The commands
+of `tests/manual` and of the quickstart start as new interpreters, and therefore cover the imports.
 """
 
 import atexit
+import ctypes
 import gc
 import importlib
 import json
@@ -14,21 +15,24 @@ import os
 import pkgutil
 import re
 import select
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from contextlib import ExitStack
 from pathlib import Path
 
 from dfs.system import linux
+from tests import preloaded
 
 ROOT = Path(__file__).resolve().parents[1]
 CHEAP_KEY_COST = 8  # log2 of the parameter n of scrypt
 MAX_REQUEST = 1 << 20
 
-_servers = []  # (socket, process) of the server while it runs
+_servers = []  # (socket, process, directory) of the server while it runs
 _starting = threading.Lock()
 
 
@@ -38,8 +42,11 @@ def _server():
         if not _servers:
             ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
             with theirs:
-                command = [sys.executable, "-m", "tests.forkserver"]
-                _servers.append((ours, subprocess.Popen(command, cwd=ROOT, stdin=theirs)))
+                # TMPDIR may be too long for the address of a socket.
+                directory = tempfile.mkdtemp(prefix="dfs-templates-", dir="/tmp")
+                command = [sys.executable, "-m", "tests.forkserver", directory]
+                process = subprocess.Popen(command, cwd=ROOT, stdin=theirs)
+                _servers.append((ours, process, directory))
         return _servers[0][0]
 
 
@@ -47,19 +54,23 @@ def _server():
 def stop():
     """End the server; the next command starts a new one."""
     while _servers:
-        ours, process = _servers.pop()
+        ours, process, directory = _servers.pop()
         ours.close()
         process.kill()
         process.wait()
+        shutil.rmtree(directory)
 
 
-def run(arguments, env, *, text=True, timeout=None, cheap_keys=False):
+def run(arguments, env, *, text=True, timeout=None, cwd=None, netns=None, cheap_keys=False):
     """Like `subprocess.run(["dfs", *arguments], capture_output=True)`, without input.
 
+    `netns` is the path of a network namespace for the command.
     `cheap_keys` lowers the cost of key derivation for the encrypted volumes that the command creates.
     """
     umask = int(re.search(r"Umask:\s+(\d+)", Path("/proc/self/status").read_text())[1], 8)
-    request = json.dumps([arguments, env, os.getcwd(), umask, cheap_keys]).encode()
+    request = json.dumps(
+        [arguments, env, os.path.abspath(cwd or "."), umask, netns, cheap_keys]
+    ).encode()
     with ExitStack() as stack:
         streams = [
             stack.enter_context(open(linux.memfd_create(name), "r" if text else "rb"))
@@ -83,7 +94,10 @@ def serve():
         for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
             if module.name != "dfs.cli.bashcompletion":  # importing it changes click
                 importlib.import_module(module.name)
+    for name in ("encodings.idna", "cryptography.x509"):  # commands import these on demand
+        importlib.import_module(name)
     gc.freeze()
+    templates = preloaded.Templates(sys.argv[1], os.getpid())
     requests = socket.socket(fileno=os.dup(0))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the forks
     while True:
@@ -103,7 +117,7 @@ def serve():
     if pid := os.fork():
         _report_status(pid, reply)
     os.close(reply)
-    _run_command(*json.loads(request))
+    _run_command(templates, *json.loads(request))
 
 
 def _report_status(pid, reply):
@@ -116,7 +130,8 @@ def _report_status(pid, reply):
         os._exit(0)
 
 
-def _run_command(arguments, env, directory, umask, cheap_keys):
+def _run_command(templates, arguments, env, directory, umask, netns, cheap_keys):
+    from dfs.admin import local
     from dfs.cli.main import main
     from dfs.client import encryption
 
@@ -124,6 +139,12 @@ def _run_command(arguments, env, directory, umask, cheap_keys):
     os.environ.update(env)
     os.chdir(directory)
     os.umask(umask)
+    if netns:
+        with open(netns) as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter {netns}")
+    elif env.get(preloaded.SWITCH):
+        local.subprocess = templates
     if cheap_keys:
         assert encryption._COST > CHEAP_KEY_COST
         encryption._COST = CHEAP_KEY_COST

@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import random
+import re
 import select
 import shutil
 import signal
@@ -31,6 +32,7 @@ from dfs.metadata.store.engine import Store
 from dfs.system import linux
 from tests import forkserver
 
+ROOT = Path(__file__).resolve().parents[1]
 ROLES = ("metadata", "chunkserver")
 COPIES = 3
 RECONNECT_PAUSE = 1.0  # seconds for which a mount of 0.1 takes a restarted server for down
@@ -99,9 +101,13 @@ class LocalCluster:
         """Run `dfs ...`; returns the CompletedProcess (text)."""
         kw.setdefault("text", True)
         words = list(map(str, args))
-        same_program = self.env.get("PYTHONPATH") == os.environ.get("PYTHONPATH")
-        if same_program and not prefix and kw.keys() <= {"text"}:
-            done = forkserver.run(words, self.env, timeout=timeout, **kw)
+        same_program = self.env.get("PYTHONPATH") in (os.environ.get("PYTHONPATH"), str(ROOT))
+        same_program &= kw.get("cwd") in (None, ROOT)  # `python -m` also imports from there
+        network = re.fullmatch(r"nsenter --net=(\S+)", " ".join(map(str, prefix)))
+        if same_program and (network or not prefix) and kw.keys() <= {"text", "cwd"}:
+            done = forkserver.run(
+                words, self.env, timeout=timeout, netns=network and network[1], **kw
+            )
         else:
             done = subprocess.run(
                 [*prefix, sys.executable, "-m", "dfs.cli.main", *words],
@@ -363,4 +369,9 @@ def wait_until(condition, timeout=30, what="condition"):
             return
         if began > end:
             raise AssertionError(f"timeout: {what() if callable(what) else what}")
-        time.sleep(min(max(0.1, 3 * (time.monotonic() - began)), 2))
+        pause_after_poll(began)
+
+
+def pause_after_poll(began):
+    """Sleep in proportion to the duration of a poll that started at `began`."""
+    time.sleep(min(max(0.1, 3 * (time.monotonic() - began)), 2))

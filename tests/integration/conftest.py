@@ -24,13 +24,13 @@ def unpack(release, tmp_path_factory):
     return tree
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def released(tmp_path_factory):
     """The programs of the first release."""
     return unpack(RELEASED, tmp_path_factory)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def released_with_survive(tmp_path_factory):
     """The programs of the first release that has `--survive`."""
     return unpack("7bc1a43", tmp_path_factory)
