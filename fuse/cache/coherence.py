@@ -136,13 +136,20 @@ class KernelCache:
                     invalidator.queue_entry(ino, name)
             elif kind == items.ORPHAN:
                 self.lingering.removed_elsewhere(items.suffix_u64(key))
-            elif kind in (items.INODE, items.EXTENT) and ino in inodes:
+            elif kind in (items.INODE, items.EXTENT) and self._is_cached(ino):
                 self.outdated.changed(ino)
                 if kind == items.INODE and self._is_uncached_directory(ino):
                     continue
                 invalidator.queue_inode(ino)
                 self.sizes.changed(ino)
                 self.prefill.forget(ino)
+
+    def _is_cached(self, ino: int) -> bool:
+        """Whether the kernel has an inode. Otherwise no FORGET would ever free the state for it."""
+        inodes = self.inodes
+        if inodes.partial and ino != inodes.root and inodes.name_of(ino) is None:
+            return self.invalidator.expire_attributes(ino)
+        return ino in inodes
 
     def _is_uncached_directory(self, ino: int) -> bool:
         """Whether the kernel asks for a directory's attributes before each use.

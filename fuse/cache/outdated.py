@@ -14,7 +14,7 @@ from typing import Any
 
 import trio
 
-from dfs.base.ids import ROOT_INO
+from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.data.inode_paths import InodePaths
 from dfs.client.filesystem import Attr, FileSystem
 from dfs.errors import NotFound
@@ -22,6 +22,7 @@ from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.processes.prober import StatProber
 from dfs.volume import items
+from dfs.volume.coverage import is_directory
 from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,9 @@ class OutdatedInodes:
     async def correct(self, ino: int, ctx: Any) -> None:
         """Return when the kernel has the permissions and the parent that the view has."""
         prober, peek = self._prober, self._fs.session.peek
+        unknown = self._is_inherited(ino) and ino not in self._reported and ino != self._probing
+        if unknown and await peek(lambda txn: is_directory(txn.view, ino)):
+            self._changed.add(ino)  # It may have moved before this process started.
         suspect = ino in self._changed or ino == self._probing
         if not suspect or prober is None or ctx.pid == prober.pid:
             return
@@ -96,11 +100,17 @@ class OutdatedInodes:
             return
         log.warning("the kernel did not fetch inode %x again within %g s", ino, TIMEOUT)
 
+    def _is_inherited(self, ino: int) -> bool:
+        """Whether only a previous process of this mount knew the kernel's name of an inode."""
+        inodes = self._inodes
+        return inodes.partial and inodes.root != ino < HISTORY_INO and not inodes.name_of(ino)
+
     def _check(self, ino: int, txn: Txn) -> bool:
         """Return whether the kernel may be wrong about an inode, and stop suspecting it if not."""
         if ino in self._changed and (value := txn.get(items.inode_key(ino))):
             inode, place = items.Inode.decode(value), self._inodes.name_of(ino)
-            moved = inode.kind == items.DIR and place is not None and place[0] != inode.parent
+            displaced = place[0] != inode.parent if place else self._is_inherited(ino)
+            moved = inode.kind == items.DIR and displaced
             if moved or self._reported.get(ino) != (inode.mode, inode.uid, inode.gid):
                 return True
         self._changed.discard(ino)

@@ -138,3 +138,22 @@ def test_a_busy_directory_has_the_permissions_that_another_mount_has_just_set(si
             done.set()
             wait(busy)
             os.close(directory)
+
+
+@pytest.mark.full
+@pytest.mark.kernel_transport("--survive ignores the transport")
+def test_the_successor_of_a_killed_mount_process_corrects_the_parents_of_open_directories(sides):
+    with taking_turns(sides.cluster, "inherited", [["--survive"], []]) as turns:
+        survivor, mover = turns.mounts
+        for path in ("old/before", "old/after", "new/marker"):
+            (mover / path).mkdir(parents=True)
+        opened = [os.open(survivor / "old" / name, os.O_RDONLY) for name in ("before", "after")]
+        try:
+            (mover / "old/before").rename(mover / "new/before")
+            os.kill(servers_of(survivor.pid)[-1], signal.SIGKILL)
+            os.listdir(opened[1])
+            (mover / "old/after").rename(mover / "new/after")
+            assert [os.access("../marker", os.F_OK, dir_fd=fd) for fd in opened] == [True, True]
+        finally:
+            for fd in opened:
+                os.close(fd)
