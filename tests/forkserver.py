@@ -92,7 +92,7 @@ def serve():
     """The server's main function.  It forks for each request until its socket is closed."""
     for name in ("dfs.cli", "dfs.admin", "dfs.client"):
         for module in pkgutil.walk_packages(importlib.import_module(name).__path__, f"{name}."):
-            if module.name != "dfs.cli.bashcompletion":  # importing it changes click
+            if module.name != "dfs.cli.common.bashcompletion":  # importing it changes click
                 importlib.import_module(module.name)
     for name in ("encodings.idna", "cryptography.x509"):  # commands import these on demand
         importlib.import_module(name)

@@ -40,7 +40,7 @@ def main():
     importlib.import_module("encodings.idna")  # of getaddrinfo
     packages = (dfs.cli, dfs.client, dfs.rpc, dfs.volume, dfs.chunks, dfs.cluster, dfs.wire)
     for package in packages:
-        for module in pkgutil.iter_modules(package.__path__, package.__name__ + "."):
+        for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):
             importlib.import_module(module.name)
     uid, script = int(sys.argv[1]), sys.argv[2]
     sys.argv = sys.argv[2:]

@@ -2,9 +2,10 @@
 
 Every way to mount a volume is derived from this table:
 
-- `python -m fuse` (`dfs.fuse.program`) and `dfs mount` (`dfs.cli.mount_cmd`) have a flag for each
-  option.  /etc/fstab (`dfs.cli.mount_helper`) accepts the flags that `dfs mount --help` lists.
-- `dfs.toml` (`dfs.cli.mount_config`) accepts the options with `in_config`.
+- `python -m fuse` (`dfs.fuse.program`) and `dfs mount` (`dfs.cli.volumes.mount_cmd`) have a flag
+  for each option.  /etc/fstab (`dfs.cli.mount_helper`) accepts the flags that `dfs mount --help`
+  lists.
+- `dfs.toml` (`dfs.cli.volumes.mount_config`) accepts the options with `in_config`.
 - The mount service, Docker and the CSI driver (`dfs.admin.fstab`) accept those with
   `in_containers`.
 

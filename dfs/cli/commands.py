@@ -11,78 +11,105 @@ from typing import Any
 
 import click
 
-from dfs.cli.context import Interrupted, echo_json, json_option
+from dfs.cli.common.invocation import Interrupted, echo_json, json_option
 
 SECTIONS = {
     # heading in --help: {name: (module in dfs.cli, one line for --help)}
     "Cluster commands": {
-        "cluster": ("cluster_cmd", "Create, start, stop, inspect and change a cluster."),
-        "node": ("node_cmd", "Set up a node on this machine, and inspect running nodes."),
-        "user": ("user_cmd", "Manage users, their credentials and their access rights."),
-        "context": ("context_cmd", "Name the clusters that you use, and select the default one."),
-        "config": ("config_cmd", "Check the configuration file dfs.toml, or print a template."),
-        "dashboard": ("dashboard_cmd", "Serve the web dashboard, or get a link to log in to it."),
+        "cluster": ("cluster.cluster_cmd", "Create, start, stop, inspect and change a cluster."),
+        "node": ("cluster.node_cmd", "Set up a node on this machine, and inspect running nodes."),
+        "user": ("access.user_cmd", "Manage users, their credentials and their access rights."),
+        "context": (
+            "access.context_cmd",
+            "Name the clusters that you use, and select the default one.",
+        ),
+        "config": (
+            "cluster.config_cmd",
+            "Check the configuration file dfs.toml, or print a template.",
+        ),
+        "dashboard": (
+            "servers.dashboard_cmd",
+            "Serve the web dashboard, or get a link to log in to it.",
+        ),
     },
     "Monitoring commands": {
-        "health": ("health_cmd", "Check the health of the cluster, or mute a check."),
-        "top": ("top_cmd", "Show which volumes and clients cause the load."),
+        "health": ("monitoring.health_cmd", "Check the health of the cluster, or mute a check."),
+        "top": ("monitoring.top_cmd", "Show which volumes and clients cause the load."),
     },
     "Volume commands": {
-        "volume": ("volume_cmd", "Create, clone, configure, list and delete volumes."),
-        "mount": ("mount_cmd", "Mount a volume on a directory."),
-        "umount": ("mount_cmd", "Unmount a volume."),
-        "warmup": ("warmup_cmd", "Load files into the disk cache of this machine."),
-        "s3": ("s3_cmd", "Serve volumes as S3 buckets."),
+        "volume": ("volumes.volume_cmd", "Create, clone, configure, list and delete volumes."),
+        "mount": ("volumes.mount_cmd", "Mount a volume on a directory."),
+        "umount": ("volumes.mount_cmd", "Unmount a volume."),
+        "warmup": ("volumes.warmup_cmd", "Load files into the disk cache of this machine."),
+        "s3": ("servers.s3_cmd", "Serve volumes as S3 buckets."),
     },
     "File commands": {
-        "put": ("transfer_cmd", "Copy local files into a volume."),
-        "get": ("transfer_cmd", "Copy files from a volume to the local file system."),
-        "sync": ("sync_cmd", "Make a directory equal to another, locally or in volumes."),
-        "cp": ("sync_cmd", "Copy files within a volume or to another volume."),
-        "find": ("find_cmd", "Search a volume by name, type, size and time."),
-        "ls": ("file_cmd", "List a directory of a volume."),
-        "cat": ("file_cmd", "Write files of a volume to standard output."),
-        "stat": ("file_cmd", "Show the attributes of a file in a volume."),
-        "mkdir": ("file_cmd", "Create directories in a volume."),
-        "mv": ("file_cmd", "Rename or move a file within a volume."),
-        "rm": ("file_cmd", "Remove files or directories from a volume."),
-        "du": ("file_cmd", "Show the total size of the files under a path."),
+        "put": ("files.transfer_cmd", "Copy local files into a volume."),
+        "get": ("files.transfer_cmd", "Copy files from a volume to the local file system."),
+        "sync": ("files.sync_cmd", "Make a directory equal to another, locally or in volumes."),
+        "cp": ("files.sync_cmd", "Copy files within a volume or to another volume."),
+        "find": ("files.find_cmd", "Search a volume by name, type, size and time."),
+        "ls": ("files.file_cmd", "List a directory of a volume."),
+        "cat": ("files.file_cmd", "Write files of a volume to standard output."),
+        "stat": ("files.file_cmd", "Show the attributes of a file in a volume."),
+        "mkdir": ("files.file_cmd", "Create directories in a volume."),
+        "mv": ("files.file_cmd", "Rename or move a file within a volume."),
+        "rm": ("files.file_cmd", "Remove files or directories from a volume."),
+        "du": ("files.file_cmd", "Show the total size of the files under a path."),
     },
     "Snapshot and backup commands": {
-        "snapshot": ("snapshot_cmd", "Create, list, roll back to and delete snapshots."),
-        "history": ("history_cmd", "List or purge the automatic restore points of a volume."),
-        "log": ("restore_cmd", "List the versions of a file or directory."),
-        "diff": ("restore_cmd", "List the paths that differ between two versions of a volume."),
+        "snapshot": ("volumes.snapshot_cmd", "Create, list, roll back to and delete snapshots."),
+        "history": (
+            "volumes.history_cmd",
+            "List or purge the automatic restore points of a volume.",
+        ),
+        "log": ("volumes.restore_cmd", "List the versions of a file or directory."),
+        "diff": (
+            "volumes.restore_cmd",
+            "List the paths that differ between two versions of a volume.",
+        ),
         "restore": (
-            "restore_cmd",
+            "volumes.restore_cmd",
             "Restore a file or directory from a snapshot or a point in time.",
         ),
-        "backup": ("backup_policy_cmd", "Schedule snapshots and backups, and restore backups."),
-        "send": ("backup_cmd", "Write a volume as a backup stream."),
-        "receive": ("backup_cmd", "Create or update a volume from a backup stream."),
+        "backup": (
+            "replication.backup_cmd",
+            "Schedule snapshots and backups, and restore backups.",
+        ),
+        "send": ("replication.send_cmd", "Write a volume as a backup stream."),
+        "receive": ("replication.send_cmd", "Create or update a volume from a backup stream."),
     },
     "Geo-replication commands": {
-        "mirror": ("mirror_cmd", "Keep a read-only copy of a volume in another cluster."),
-        "site": ("site_cmd", "Let several clusters read and write one volume."),
-        "conflicts": ("conflicts_cmd", "List or resolve the conflicts between sites."),
+        "mirror": (
+            "replication.mirror_cmd",
+            "Keep a read-only copy of a volume in another cluster.",
+        ),
+        "site": ("replication.site_cmd", "Let several clusters read and write one volume."),
+        "conflicts": ("replication.conflicts_cmd", "List or resolve the conflicts between sites."),
     },
     "Key-value commands": {
-        "kv": ("kv_cmd", "Read and write the cluster's key-value store."),
+        "kv": ("keys.kv_cmd", "Read and write the cluster's key-value store."),
     },
     "Maintenance commands": {
-        "doctor": ("doctor_cmd", "Check this machine and the cluster, and suggest remedies."),
-        "bench": ("bench_cmd", "Measure throughput and latency from this machine."),
-        "fsck": ("check_cmd", "Check the consistency of a volume, or repair it."),
-        "gc": ("gc_cmd", "Inspect and control garbage collection."),
-        "hints": ("hints_cmd", "List or drop the writes stored for unreachable nodes."),
+        "doctor": (
+            "monitoring.doctor_cmd",
+            "Check this machine and the cluster, and suggest remedies.",
+        ),
+        "bench": ("monitoring.bench_cmd", "Measure throughput and latency from this machine."),
+        "fsck": ("volumes.check_cmd", "Check the consistency of a volume, or repair it."),
+        "gc": ("cluster.gc_cmd", "Inspect and control garbage collection."),
+        "hints": ("keys.hints_cmd", "List or drop the writes stored for unreachable nodes."),
     },
     "Container commands": {
-        "mount-service": ("mount_service_cmd", "Run the mount service for Docker and Kubernetes."),
-        "csi": ("csi_cmd", "Run the CSI driver for Kubernetes."),
-        "kubernetes-setup": ("kubernetes_setup_cmd", "Set a cluster up inside Kubernetes."),
+        "mount-service": (
+            "servers.mount_service_cmd",
+            "Run the mount service for Docker and Kubernetes.",
+        ),
+        "csi": ("servers.csi_cmd", "Run the CSI driver for Kubernetes."),
+        "kubernetes-setup": ("servers.kubernetes_setup_cmd", "Set a cluster up inside Kubernetes."),
     },
     "Other commands": {
-        "sim": ("check_cmd", "Run the deterministic simulator of the protocols."),
+        "sim": ("volumes.check_cmd", "Run the deterministic simulator of the protocols."),
         "version": ("commands", "Show the release number and the commit."),
     },
 }
@@ -122,7 +149,7 @@ class LazyGroup(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         """See `click.Command`."""
         with _without_click():
-            from dfs.cli.admin_log import show_progress
+            from dfs.cli.display.admin_log import show_progress
 
             show_progress()
             return super().invoke(ctx)

@@ -16,8 +16,8 @@ import click
 
 from dfs.admin.fstab import to_flags
 from dfs.base.formatting import printable
-from dfs.cli.mount_cmd import mount
 from dfs.cli.runner import run
+from dfs.cli.volumes.mount_cmd import mount
 from dfs.errors import InvalidArgument
 from dfs.system.interrupt import QuietInterrupt
 

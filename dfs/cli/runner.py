@@ -7,7 +7,7 @@ import click
 
 from dfs.base.formatting import printable
 from dfs.cli.commands import cli
-from dfs.cli.context import STANDARD_OUTPUT, Interrupted, explain, writing_stdout
+from dfs.cli.common.invocation import STANDARD_OUTPUT, Interrupted, explain, writing_stdout
 from dfs.system.usertext import trim_environment
 
 
@@ -15,7 +15,7 @@ def run(argv: list[str] | None = None) -> int:
     """Run a command line and return its exit status; raises only `KeyboardInterrupt` and bugs."""
     trim_environment()
     if "_DFS_COMPLETE" in os.environ:
-        import dfs.cli.bashcompletion  # noqa: F401 - registers itself
+        import dfs.cli.common.bashcompletion  # noqa: F401 - registers itself
 
     try:
         status = cli.main(argv, prog_name="dfs", standalone_mode=False)

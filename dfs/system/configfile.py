@@ -9,8 +9,8 @@ empty.  A specific table overrides the general one:
     [volume.NAME]               the mounts of one volume
 
 Options are named like their flags, without the leading dashes.  The command line and the
-environment override the file.  `dfs.daemon.arguments` and `dfs.cli.mount_config` validate the
-values; this module parses the file and finds the line numbers for error messages.
+environment override the file.  `dfs.daemon.arguments` and `dfs.cli.volumes.mount_config` validate
+the values; this module parses the file and finds the line numbers for error messages.
 """
 
 import difflib

@@ -10,7 +10,7 @@ from click.shell_completion import ShellComplete
 from click.testing import CliRunner
 
 from dfs.cli.commands import cli
-from dfs.cli.context import explain
+from dfs.cli.common.invocation import explain
 from dfs.client.chunks.client import ChunkClient
 from dfs.errors import NotFound
 
@@ -165,7 +165,7 @@ def test_sizes_for_people(dfs):
 def test_completion_knows_what_is_there(dfs, shared_cluster, monkeypatch):
     dfs("mkdir", "-p", "files:/completed/one", "files:/completed/other")
     monkeypatch.setenv("DFS_CLUSTER", str(shared_cluster.dir))
-    monkeypatch.setattr("dfs.cli.completion.COMPLETION_TIMEOUT", 30)
+    monkeypatch.setattr("dfs.cli.common.completion.COMPLETION_TIMEOUT", 30)
 
     def suggested(*words):
         complete = ShellComplete(cli, {}, "dfs", "_DFS_COMPLETE")

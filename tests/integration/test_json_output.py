@@ -13,7 +13,8 @@ pytestmark = pytest.mark.full
 REFERENCE = (ROOT / "docs/reference/json.md").read_text().partition("## Other commands")[2]
 WITHOUT_DELAY = """
 import threading
-from dfs.cli import main, progress_line
+from dfs.cli import main
+from dfs.cli.display import progress_line
 progress_line.DELAY = 0
 threading.Timer.cancel = lambda _: None  # even the shortest work shows its line
 main.main()

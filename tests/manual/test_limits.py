@@ -33,7 +33,7 @@ CONSTANTS = {
     ("Sites and mirrors", "Rules of a conflict policy"): "dfs.client.geo.policy:MAX_RULES",
     ("Sites and mirrors", "File size for the policy `union`"): "dfs.client.geo.policy:MAX_UNION",
     ("Sites and mirrors", "Names and extended attributes of one file"): "dfs.client.geo.merge.capture:MAX_FACTS",
-    ("Commands", "Wait for a quorum"): "dfs.cli.context:DEFAULT_TIMEOUT",
+    ("Commands", "Wait for a quorum"): "dfs.cli.common.invocation:DEFAULT_TIMEOUT",
     ("Key-value store", "Key"): "dfs.client.kv:MAX_KEY",
     ("Key-value store", "Value"): "dfs.metadata.kv.versions:MAX_VALUE",
     ("Key-value store", "Siblings of a key"): "dfs.metadata.kv.versions:MAX_SIBLINGS",

@@ -15,7 +15,7 @@ import dfs.blocking
 from dfs.base.formatting import local_time
 from dfs.base.ids import HISTORY_INO
 from dfs.cli.commands import cli
-from dfs.cli.context import explain
+from dfs.cli.common.invocation import explain
 from dfs.client.history.restore_points import reference
 from dfs.client.history.timespec import utc_name
 from dfs.client.registry import create_volume

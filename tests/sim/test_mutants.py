@@ -5,7 +5,7 @@
 
 import pytest
 
-from dfs.cli.check_cmd import scenarios
+from dfs.cli.volumes.check_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
 from tests.pinned import expect_violation
 from tests.sim.test_lease_hazards import STORIES

@@ -7,8 +7,8 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.cli import check_cmd
 from dfs.cli.commands import cli
+from dfs.cli.volumes import check_cmd
 from dfs.client.data import dirty, writeback
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session

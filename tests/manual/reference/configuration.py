@@ -3,7 +3,7 @@
 from manual.reference.markdown import fenced, table
 
 from dfs.admin.mount_options import MOUNT_OPTIONS
-from dfs.cli import mount_config
+from dfs.cli.volumes import mount_config
 from dfs.daemon.arguments import OPTIONS, make_parser
 
 INTRODUCTION = """

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.cli.admin_log import show_progress
+from dfs.cli.display.admin_log import show_progress
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,8 @@ from click.testing import CliRunner
 
 from dfs.admin.fstab import program_arguments
 from dfs.admin.mount_options import CONFLICTS, MOUNT_OPTIONS
-from dfs.cli import mount_cmd, mount_helper
+from dfs.cli import mount_helper
+from dfs.cli.volumes import mount_cmd
 from dfs.csi.protocol import CLASSES
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import VolumeAccess

@@ -5,7 +5,7 @@ from datetime import UTC
 import click
 import pytest
 
-from dfs.cli.units import duration
+from dfs.cli.common.units import duration
 from dfs.client.history import timespec
 from dfs.errors import InvalidArgument
 from dfs.volume import retention

@@ -16,11 +16,12 @@ from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.formatting import human_size
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.cli import check_cmd, context
+from dfs.cli.cluster.plan import words
 from dfs.cli.commands import COMMANDS, cli
-from dfs.cli.plan import words
+from dfs.cli.common import invocation
+from dfs.cli.monitoring.status import _version_lines as version_lines
 from dfs.cli.runner import run as run_to_end
-from dfs.cli.status import _version_lines as version_lines
+from dfs.cli.volumes import check_cmd
 from dfs.client import opening
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance
@@ -91,7 +92,7 @@ def test_help_imports_nothing_heavy():
         (click.UsageError("wrong"), 2, "Error: wrong\n"),
         (click.UsageError("no \x1b[2J"), 2, "Error: no \\x1b[2J\n"),
         (click.ClickException("bad"), 1, "dfs: bad\n"),
-        (context.Interrupted(15), 143, "dfs: interrupted\n"),
+        (invocation.Interrupted(15), 143, "dfs: interrupted\n"),
     ],
 )
 def test_errors_are_one_line_and_a_status(monkeypatch, capsys, error, status, text):
@@ -153,16 +154,16 @@ def test_choice_of_the_cluster(tmp_path, monkeypatch):
     with click.Context(cli) as ctx:
         ctx.params = {}
         with pytest.raises(ConfigError, match="no cluster is chosen"):
-            context.cluster_file(None)
+            invocation.cluster_file(None)
         (tmp_path / "cluster.json").write_text("{}")
-        assert context.cluster_file(None).name == "cluster.json"
+        assert invocation.cluster_file(None).name == "cluster.json"
         (tmp_path / ".demo").mkdir()
         (tmp_path / ".demo" / "cluster.json").write_text("{}")
-        assert str(context.cluster_file(None)) == ".demo/cluster.json"
+        assert str(invocation.cluster_file(None)) == ".demo/cluster.json"
         ctx.params = {"cluster_path": str(tmp_path)}
-        assert context.cluster_file(None) == tmp_path / "cluster.json"
+        assert invocation.cluster_file(None) == tmp_path / "cluster.json"
         with pytest.raises(ConfigError, match="there is no cluster file"):
-            context.cluster_file("elsewhere")
+            invocation.cluster_file("elsewhere")
 
 
 @pytest.mark.full
@@ -347,7 +348,7 @@ def test_human_size():
 
 def test_commands_outlast_a_client_that_was_killed():
     """It holds a volume until it was silent for so long."""
-    assert min(context.DEFAULT_TIMEOUT, opening.TIMEOUT) > SESSION_TIMEOUT + 3
+    assert min(invocation.DEFAULT_TIMEOUT, opening.TIMEOUT) > SESSION_TIMEOUT + 3
 
 
 def test_status_follows_a_rolling_upgrade():

@@ -4,9 +4,9 @@ import subprocess
 
 import pytest
 
-from dfs.cli import completion
-from dfs.cli.bashcompletion import BashLineComplete
 from dfs.cli.commands import cli
+from dfs.cli.common import completion
+from dfs.cli.common.bashcompletion import BashLineComplete
 
 VOLUMES = ["photos", "plans"]
 

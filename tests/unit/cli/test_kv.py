@@ -14,7 +14,7 @@ from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, Unknown
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster()
-    made.patch(monkeypatch, "dfs.cli.lsm")
+    made.patch(monkeypatch, "dfs.cli.keys.lsm")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.setenv("DFS_CLUSTER", str(tmp_path))
     return made

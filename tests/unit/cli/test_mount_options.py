@@ -3,7 +3,7 @@
 import pytest
 from click.testing import CliRunner
 
-from dfs.cli.mount_cmd import mount
+from dfs.cli.volumes.mount_cmd import mount
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import io
 
 import trio
 
-from dfs.cli import progress
-from dfs.cli.context import warn
+from dfs.cli.common.invocation import warn
+from dfs.cli.display import progress
 
 
 class Terminal(io.TextIOWrapper):

@@ -4,17 +4,18 @@ import time
 
 from terminal import on_terminal
 
-from dfs.cli import progress_line
+from dfs.cli.display import progress_line
 
 LONG = "dfs node join " + "x" * 200
 PROGRAM = f"""
 import sys
-from dfs.cli import context, progress_line
+from dfs.cli.common import invocation
+from dfs.cli.display import progress_line
 progress_line.DELAY = float(sys.argv[1])
 with progress_line.ProgressLine("[bold]a\\x1b[2J") as line:
     line.update("chunks", 3, 1200)
     sys.stdin.read()
-    context.say("{LONG}")
+    invocation.say("{LONG}")
 """
 ERASE = b"\x1b[2K"
 

@@ -3,7 +3,7 @@
 import click
 import pytest
 
-from dfs.cli.units import limit_of_bytes, limit_of_files
+from dfs.cli.common.units import limit_of_bytes, limit_of_files
 
 
 @pytest.mark.parametrize(

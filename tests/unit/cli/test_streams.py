@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.cli.commands import cli
-from dfs.cli.streams import BackupInput, destination, part_path, stored
+from dfs.cli.replication.streams import BackupInput, destination, part_path, stored
 from dfs.client.backup.format import Cut, PartEnd, StreamWriter
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import Corrupt, InvalidArgument
@@ -121,7 +121,7 @@ async def test_a_full_disk_names_the_file(tmp_path, monkeypatch, name):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("dfs.cli.streams.write_all", full)
+    monkeypatch.setattr("dfs.cli.replication.streams.write_all", full)
     with pytest.raises(OSError, match="No space left on device") as caught:
         await write(f"{tmp_path}/{name}", 1, until=1)
     assert caught.value.filename.startswith(f"{tmp_path}/{name}")

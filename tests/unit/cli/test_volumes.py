@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dfs.cli.lookup import prefix_errors
-from dfs.cli.volume_cmd import _owner
-from dfs.cli.volumelist import entry_as_dict, table, usage_as_dict
+from dfs.cli.common.lookup import prefix_errors
+from dfs.cli.volumes.volume_cmd import _owner
+from dfs.cli.volumes.volumelist import entry_as_dict, table, usage_as_dict
 from dfs.client.capacity import ENOUGH, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo

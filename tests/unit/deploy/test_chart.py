@@ -12,8 +12,8 @@ import pytest
 import yaml
 from kubernetes_api import TOKEN, MemoryApi, serving
 
-from dfs.cli.kubernetes_setup_cmd import kubernetes_setup
-from dfs.cli.s3_cmd import serve
+from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
+from dfs.cli.servers.s3_cmd import serve
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import WANTED

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import trio
 
 from dfs.base.clock import SystemClock
-from dfs.cli.context import explain
+from dfs.cli.common.invocation import explain
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.daemon.gossip_driver import AnnouncedLoad, DuplicateNodeError, GossipDriver
 from dfs.errors import ConfigError

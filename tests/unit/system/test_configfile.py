@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.admin.machine import template
-from dfs.cli import mount_config
 from dfs.cli.commands import cli
-from dfs.cli.mount_cmd import mount
+from dfs.cli.volumes import mount_config
+from dfs.cli.volumes.mount_cmd import mount
 from dfs.client import encryption
 from dfs.daemon import arguments
 from dfs.daemon.arguments import OPTIONS, make_parser, parse_arguments

@@ -30,7 +30,7 @@ def start(program, module, error, *args):
     ("program", "module", "told"),
     [
         ("dfs.cli.main", "click", "dfs: interrupted\n"),
-        ("dfs.cli.main", "dfs.cli.file_cmd", "dfs: interrupted\n"),
+        ("dfs.cli.main", "dfs.cli.files.file_cmd", "dfs: interrupted\n"),
         ("dfs.cli.main", "trio", "dfs: interrupted\n"),
         ("dfs.metadata", "trio", ""),
         ("dfs.chunkserver", "blake3", ""),

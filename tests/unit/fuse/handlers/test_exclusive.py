@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.base.ids import ROOT_INO
-from dfs.cli.mount_cmd import mount
+from dfs.cli.volumes.mount_cmd import mount
 from dfs.fuse.program import parse
 from tests.unit.client.support import filesystem, new_home, write_file
 from tests.unit.fuse.handlers.test_operations import Told, handlers

@@ -1,0 +1,319 @@
+"""`dfs user`, which manages users, their credentials and their grants."""
+
+import tempfile
+import time
+from collections.abc import Container
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.base.formatting import count, local_time
+from dfs.cli.access import access_key_cmd
+from dfs.cli.common.completion import user_names, volume_grants, volume_names
+from dfs.cli.common.invocation import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    json_result,
+    quorum_timeout,
+    run_async,
+    warn,
+)
+from dfs.cli.common.units import duration
+from dfs.errors import DfsError
+
+if TYPE_CHECKING:
+    from dfs.auth.grants import Grants
+
+
+@click.group()
+def user() -> None:
+    """Manage users, their credentials and their access rights.
+
+    Each user gets one credential file. With `dfs --cluster FILE` or DFS_CLUSTER=FILE, that file
+    authenticates the user from any machine. Grants authorize the user to access specific
+    volumes and key prefixes.
+    """
+
+
+user.add_command(access_key_cmd.key)
+
+
+def _volumes(
+    _ctx: click.Context, _param: click.Parameter, value: tuple[str, ...]
+) -> dict[str, bool]:
+    """`VOLUME:ro` or `VOLUME:rw`."""
+    found = {}
+    for text in value:
+        name, _, mode = text.rpartition(":")
+        if not name or mode not in ("ro", "rw"):
+            raise click.BadParameter(f"{text!r} is not VOLUME:ro or VOLUME:rw")
+        found[name] = mode == "rw"
+    return found
+
+
+_KEYS = click.option(
+    "--keys",
+    multiple=True,
+    metavar="PREFIX",
+    help="A key prefix in the key-value store (`dfs kv`). May be repeated.",
+)
+_FILE = click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the credential file to this path. [default: NAME.dfs]",
+)
+_NAME = click.argument("name", shell_complete=user_names)
+
+
+def _expiry(expires: float | None) -> int:
+    """Return the expiry time in ns for a lifetime in seconds, or 0 for no expiry."""
+    return time.time_ns() + round(expires * 1e9) if expires else 0
+
+
+def _admin(cluster_path: str | None, method: str, *args: Any, **kw: Any) -> Any:
+    from dfs.admin.users import users
+
+    async def work() -> Any:
+        async with users(cluster_file(cluster_path), quorum_timeout()) as known:
+            return await getattr(known, method)(*args, **kw)
+
+    return run_async(work)
+
+
+def _check_writable(path: Path) -> None:
+    """Raise `OSError` if the file cannot be written, before the cluster is changed."""
+    try:
+        with tempfile.TemporaryFile(dir=path.parent):
+            pass
+    except OSError as e:  # which names the temporary file
+        raise OSError(e.errno, e.strerror, str(path)) from e
+
+
+def _write(path: Path, content: bytes) -> None:
+    from dfs.admin.sharedfile import replace_file
+
+    replace_file(path, content, secret=True)
+    click.echo(
+        f"{path}: credential file written; keep it secret, because it gives access to all of the "
+        "user's grants"
+    )
+
+
+def _deleted(cluster_path: str | None, *all_grants: "Grants") -> set[bytes]:
+    """The ids of granted volumes that have been deleted, as far as the registry answers."""
+
+    granted = {volume for grants in all_grants for volume in grants.volumes}
+    try:
+        existing: set[bytes] = _admin(cluster_path, "volume_ids") if granted else set()
+    except DfsError as e:
+        warn(f"some of these volumes may have been deleted: {e}")
+        return set()
+    return granted - existing
+
+
+def _modes(grants: "Grants", ids: Container[bytes]) -> dict[str, str]:
+    """Volume name -> "ro" or "rw", of the granted volumes with these ids."""
+    found = sorted(given for volume, given in grants.volumes.items() if volume in ids)
+    return {name: "rw" if writes else "ro" for name, writes in found}
+
+
+def _line(name: str, grants: "Grants", deleted: set[bytes]) -> str:
+    parts = [f"{v}:{mode}" for v, mode in _modes(grants, grants.volumes.keys() - deleted).items()]
+    parts += [f"keys {key.decode(errors='replace')}*" for key in grants.keys]
+    parts = ["everything"] if grants.admin else parts or ["nothing"]
+    until = ""
+    if grants.until:
+        ends = "until" if grants.until > time.time_ns() else "expired"
+        until = f", {ends} {local_time(grants.until)}"
+    gone = ", ".join(_modes(grants, deleted))
+    return f"{name}  {' '.join(parts)}{until}" + (
+        f" (deleted since granted: {gone})" if gone else ""
+    )
+
+
+@user.command()
+@cluster_option
+@json_result
+@click.option(
+    "--grant",
+    "volumes",
+    multiple=True,
+    callback=_volumes,
+    metavar="VOLUME:ro|rw",
+    help="Grant read-only or read-write access to a volume. May be repeated.",
+    shell_complete=volume_grants,
+)
+@_KEYS
+@click.option("--admin", is_flag=True, help="Grant full access, like that of the operator.")
+@click.option(
+    "--expires",
+    type=duration,
+    metavar="TIME",
+    help="End the user's access after this time, such as 30d or 8h. [default: never]",
+)
+@_FILE
+@click.argument("name")
+def add(
+    cluster_path: str | None,
+    volumes: dict[str, bool],
+    keys: tuple[str, ...],
+    admin: bool,
+    expires: float | None,
+    output: Path | None,
+    name: str,
+) -> JsonObject:
+    """Add a user and write the user's credential file.
+
+    Keep the file secret: it is all that a client needs to act as this user.
+
+    \b
+    Example:
+      dfs user add alice --grant photos:rw --grant music:ro
+    """
+    from dfs.auth.grants import check_name
+
+    path = output or Path(f"{name}.dfs")
+    if path.exists():
+        raise click.UsageError(f"{path} exists: name another file with --output")
+    check_name(name)
+    _check_writable(path)
+    until = _expiry(expires)
+    made = _admin(cluster_path, "add", name, volumes, keys=keys, admin=admin, until=until)
+    _write(path, made)
+    for volume, writes in volumes.items():
+        option = "" if writes else "--read-only "
+        click.echo(f"on any machine: dfs --cluster {path.name} mount {option}{volume} DIR")
+        break
+    else:
+        if not keys and not admin:
+            click.echo(
+                f"nothing is granted yet: grant a volume with `dfs user grant {name} VOLUME:rw`"
+            )
+    return {"name": name, "file": str(path)}
+
+
+@user.command("list")
+@cluster_option
+@json_option
+def list_(cluster_path: str | None, as_json: bool) -> None:
+    """List the users and their grants.
+
+    A grant ends when its volume is deleted. A new volume with the same name must be granted
+    again.
+    """
+    found: dict[str, Grants] = _admin(cluster_path, "list")
+    deleted = _deleted(cluster_path, *found.values())
+    if as_json:
+        echo_json([_as_json(name, grants, deleted) for name, grants in found.items()])
+        return
+    if not found:
+        click.echo("no users: add one with `dfs user add`", err=True)
+    for name, grants in found.items():
+        click.echo(_line(name, grants, deleted))
+
+
+def _as_json(name: str, grants: "Grants", deleted: set[bytes]) -> dict[str, Any]:
+    return {
+        "name": name,
+        "admin": grants.admin,
+        "until": grants.until,
+        "volumes": _modes(grants, grants.volumes.keys() - deleted),
+        "deleted_volumes": _modes(grants, deleted),
+        "keys": [key.decode(errors="replace") for key in grants.keys],
+    }
+
+
+@user.command()
+@cluster_option
+@json_result
+@_KEYS
+@click.option(
+    "--expires",
+    type=duration,
+    metavar="TIME|never",
+    help="End all of the user's access after this time, counted from now.",
+)
+@_NAME
+@click.argument(
+    "volumes",
+    nargs=-1,
+    callback=_volumes,
+    metavar="[VOLUME:ro|rw]...",
+    shell_complete=volume_grants,
+)
+def grant(
+    cluster_path: str | None,
+    keys: tuple[str, ...],
+    expires: float | None,
+    name: str,
+    volumes: dict[str, bool],
+) -> JsonObject:
+    """Add or change grants of a user, or change their expiry.
+
+    The command prints the resulting grants. They apply at once to new connections, and within
+    10 seconds to existing mounts.
+
+    \b
+    Examples:
+      dfs user grant alice music:rw
+      dfs user grant alice --expires 30d
+    """
+    if not volumes and not keys and expires is None:
+        raise click.UsageError(
+            "nothing to grant: give VOLUME:ro, VOLUME:rw, --keys PREFIX or --expires TIME"
+        )
+    until = None if expires is None else _expiry(expires)
+    grants = _admin(cluster_path, "grant", name, volumes, keys, until)
+    deleted = _deleted(cluster_path, grants)
+    click.echo(_line(name, grants, deleted))
+    return _as_json(name, grants, deleted)
+
+
+@user.command()
+@cluster_option
+@json_result
+@_KEYS
+@_NAME
+@click.argument("volumes", nargs=-1, metavar="[VOLUME]...", shell_complete=volume_names)
+def revoke(
+    cluster_path: str | None, keys: tuple[str, ...], name: str, volumes: tuple[str, ...]
+) -> JsonObject:
+    """Revoke grants from a user, or delete the user.
+
+    Without VOLUME or --keys, the command revokes everything and deletes the user. A revocation
+    takes effect within 10 seconds, also on existing mounts, wherever a majority of the metadata
+    nodes is reachable.
+
+    \b
+    Examples:
+      dfs user revoke alice music
+      dfs user revoke alice
+    """
+    _admin(cluster_path, "revoke", name, volumes, keys)
+    what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
+    click.echo(f"revoked {what} from {name}")
+    return {"name": name, "volumes": volumes, "keys": keys, "deleted": not (volumes or keys)}
+
+
+@user.command()
+@cluster_option
+@json_result
+@_FILE
+@_NAME
+def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObject:
+    """Issue a new credential file and revoke the old one.
+
+    The user keeps all grants. The access keys of the user (`dfs user key`) are revoked too.
+    """
+    from dfs.auth.grants import check_name
+
+    path = output or Path(f"{name}.dfs")
+    check_name(name)
+    _check_writable(path)
+    _write(path, _admin(cluster_path, "rotate", name))
+    return {"name": name, "file": str(path)}

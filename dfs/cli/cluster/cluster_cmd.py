@@ -1,0 +1,644 @@
+"""`dfs cluster`, which creates, starts, stops, inspects and changes a cluster."""
+
+import secrets
+import shlex
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+from click.core import ParameterSource
+
+from dfs.base.durations import format_duration
+from dfs.base.formatting import count
+from dfs.cli.cluster.erasure_cmd import erasure
+from dfs.cli.cluster.membership_cmd import copies, node
+from dfs.cli.cluster.recover_cmd import recover
+from dfs.cli.cluster.settings_cmd import set_
+from dfs.cli.common.completion import node_names
+from dfs.cli.common.invocation import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    json_result,
+    print_result,
+    quorum_timeout,
+    run_async,
+)
+from dfs.cli.common.units import duration
+from dfs.cli.display.progress_line import ProgressLine
+from dfs.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from dfs.admin.local import ClusterDir
+    from dfs.cluster.map import ClusterMap
+
+DEFAULT_DIR = ".demo"
+LONGEST = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
+
+
+@click.group()
+def cluster() -> None:
+    """Create, start, stop, inspect and change a cluster."""
+
+
+_DIR = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="The cluster directory. [default: that of the selected cluster]",
+)
+_SPEC = click.option(
+    "--spec",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Read the nodes from this YAML or JSON file instead of using --nodes.",
+)
+_NODES = click.option(
+    "--nodes",
+    default=3,
+    show_default=True,
+    type=click.IntRange(1, 1000),
+    help="Number of nodes to create on this machine.",
+)
+_ZONES = click.option(
+    "--zones",
+    type=click.IntRange(1),
+    help="Number of zones to spread the nodes over. [default: 3, or one per node if there are "
+    "fewer]",
+)
+
+
+@cluster.command()
+@json_result
+@click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    default=DEFAULT_DIR,
+    show_default=True,
+    help="The cluster directory to create.",
+)
+@_NODES
+@click.option(
+    "--disks",
+    default=0,
+    type=click.IntRange(0, 100),
+    help="Give each node this number of disks, to try out machines with several disks. Each disk "
+    "is a directory with a chunkserver and a port of its own.",
+)
+@click.option(
+    "--base-port",
+    default=7400,
+    show_default=True,
+    help="First TCP port. Each node uses two consecutive ports.",
+)
+@_ZONES
+@click.option(
+    "--host",
+    help="Address at which other machines reach the nodes on this machine. [default: loopback "
+    "only]",
+)
+@_SPEC
+@click.option(
+    "--machines",
+    metavar="HOST,HOST,...",
+    help="Create one node on each of these machines, run by systemd. This machine must be one "
+    "of them. Cannot be used with other options, except --grow and --json.",
+)
+@click.option(
+    "--secure",
+    is_flag=True,
+    help="With --spec: turn on authentication and TLS between machines. Without it, such a "
+    "cluster accepts any client. See docs/security.md.",
+)
+@click.option(
+    "--grow",
+    is_flag=True,
+    help="With fewer than three nodes: add copies of all data and metadata as nodes join, until "
+    "there are three.",
+)
+def init(
+    directory: Path,
+    nodes: int,
+    disks: int,
+    base_port: int,
+    zones: int | None,
+    host: str | None,
+    spec: Path | None,
+    machines: str | None,
+    secure: bool,
+    grow: bool,
+) -> JsonObject:
+    """Create a cluster.
+
+    The command writes the cluster map and the cluster file, and creates the data directories
+    and credentials. By default all nodes are on this machine; start them with `dfs cluster up`.
+
+    With --spec, only the nodes with loopback or Unix socket addresses get their directories
+    here. Run `dfs node format` for each of the other nodes on its machine.
+
+    With --machines, run the command as root. It sets up this machine, starts its node, and
+    prints the command to run on each of the other machines. Write a machine as ZONE=HOST to
+    assign its zone. This form is safe to repeat.
+
+    \b
+    Examples:
+      dfs cluster init
+      dfs cluster init --dir /srv/dfs --nodes 5 --zones 3 --base-port 7500
+      dfs cluster init --nodes 3 --disks 4
+      dfs cluster init --dir /srv/dfs --nodes 1 --host 10.0.0.1
+      dfs cluster init --dir /srv/dfs --nodes 1 --grow
+      dfs cluster init --dir /etc/dfs --spec nodes.yaml
+      dfs cluster init --machines 10.0.0.1,10.0.0.2,10.0.0.3
+    """
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.spec import local_nodes, read_layout
+    from dfs.auth.authority import FILE as AUTHORITY
+    from dfs.cluster.address import is_local
+    from dfs.cluster.disks import owner_of, size_warning
+    from dfs.cluster.domains import avoidable_sharing, sharing_warning
+    from dfs.cluster.map import ROLES, ClusterMap, ReplicationParams
+
+    if machines is not None:
+        return _found_on_machines(machines, grow)
+    paths: dict[str, Path] = {}
+    if spec is None:
+        members, params = local_nodes(nodes, zones or min(3, nodes), base_port, host, disks), None
+    else:
+        if disks:
+            raise click.UsageError("--disks cannot be used with --spec: list `disks` in the file")
+        if host:
+            raise click.UsageError(
+                "--host cannot be used with --spec, because the spec file gives the addresses"
+            )
+        members, params, paths = read_layout(spec)
+        if grow and params not in (None, ReplicationParams()):
+            raise click.UsageError(
+                f"--grow needs the default replication parameters: remove `replication` from {spec}"
+            )
+    new = ClusterMap.create(secrets.token_bytes(16), members, params=params, grow=grow)
+    kept = min(map(new.copies, ROLES))
+    nearby = [
+        node
+        for node in new.nodes
+        if spec is None or is_local(node.metadata_addr or node.chunk_addr)
+    ]
+    target = ClusterDir(directory)
+    local_paths = {node.name: paths.pop(node.name) for node in nearby if node.name in paths}
+    target.create(new, nearby, secure=secure, disks=local_paths)
+    names = set(map(owner_of, new.nodes))
+    click.echo(
+        f"made cluster {new.cluster_id.hex()[:8]} with {count(len(names), 'node')} "
+        f"({count(kept, 'copy')}, {min(new.w, kept)} before a write is acknowledged) in "
+        f"{target.path}"
+    )
+    counts = {role: sum(node.weight(role) > 0 for node in new.nodes) for role in ROLES}
+    least = min(counts, key=lambda role: counts[role])
+    if new.n < 3 <= max(counts.values()):
+        click.echo(
+            f"WARNING: the cluster has only {count(counts[least], f'{least} node')}, so "
+            f"all data and metadata {'has 1 copy' if new.n == 1 else f'has {new.n} copies'}",
+            err=True,
+        )
+    for warning in filter(None, (sharing_warning(avoidable_sharing(new)), size_warning(new.nodes))):
+        click.echo(f"WARNING: {warning}", err=True)
+    away = len({owner_of(node) for node in new.nodes if node not in nearby})
+    if away:
+        format_ = f"dfs node format --cluster-map {target.path / 'map'} --name NAME --data DIR"
+        if secure:
+            click.echo(f"format the first node: {format_} --authority {target.path / AUTHORITY}")
+            click.echo(
+                "when it is running, invite each of the other nodes: dfs cluster invite NAME"
+            )
+        else:
+            click.echo(f"on the machine of each of the other {away}, run: {format_}")
+        _print_disk_commands(new, paths)
+        click.echo(
+            f"when all nodes are running, run once: dfs --cluster {target.file} cluster bootstrap"
+        )
+    if nearby:
+        click.echo(f"start it: dfs cluster up --dir {directory}")
+    return _created(target, [])
+
+
+def _print_disk_commands(new: "ClusterMap", paths: dict[str, Path]) -> None:
+    from dfs.cluster.disks import owner_of
+
+    by_node: dict[str, list[str]] = {}
+    for member in new.nodes:
+        if member.name in paths:
+            by_node.setdefault(owner_of(member), []).append(str(paths[member.name]))
+    for name, listed in by_node.items():
+        if all(member.name != name for member in new.nodes):
+            first = shlex.quote(listed[0])
+            click.echo(f"{name} has only disks: join it as {name}-disk1, with --disk {first}")
+        command = shlex.join(["dfs", "node", "disk", "add", name, *listed])
+        click.echo(f"when {name} is running, start its disks on its machine: {command}")
+
+
+def _created(directory: "ClusterDir", join_commands: list[str]) -> JsonObject:
+    from dfs.cluster.map import ROLES
+
+    new = directory.load_map()
+    kept = min(map(new.copies, ROLES))
+    if kept < new.n:
+        click.echo(
+            f"WARNING: the cluster keeps {kept} of {new.n} copies, and tolerates no failure until "
+            "you add nodes",
+            err=True,
+        )
+    return {
+        "cluster_id": new.cluster_id,
+        "file": str(directory.file),
+        "nodes": [member.name for member in new.nodes],
+        "copies": kept,
+        "copies_wanted": new.n,
+        "join_commands": join_commands,
+    }
+
+
+def _found_on_machines(machines: str, grow: bool) -> JsonObject:
+    from dfs.admin.founding import found_cluster, members
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.machine import ETC
+
+    context = click.get_current_context()
+    given = [
+        option.opts[0]
+        for option in context.command.params
+        if option.name not in ("machines", "grow", "as_json")
+        and context.get_parameter_source(option.name or "") is ParameterSource.COMMANDLINE
+    ]
+    if given:
+        raise click.UsageError(f"{given[0]} and --machines cannot be used together")
+    lines = run_async(found_cluster, members([part.strip() for part in machines.split(",")]), grow)
+    if lines:
+        click.echo(
+            "Within an hour, run the matching command as root on each of the other machines:"
+        )
+        for line in lines:
+            click.echo(f"  {line}")
+    return _created(ClusterDir(ETC), lines)
+
+
+@cluster.command()
+@cluster_option
+@json_result
+@click.option("--finish", is_flag=True, help="Refuse connections without a credential from now on.")
+def secure(cluster_path: str | None, finish: bool) -> JsonObject:
+    """Turn on authentication and TLS in a running cluster.
+
+    The first run gives each daemon a certificate and restarts the daemons one at a time. They
+    then accept both TLS and unauthenticated connections. Give every client on another machine a
+    credential, then run the command again with --finish. All daemons must be up. Both steps are
+    safe to repeat.
+
+    \b
+    Example:
+      dfs cluster secure
+      dfs user add alice --grant photos:rw
+      dfs cluster secure --finish
+    """
+    from dfs.admin import securing
+
+    file = cluster_file(cluster_path)
+    with ProgressLine("securing the cluster"):
+        run_async(securing.finish if finish else securing.begin, file)
+    return {"finished": finish}
+
+
+@cluster.group()
+def credential() -> None:
+    """Manage the operator credential, which grants full access."""
+
+
+@credential.command()
+@cluster_option
+@json_result
+@click.option(
+    "-o",
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Also write the new credential to this file, which works with --cluster FILE on any "
+    "machine.",
+)
+def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
+    """Replace the operator credential and revoke the old one.
+
+    All copies of the old credential stop working. The cluster stays available, and programs
+    that use the replaced file keep running. The credentials of daemons and users do not change;
+    `dfs user rotate` replaces that of a user.
+    """
+    from dfs.admin.rotation import rotate as replace
+
+    written = run_async(replace, cluster_file(cluster_path), output, quorum_timeout())
+    for path in written:
+        click.echo(
+            f"{path}: new operator credential; it grants full access, and all earlier ones are "
+            "revoked"
+        )
+    return {"files": [str(path) for path in written]}
+
+
+def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
+    if not 0 < value <= LONGEST:
+        raise click.BadParameter(
+            f"an invitation can be valid for at most {format_duration(LONGEST)}"
+        )
+    return value
+
+
+@cluster.command()
+@cluster_option
+@json_option
+@click.option(
+    "--valid",
+    type=duration,
+    callback=_check_lifetime,
+    default="1h",
+    show_default=True,
+    metavar="TIME",
+    help="How long the invitation is valid, at most 7d.",
+)
+@click.argument("name", shell_complete=node_names)
+def invite(cluster_path: str | None, as_json: bool, valid: float, name: str) -> None:
+    """Print the command that sets up node NAME on its machine.
+
+    The command contains an invitation, which works once. NAME must already be a member: `dfs
+    cluster node add` stages a node, and `dfs cluster apply` adds it and prints its first
+    invitation.
+    """
+    from dfs.admin.invitations import invitation_for
+
+    given = run_async(invitation_for, cluster_file(cluster_path), name, valid)
+    command = f"dfs node join {name} {given}"
+    if as_json:
+        echo_json({"node": name, "invitation": str(given), "command": command, "valid": valid})
+    else:
+        click.echo(command)
+
+
+@cluster.command()
+@_DIR
+@cluster_option
+@json_result
+@click.option(
+    "--timeout", default=60.0, show_default=True, help="Seconds to wait for the daemons to answer."
+)
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+def up(
+    directory: Path | None, cluster_path: str | None, timeout: float, nodes: tuple[str, ...]
+) -> JsonObject:
+    """Start local nodes and wait until they answer.
+
+    Without NODE, the command starts all nodes in the cluster directory. Daemons that are
+    already running are left alone. A daemon whose data directory is missing is not started,
+    because an empty metadata node would vote without remembering its earlier votes.
+
+    \b
+    Examples:
+      dfs cluster up
+      dfs cluster up node2 node3
+    """
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.processes import start
+
+    path = _directory(directory, cluster_path)
+    with ClusterDir(path).locked(timeout), ProgressLine("starting the nodes"):
+        return {"nodes": run_async(start, path, nodes, timeout)}
+
+
+@cluster.command()
+@_DIR
+@cluster_option
+@json_result
+@click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
+def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...]) -> JsonObject:
+    """Stop local nodes.
+
+    Without NODE, the command first unmounts the mounts that were started from this cluster
+    directory, then stops all nodes in it.
+    """
+    from dfs.admin.local import ClusterDir
+    from dfs.admin.processes import LOCK_TIMEOUT, stop_nodes
+
+    path = _directory(directory, cluster_path)
+    with ClusterDir(path).locked(LOCK_TIMEOUT), ProgressLine("stopping the nodes"):
+        return {"nodes": stop_nodes(path, nodes)}
+
+
+@cluster.command()
+@cluster_option
+@json_result
+@click.option(
+    "--wait",
+    "timeout",
+    default=60.0,
+    show_default=True,
+    help="Seconds to wait for the daemons to answer.",
+)
+def bootstrap(cluster_path: str | None, timeout: float) -> JsonObject:
+    """Create the system volume of a new cluster.
+
+    The system volume holds the list of volumes. `dfs cluster up` creates it automatically. Run
+    this command once if you start the daemons in another way. It is safe to repeat.
+    """
+    from dfs.admin.processes import bootstrap_cluster
+
+    with ProgressLine("waiting for the nodes"):
+        made = run_async(bootstrap_cluster, cluster_file(cluster_path), timeout)
+    click.echo("made the system volume" if made else "the cluster has its system volume")
+    return {"created": made}
+
+
+@cluster.command()
+@_DIR
+@cluster_option
+@json_option
+@click.option(
+    "--watch",
+    "watching",
+    is_flag=True,
+    help="Refresh every 2 s until interrupted. Into a pipe or with --json, print a line whenever a "
+    "health check begins or ends.",
+)
+@click.pass_context
+def status(
+    ctx: click.Context,
+    directory: Path | None,
+    cluster_path: str | None,
+    as_json: bool,
+    watching: bool,
+) -> None:
+    """Show the health, nodes, disks and volumes.
+
+    The exit status is 1 if a partition has no write quorum or a journal has forked.
+    docs/reference/json.md describes the output of --json.
+    """
+    from dfs.cli.monitoring.status import show, watch
+
+    file = directory / "cluster.json" if directory else cluster_file(cluster_path)
+    if watching:
+        run_async(watch, file, as_json)
+    ctx.exit(0 if show(file, as_json=as_json) else 1)
+
+
+@cluster.command()
+@cluster_option
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 1000),
+    help="Plan a new cluster with this number of local nodes.",
+)
+@_ZONES
+@_SPEC
+@json_option
+def plan(
+    cluster_path: str | None,
+    nodes: int | None,
+    zones: int | None,
+    spec: Path | None,
+    as_json: bool,
+) -> None:
+    """Preview the staged changes, or the layout of a new cluster.
+
+    Without --nodes or --spec, the command shows how the changes staged by `dfs cluster node`
+    would move data, and prints the epoch for `dfs cluster apply`. With either option, it shows
+    how a new cluster would place its replicas. It changes nothing.
+
+    \b
+    Examples:
+      dfs cluster plan
+      dfs cluster plan --nodes 5 --zones 3
+    """
+    from dfs.admin.spec import local_nodes, read_spec
+    from dfs.cli.cluster.membership_output import show_change
+    from dfs.cli.cluster.plan import show_plan
+
+    if spec is not None:
+        show_plan(*read_spec(spec), as_json=as_json)
+    elif nodes is not None:
+        show_plan(local_nodes(nodes, zones or min(3, nodes), 1024), None, as_json=as_json)
+    else:
+        run_async(partial(show_change, cluster_file(cluster_path), as_json=as_json))
+
+
+@cluster.command()
+@cluster_option
+@json_result
+@click.option("--epoch", required=True, type=int, help="The epoch that `dfs cluster plan` printed.")
+@click.option(
+    "--wait",
+    default=0.0,
+    metavar="SECONDS",
+    help="Wait up to this long for the change to complete. [default: do not wait]",
+)
+@click.option(
+    "--start-timeout",
+    type=float,
+    help="Seconds to wait for new nodes to start. [default: 30; 600 if they are on other machines]",
+)
+def apply(
+    cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None
+) -> JsonObject:
+    """Apply the staged membership changes.
+
+    The command refuses to run if the cluster map has changed since the plan was shown. New
+    nodes join first, without data. The command starts those on this machine, and prints the
+    command to run for each of the others. When they all answer, data moves in the background
+    while reads and writes continue. `dfs cluster status` shows the progress.
+
+    \b
+    Example:
+      dfs cluster apply --epoch 2 --wait 600
+    """
+    from dfs.admin.changes import apply as apply_staged
+
+    file = cluster_file(cluster_path)
+    return _follow_change(
+        partial(
+            apply_staged,
+            file,
+            epoch,
+            timeout=quorum_timeout(),
+            wait=wait,
+            start_timeout=start_timeout,
+        )
+    )
+
+
+@cluster.command("wait")
+@cluster_option
+@json_result
+@click.option("--timeout", default=600.0, show_default=True, help="Seconds to wait before failing.")
+def wait_(cluster_path: str | None, timeout: float) -> JsonObject:
+    """Wait until the current membership change is complete."""
+    from dfs.admin.changes import wait_for_change
+
+    file = cluster_file(cluster_path)
+    return _follow_change(partial(wait_for_change, file, timeout, quorum_timeout()))
+
+
+def _follow_change(work: "Callable[..., Awaitable[ClusterMap]]") -> JsonObject:
+    with ProgressLine("changing the cluster") as line:
+        # Measuring the progress costs a request to every daemon.
+        newest = run_async(partial(work, progress=line.update if line.on_terminal else None))
+    return {"epoch": newest.epoch, "complete": newest.transition is None}
+
+
+@cluster.command("map")
+@cluster_option
+@json_option
+@click.option("--history", is_flag=True, help="Show the most recent maps and the reason for each.")
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write the current map to this file.",
+)
+@click.option(
+    "--update",
+    is_flag=True,
+    help="Update the local files `map` and cluster.json from the current map.",
+)
+def map_(
+    cluster_path: str | None, as_json: bool, history: bool, output: Path | None, update: bool
+) -> None:
+    """Show the cluster map: members, voters and partitions.
+
+    Running daemons and clients fetch new maps automatically, but a program starts from the
+    local files. Run `dfs cluster map --update` on a machine after the members were changed from
+    another machine.
+    """
+    from dfs.admin.changes import update_files
+    from dfs.cli.cluster.membership_output import show_map
+
+    if update:
+        work = partial(update_files, cluster_file(cluster_path), quorum_timeout())
+        print_result(lambda: {"epoch": run_async(work).epoch}, as_json=as_json)
+        return
+    run_async(
+        partial(show_map, cluster_file(cluster_path), output, history=history, as_json=as_json)
+    )
+
+
+cluster.add_command(copies)
+cluster.add_command(erasure)
+cluster.add_command(node)
+cluster.add_command(recover)
+cluster.add_command(set_)
+
+
+def _directory(directory: Path | None, cluster_path: str | None) -> Path:
+    if directory is None:
+        return cluster_file(cluster_path).parent
+    if not (directory / "cluster.json").exists():
+        raise ConfigError(
+            f"there is no cluster in {directory}: create one with `dfs cluster init --dir "
+            f"{directory}`"
+        )
+    return directory

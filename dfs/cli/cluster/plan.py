@@ -1,0 +1,128 @@
+"""`dfs cluster plan` for a new cluster: how the replicas would be spread over the nodes."""
+
+from typing import Any
+
+import click
+
+from dfs.base.formatting import count
+from dfs.base.hashing import PARTITIONS
+from dfs.cli.common.invocation import echo_json
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
+from dfs.cluster.placement import Balance, balance
+from dfs.cluster.tables import candidates as as_candidates
+from dfs.cluster.tables import place
+
+UNEVEN = 0.1  # a share that differs more from its ideal is worth a warning
+
+
+def show_plan(nodes: list[ClusterNode], params: ReplicationParams | None, *, as_json: bool) -> None:
+    """Print the plan of both roles: what `dfs cluster init` would make of these nodes.
+
+    Raises `ConfigError` if it could make no map.
+    """
+    nodes = sorted(nodes, key=lambda node: node.number)
+    counts = [sum(node.weight(role) > 0 for node in nodes) for role in ROLES]
+    params = params or ReplicationParams.for_nodes(max(1, min(counts)))
+    tables, _ = place(nodes, params, ((), ()))
+    plans = {}
+    for role, rows in zip(ROLES, tables, strict=True):
+        members = [node for node in nodes if node.weight(role) > 0]
+        index = {node.number: i for i, node in enumerate(members)}
+        found = balance(as_candidates(members, role), [[index[x] for x in row] for row in rows])
+        plans[role] = (members, found)
+    if as_json:
+        echo_json({role: _as_json(plan, role, params) for role, plan in plans.items()})
+        return
+    click.echo(
+        f"{count(params.n, 'copy')} of each of {PARTITIONS} partitions; "
+        f"write quorum {params.w}, read "
+        f"quorum {params.r}"
+    )
+    for role in (METADATA, CHUNK):
+        members, found_balance = plans[role]
+        _table(role, members, found_balance)
+        for line in words(members, found_balance, params):
+            click.echo(f"  {line}")
+
+
+def words(members: list[ClusterNode], found: Balance, params: ReplicationParams) -> list[str]:
+    """The spread of copies over failure domains, and what is wrong with it, in sentences."""
+    lines = []
+    for one, many, shared, domains in (
+        ("zone", "zones", found.shared_zone, len({n.zone for n in members})),
+        ("rack", "racks", found.shared_rack, len({(n.zone, n.rack) for n in members})),
+        ("host", "hosts", found.shared_host, len({n.host for n in members})),
+    ):
+        if params.n == 1:
+            lines.append("WARNING: one copy only: any lost disk loses data")
+            break
+        if one == "rack" and not any(n.rack for n in members):
+            continue
+        if not shared:
+            lines.append(f"the copies of every partition are in {params.n} different {many}")
+        else:
+            share = f"{shared} of {PARTITIONS} partitions have"
+            lines.append(
+                f"WARNING: {share} two copies in one {one} ({count(domains, one)}): "
+                f"losing that {one} "
+                f"loses two of {params.n} copies"
+            )
+    uneven = {i: d for i, d in found.deviation.items() if abs(d) > UNEVEN}
+    if uneven:
+        worst = max(uneven, key=lambda i: abs(uneven[i]))
+        lines.append(
+            f"WARNING: the share of {members[worst].name} differs by {uneven[worst]:+.0%} from "
+            "its weight: zones of unequal size cannot be filled evenly while copies are kept in "
+            "different zones"
+        )
+    return lines
+
+
+def _table(role: str, members: list[ClusterNode], found: Balance) -> None:
+    from rich.console import Console
+    from rich.table import Table
+
+    table = Table(title=f"{role} role", title_justify="left", box=None, pad_edge=False)
+    for column in ("node", "zone", "rack", "host"):
+        table.add_column(column)
+    for column in ("weight", "partitions", "against ideal"):
+        table.add_column(column, justify="right")
+    for i, node in enumerate(members):
+        table.add_row(
+            node.name,
+            node.zone,
+            node.rack or "-",
+            node.host,
+            f"{node.weight(role):g}",
+            str(found.partitions[i]),
+            f"{found.deviation[i]:+.1%}",
+        )
+    click.echo()
+    Console().print(table)
+
+
+def _as_json(
+    plan: tuple[list[ClusterNode], Balance], role: str, params: ReplicationParams
+) -> dict[str, Any]:
+    members, found = plan
+    return {
+        "copies": params.n,
+        "nodes": [
+            {
+                "name": node.name,
+                "zone": node.zone,
+                "rack": node.rack,
+                "host": node.host,
+                "weight": node.weight(role),
+                "partitions": found.partitions[i],
+                "deviation": round(found.deviation[i], 4),
+            }
+            for i, node in enumerate(members)
+        ],
+        "partitions_sharing": {
+            "zone": found.shared_zone,
+            "rack": found.shared_rack,
+            "host": found.shared_host,
+        },
+        "words": words(members, found, params),
+    }

@@ -1,0 +1,1 @@
+"""What all commands share: cluster selection, operands, option types and completion."""

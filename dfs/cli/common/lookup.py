@@ -1,0 +1,112 @@
+"""Looking up the `VOLUME:/PATH` operands of commands, and naming them in error messages."""
+
+import contextlib
+import errno
+import os
+import re
+import shlex
+from collections.abc import Iterator
+
+from dfs.base.formatting import local_time
+from dfs.cli.common.location import VolumeLocation
+from dfs.client.filesystem import FileSystem
+from dfs.client.globs import expand_glob, has_wildcards
+from dfs.client.paths import exists, resolve
+from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.session.fixed import FixedSession
+from dfs.errors import DiskFull, FsError, caused_by
+
+_REASON = re.compile(f": {re.escape(os.strerror(errno.ENOSPC))}$")
+# A file name as the client library quotes it in messages.
+_REPR = re.compile(r"""b(?P<q>['"]).*?(?P=q)(?:\.\.\.)?: (?=[^:]+$)""")
+
+
+async def expand_location(fs: FileSystem, place: VolumeLocation) -> list[VolumeLocation]:
+    """Return the matches of a pattern. A path that exists or matches nothing stands for itself."""
+    with prefix_errors(place):
+        if not has_wildcards(place.path) or await exists(fs, place.path):
+            return [place]
+        matches = await expand_glob(fs, place.path)
+    paths = [path for path, attr in matches.items() if attr.is_dir or not place.directory]
+    return [place._replace(path=path) for path in paths] or [place]
+
+
+async def stat_location(fs: FileSystem, place: VolumeLocation, *, follow: bool = True) -> Attr:
+    """Return the attributes at a location; a trailing slash requires a directory (ENOTDIR)."""
+    return await _resolve(fs, place, follow=follow or place.directory)
+
+
+async def _resolve(fs: FileSystem, place: VolumeLocation, *, follow: bool) -> Attr:
+    try:
+        attr = await resolve(fs, place.path, follow=follow)
+    except FsError as e:
+        from dfs.client.history.browsing import NAME as PAST  # slow to import
+
+        then = time_of(fs)
+        if e.errno == errno.ENOENT and place.path.split(b"/")[1] == PAST:
+            raise FsError(
+                f"{place}: the .snapshots directory exists only in mounts; list restore points "
+                f"with `dfs history list {place.volume}` or "
+                f"`dfs snapshot list {place.volume}`, and read them with --at",
+                e.errno,
+            ) from e
+        if e.errno != errno.ENOENT or not then:
+            raise
+        raise FsError(
+            f"{place} does not exist in the restore point of {local_time(then)}: `dfs log "
+            f"{shlex.quote(str(place))}` shows when it existed",
+            e.errno,
+        ) from e
+    if place.directory and not attr.is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return attr
+
+
+def time_of(fs: FileSystem) -> int:
+    """Return the time in ns of the restore point that `fs` shows, or 0 for the live volume."""
+    return fs.session.time if isinstance(fs.session, FixedSession) else 0
+
+
+async def lstat_location(fs: FileSystem, place: VolumeLocation) -> Attr:
+    """Like `stat_location`, but never follow a final link, as moving and removing require."""
+    return await _resolve(fs, place, follow=False)
+
+
+async def final_target(
+    fs: FileSystem, moved: Attr, name: bytes, target: VolumeLocation
+) -> VolumeLocation:
+    """Return `target`, or `target/name` if the target is a directory.
+
+    Raises ENOTDIR if `target` ends in a slash and neither it nor `moved` is a directory.
+    """
+    try:
+        into = await resolve(fs, target.path)
+    except FsError as e:
+        if e.errno not in (errno.ENOENT, errno.ELOOP):
+            raise
+        into = None  # a new name, or a dangling link
+    if target.directory and not (into or moved).is_dir:
+        raise fs_error(errno.ENOTDIR)
+    return target / name if into is not None and into.is_dir else target
+
+
+@contextlib.contextmanager
+def prefix_errors(what: object, *, always: bool = False) -> Iterator[None]:
+    """Prefix the block's file system errors with the name of `what`.
+
+    A message that contains the name stays as it is, unless `always` is set.
+    """
+    try:
+        yield
+    except FsError as e:
+        text = _REPR.sub("", str(e))
+        if e.errno == errno.ENOSPC and caused_by(e, DiskFull):  # it lists every server's answer
+            text = (
+                "no space left: too few chunkservers have free space for a replica; delete data "
+                "or add capacity, `dfs cluster status` shows the disks"
+            )
+        elif e.errno == errno.ENOSPC and _REASON.search(text):
+            text = f"no space left: {_REASON.sub('', text)}"
+        if not always and str(what) in text:
+            raise
+        raise FsError(f"{what}: {text}", e.errno) from e

@@ -1,0 +1,453 @@
+"""The commands that work on a volume's files without a mount: ls, cat, stat, mkdir, mv, rm, du."""
+
+import errno
+import os
+import stat as stat_bits
+import sys
+from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.cli.common.at import at_option
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    run_async,
+)
+from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.display.progress_line import ProgressLine
+from dfs.errors import AlreadyExists, FsError, InvalidArgument
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.client.filesystem import FileSystem
+    from dfs.client.posix.attributes import Attr
+
+T = TypeVar("T")
+KINDS = {8: "file", 4: "directory", 10: "symlink"}  # inode types in JSON output
+
+
+def _on_volume(
+    cluster_path: str | None,
+    name: str,
+    fn: "Callable[[FileSystem], Awaitable[T]]",
+    *,
+    mode: str = "ro",
+    adds: bool = False,
+    at: str | None = None,
+) -> T:
+    """Run `fn(file system)` on a volume; see `dfs.cli.common.client.volume`."""
+    from dfs.cli.common.client import volume
+
+    file = cluster_file(cluster_path)
+
+    async def work() -> T:
+        async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
+            return await fn(fs)
+
+    return run_async(work)
+
+
+def on_each(
+    cluster_path: str | None,
+    places: "Iterable[VolumeLocation]",
+    fn: "Callable[[FileSystem, VolumeLocation, ErrorReporter], Awaitable[None]]",
+    *,
+    mode: str = "ro",
+    adds: bool = False,
+    at: str | None = None,
+    globs: bool = True,
+) -> "ErrorReporter":
+    """Run `fn` on each location in turn.  An error is reported and does not stop the others."""
+    from dfs.cli.common.client import volume
+    from dfs.cli.common.lookup import expand_location, prefix_errors
+    from dfs.cli.display.problems import ErrorReporter
+
+    file = cluster_file(cluster_path)
+    problems = ErrorReporter()
+
+    async def work(name: str, places: list[VolumeLocation]) -> None:
+        async with volume(file, name, mode=mode, adds=adds, at=at) as (fs, _):
+            for operand in places:
+                with problems.reporting():
+                    for place in await expand_location(fs, operand) if globs else [operand]:
+                        with problems.reporting(), prefix_errors(place):
+                            await fn(fs, place, problems)
+
+    for name, group in groupby(places, attrgetter("volume")):
+        with problems.reporting():
+            run_async(work, name, list(group))
+    return problems
+
+
+@click.command()
+@cluster_option
+@json_option
+@at_option
+@click.option(
+    "-l",
+    "long",
+    is_flag=True,
+    help="Show mode, link count, owner, group, size and modification time.",
+)
+@click.option(
+    "-d", "--directory", is_flag=True, help="Show a directory itself instead of its contents."
+)
+@click.option(
+    "-h", "--human-readable", is_flag=True, help="With -l: print sizes with units, such as 1.5 MiB."
+)
+@click.option("-R", "--recursive", is_flag=True, help="List subdirectories too, as relative paths.")
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def ls(
+    cluster_path: str | None,
+    as_json: bool,
+    at: str | None,
+    long: bool,
+    directory: bool,
+    human_readable: bool,
+    recursive: bool,
+    place: VolumeLocation,
+) -> None:
+    """List a directory of a volume, or show one file.
+
+    For a pattern, the matches themselves are listed, with their paths.
+
+    \b
+    Examples:
+      dfs ls -l photos:/docs
+      dfs ls 'photos:/**/*.jpg'
+      dfs ls --at "2 hours ago" photos:/docs
+    """
+
+    from dfs.cli.common.lookup import expand_location, lstat_location, prefix_errors, stat_location
+    from dfs.client.paths import walk
+
+    async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
+        with prefix_errors(place):
+            if (matches := await expand_location(fs, place)) != [place]:
+                found: dict[bytes, Attr] = {}
+                depth = None if recursive and not directory else 0
+                for match in matches:
+                    if match.path not in found:
+                        below = walk(
+                            fs, match.path, await lstat_location(fs, match), max_depth=depth
+                        )
+                        found |= {path: attr async for path, attr in below}
+                return list(found.items())
+            try:
+                attr = await stat_location(fs, place, follow=not directory)
+            except FsError as e:
+                if e.errno not in (errno.ENOENT, errno.ELOOP):
+                    raise
+                attr = await lstat_location(fs, place)  # a dangling link
+            if directory or not attr.is_dir:
+                return [(place.name or b"/", attr)]
+            below = walk(fs, b"", attr, max_depth=None if recursive else 1)
+            return [entry async for entry in below][1:]
+
+    entries = _on_volume(cluster_path, place.volume, work, at=at)
+    if as_json:
+        echo_json([{"name": os.fsdecode(name), **attributes_json(attr)} for name, attr in entries])
+        return
+    sizes = [
+        human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
+        for _, attr in entries
+    ]
+    width = max(map(len, sizes), default=0)
+    for (name, attr), size in zip(entries, sizes, strict=True):
+        if long:
+            click.echo(
+                f"{stat_bits.filemode(attr.st_mode)} {attr.nlink:3} {attr.uid:5} {attr.gid:5} "
+                f"{size:>{width}} {local_time(attr.mtime)} ",
+                nl=False,
+            )
+        print_name(name)
+
+
+@click.command()
+@cluster_option
+@at_option
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def cat(cluster_path: str | None, at: str | None, places: tuple[VolumeLocation, ...]) -> None:
+    """Write files of a volume to standard output, in the order given.
+
+    \b
+    Example:
+      dfs cat photos:/docs/notes.txt
+    """
+    from dfs.cli.common.lookup import stat_location
+    from dfs.cli.display.output import standard_output
+
+    out = standard_output()
+
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
+        await out.write_file(fs, (await stat_location(fs, place)).ino)
+
+    on_each(cluster_path, places, work, at=at).finish()
+
+
+@click.command()
+@cluster_option
+@json_option
+@at_option
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def stat(cluster_path: str | None, as_json: bool, at: str | None, place: VolumeLocation) -> None:
+    """Show the mode, owner, size and timestamps of a file in a volume.
+
+    A symbolic link is shown itself, with its target.
+
+    \b
+    Example:
+      dfs stat photos:/docs/report.pdf
+    """
+    from dfs.cli.common.lookup import prefix_errors, stat_location
+
+    async def work(fs: "FileSystem") -> "tuple[Attr, bytes]":
+        with prefix_errors(place):
+            attr = await stat_location(fs, place, follow=False)
+            return attr, await fs.readlink(attr.ino) if attr.is_symlink else b""
+
+    attr, target = _on_volume(cluster_path, place.volume, work, at=at)
+    if as_json:
+        extra = {"target": os.fsdecode(target)} if attr.is_symlink else {}
+        echo_json({"path": place.text, **attributes_json(attr), **extra})
+        return
+    arrow = f" -> {printable(os.fsdecode(target))}" if attr.is_symlink else ""
+    click.echo(f"{place}{arrow}")
+    click.echo(
+        f"  {stat_bits.filemode(attr.st_mode)} ({attr.mode:04o})  "
+        f"owner {attr.uid}:{attr.gid}  links {attr.nlink}  inode {attr.ino}"
+    )
+    click.echo(f"  size     {attr.size} ({human_size(attr.size)})")
+    for name in ("atime", "mtime", "ctime", "btime"):
+        click.echo(f"  {name}    {local_time(getattr(attr, name))}")
+
+
+@click.command()
+@cluster_option
+@click.option(
+    "-p",
+    "--parents",
+    is_flag=True,
+    help="Create missing parent directories, and accept a directory that exists.",
+)
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def mkdir(cluster_path: str | None, parents: bool, places: tuple[VolumeLocation, ...]) -> None:
+    """Create directories in a volume.
+
+    \b
+    Example:
+      dfs mkdir -p photos:/2026/summer
+    """
+    from dfs.client.paths import make_directories, resolve_parent
+    from dfs.client.transfer.preserve import caller
+
+    async def work(fs: "FileSystem", place: VolumeLocation, _: "ErrorReporter") -> None:
+        if parents:
+            await make_directories(fs, place.path, caller=caller())
+            return
+        if place.path == b"/":
+            raise AlreadyExists(f"{place} is the root of the volume, which always exists")
+        parent, name = await resolve_parent(fs, place.path)
+        await fs.mkdir(parent, name, 0o755, caller())
+
+    on_each(cluster_path, places, work, mode="rw", adds=True, globs=False).finish()
+
+
+@click.command()
+@cluster_option
+@click.argument("source", type=LOCATION)
+@click.argument("target", type=LOCATION)
+def mv(cluster_path: str | None, source: VolumeLocation, target: VolumeLocation) -> None:
+    """Rename SOURCE to TARGET, or move it into the directory TARGET.
+
+    Both paths must be in the same volume.
+
+    \b
+    Example:
+      dfs mv photos:/report.pdf photos:/docs/
+    """
+    from dfs.cli.common.lookup import final_target, lstat_location, prefix_errors
+    from dfs.client.paths import resolve_parent
+
+    if source.volume != target.volume:
+        raise click.UsageError(
+            "mv works within one volume: to move files between volumes, use dfs cp and dfs rm"
+        )
+
+    if source.path == b"/":
+        raise InvalidArgument(f"{source} is the root of the volume, which cannot be moved")
+
+    async def work(fs: "FileSystem") -> None:
+        with prefix_errors(source):
+            moved = await lstat_location(fs, source)
+            parent, name = await resolve_parent(fs, source.path)
+        with prefix_errors(target):
+            into = await final_target(fs, moved, name, target)
+            new_parent, new_name = await resolve_parent(fs, into.path)
+            await fs.rename(parent, name, new_parent, new_name)
+
+    _on_volume(cluster_path, source.volume, work, mode="rw")
+
+
+@click.command()
+@cluster_option
+@click.option("-r", "--recursive", is_flag=True, help="Remove directories and their contents.")
+@click.option("-f", "--force", is_flag=True, help="Ignore paths that do not exist.")
+@click.option("-g", "--glob", is_flag=True, help="Expand patterns such as *.tmp in the paths.")
+@click.option("-n", "--dry-run", is_flag=True, help="List the paths instead of removing them.")
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def rm(
+    cluster_path: str | None,
+    recursive: bool,
+    force: bool,
+    glob: bool,
+    dry_run: bool,
+    places: tuple[VolumeLocation, ...],
+) -> None:
+    """Remove files or directories from a volume.
+
+    Snapshots and restore points keep the removed files. `dfs restore` brings them back, and
+    `dfs history purge` removes them from the history.
+
+    \b
+    Examples:
+      dfs rm -r photos:/docs photos:/old.txt
+      dfs rm --glob --dry-run 'photos:/**/*.tmp'
+    """
+
+    from dfs.cli.common.lookup import lstat_location
+    from dfs.client.globs import has_wildcards
+    from dfs.client.paths import resolve_parent
+    from dfs.client.treeremoval import remove_tree
+
+    last_tree: str | None = None
+
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
+        nonlocal last_tree
+        if glob and last_tree is not None and place.text.startswith(last_tree):
+            return  # it went with the previous match
+        if place.path == b"/":
+            raise InvalidArgument(
+                f"{place} is the root of the volume: name the entries in it, or use `dfs volume "
+                f"delete {place.volume}`"
+            )
+        try:
+            attr = await lstat_location(fs, place)
+            if attr.is_dir:
+                if not recursive:
+                    raise InvalidArgument(f"{place} is a directory: use -r")
+                last_tree = f"{place.text}/"
+            if dry_run:
+                print_name(os.fsencode(place.text))
+            elif recursive:
+                with ProgressLine(f"removing {place}") as line:
+                    await remove_tree(
+                        fs, place.path, problems.below(place), partial(line.update, "files")
+                    )
+            else:
+                await fs.unlink(*await resolve_parent(fs, place.path))
+        except FsError as e:
+            if force and e.errno == errno.ENOENT:
+                return
+            if e.errno == errno.ENOENT and not glob and has_wildcards(place.path):
+                raise FsError(f"{os.strerror(e.errno)}; --glob expands patterns", e.errno) from e
+            raise
+
+    on_each(cluster_path, places, work, mode="ro" if dry_run else "rw", globs=glob).finish()
+
+
+@click.command()
+@cluster_option
+@json_option
+@at_option
+@click.option(
+    "-h",
+    "--human-readable",
+    is_flag=True,
+    help="Accepted for compatibility with du(1). Sizes always have units.",
+)
+@click.option(
+    "-d",
+    "--max-depth",
+    type=click.IntRange(0),
+    default=0,
+    metavar="N",
+    help="Also show the directories up to N levels below each path.",
+)
+@click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+def du(
+    cluster_path: str | None,
+    as_json: bool,
+    at: str | None,
+    human_readable: bool,
+    max_depth: int,
+    places: tuple[VolumeLocation, ...],
+) -> None:
+    """Show the total size of the files under each path.
+
+    The total counts file sizes, before compression and replication.
+
+    \b
+    Example:
+      dfs du photos:/docs
+    """
+    from dfs.cli.common.lookup import stat_location
+    from dfs.client.paths import usage_by_directory
+
+    sums = []
+
+    async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
+        attr = await stat_location(fs, place, follow=False)
+        with ProgressLine(f"measuring {place}") as line:
+            usage = await usage_by_directory(
+                fs,
+                place.path,
+                attr,
+                max_depth,
+                problems.below(place),
+                partial(line.update, "files"),
+            )
+        for path, (size, files, directories) in usage.items():
+            top = place._replace(path=path)
+            sums.append(
+                {"path": top.text, "bytes": size, "files": files, "directories": directories}
+            )
+            if not as_json:
+                counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
+                click.echo(f"{human_size(size):>10}  {counts}  {top}")
+
+    problems = on_each(cluster_path, places, work, at=at)
+    if as_json:
+        echo_json(sums)
+    problems.finish()
+
+
+def print_name(name: bytes) -> None:
+    """Print a name on its own line. A terminal gets control characters escaped."""
+    click.echo(printable(os.fsdecode(name)) if sys.stdout.isatty() else name)
+
+
+def attributes_json(attr: "Attr") -> dict[str, Any]:
+    """Return the attributes of a file as the JSON output has them."""
+    return {
+        "type": KINDS.get(attr.kind, "special"),
+        "mode": attr.mode,
+        "uid": attr.uid,
+        "gid": attr.gid,
+        "nlink": attr.nlink,
+        "size": attr.size,
+        "ino": attr.ino,
+        "atime_ns": attr.atime,
+        "mtime_ns": attr.mtime,
+        "ctime_ns": attr.ctime,
+        "btime_ns": attr.btime,
+    }

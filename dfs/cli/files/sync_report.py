@@ -1,0 +1,68 @@
+"""The output of `dfs sync` and `dfs cp`: changes, errors, progress and totals."""
+
+import dataclasses
+
+import click
+
+from dfs.base.formatting import count, human_size, printable
+from dfs.cli.common.invocation import STANDARD_OUTPUT, echo_json, say, warn, writing_stdout
+from dfs.cli.common.lookup import prefix_errors
+from dfs.cli.display.problems import ErrorReporter
+from dfs.cli.display.progress import ProgressMeter
+from dfs.client.transfer.job import Action, SyncTotals
+from dfs.errors import FsError
+
+
+class SyncPrinter:
+    """A `SyncObserver` for the command line."""
+
+    def __init__(self, verb: str, *, verbose: bool, as_json: bool) -> None:
+        self.meter = ProgressMeter(verb)
+        self.problems = ErrorReporter()
+        self.totals = SyncTotals()
+        self._verbose = verbose
+        self._as_json = as_json
+        self._changes: list[dict[str, str]] = []
+
+    def changed(self, action: Action, path: str) -> None:
+        """List the change if the user has asked for that."""
+        self.problems.note_progress()
+        self.meter.done(0)
+        if self._verbose and self._as_json:
+            self._changes.append({"action": action, "path": path})
+        elif self._verbose:
+            with writing_stdout():
+                say(f"{action:6} {printable(path)}")
+
+    def failed(self, path: str, error: FsError | OSError) -> None:
+        """Print the error, or raise it if all further work would fail too."""
+        with self.problems.reporting():
+            if isinstance(error, FsError):
+                with prefix_errors(printable(path), always=True):
+                    raise error
+            if error.filename == STANDARD_OUTPUT:
+                raise error
+            raise OSError(error.errno, error.strerror, path) from error
+
+    def notice(self, text: str) -> None:
+        """Print a warning."""
+        warn(printable(text))
+
+    def progress(self, expected: int, done: int) -> None:
+        """Move the progress bar."""
+        self.meter.expect(expected)
+        self.meter.done(done)
+
+    def finish(self, details: str = "", *, dry_run: bool = False) -> None:
+        """Print the totals, and exit with status 1 if there were errors."""
+        totals = dataclasses.replace(self.totals, errors=self.problems.count)
+        if self._as_json:
+            changes = {"changes": self._changes} if self._verbose else {}
+            echo_json(dataclasses.asdict(totals) | changes)
+        elif not totals.errors or totals != SyncTotals(errors=totals.errors):
+            shared = f" ({human_size(totals.bytes_shared)} by reference)"
+            click.echo(
+                f"{'dry run: ' if dry_run else ''}copied {count(totals.files, 'file')}, "
+                f"{human_size(totals.bytes)}{shared if totals.bytes_shared else ''}{details}"
+            )
+        self.problems.finish()

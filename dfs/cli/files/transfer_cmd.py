@@ -1,0 +1,189 @@
+"""`dfs put` and `dfs get`, which copy files into and out of a volume."""
+
+import os
+import stat
+from pathlib import Path
+
+import click
+
+from dfs.base.formatting import count, human_size
+from dfs.cli.common.at import at_option
+from dfs.cli.common.completion import sources_to_get, sources_to_put
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    run_async,
+)
+from dfs.cli.common.location import LOCATION, VolumeLocation, is_location
+from dfs.cli.common.suggestions import files
+from dfs.errors import InvalidArgument
+
+recursive_option = click.option(
+    "-r", "--recursive", is_flag=True, help="Copy directories recursively."
+)
+preserve_option = click.option(
+    "-p", "--preserve", is_flag=True, help="Preserve owner, group and all mode bits, as cp -p does."
+)
+force_option = click.option("-f", "--force", is_flag=True, help="Overwrite existing files.")
+
+
+@click.command()
+@cluster_option
+@json_option
+@recursive_option
+@force_option
+@preserve_option
+@click.argument(
+    "sources", nargs=-1, required=True, metavar="SOURCE...", shell_complete=sources_to_put
+)
+@click.argument("target", type=LOCATION, metavar="VOLUME:/PATH")
+def put(
+    cluster_path: str | None,
+    as_json: bool,
+    recursive: bool,
+    force: bool,
+    preserve: bool,
+    sources: tuple[str, ...],
+    target: VolumeLocation,
+) -> None:
+    """Copy local files into a volume.
+
+    The files are copied to VOLUME:/PATH, or into it if it is a directory. The SOURCE `-` is
+    standard input. If a SOURCE is a symbolic link, pipe or device, its contents are copied.
+    With -r, symbolic links inside a directory are copied as links. Modification times are
+    preserved, and you own the new files unless you pass -p.
+
+    Chunks that the cluster already has are not sent again. When the command returns, all data
+    is durable. A file that cannot be copied is reported and skipped, and the exit status is 1.
+
+    \b
+    Examples:
+      dfs put report.pdf photos:/docs/
+      dfs put -r ~/Pictures photos:/
+      tar c src | dfs put - photos:/src.tar
+      dfs put -- -odd-name photos:/
+    """
+    from dfs.cli.common.client import volume
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.cli.files.upload import PutTransfer
+
+    for source in sources:
+        if is_location(source) and not Path(source).exists():
+            raise click.UsageError(f"{source} is in a volume: dfs put copies local files")
+    if "-" in sources and len(sources) > 1:
+        raise click.UsageError("standard input can only be copied alone")
+    problems = ErrorReporter()
+    there = []
+    for source in sources:  # report local errors before connecting to the cluster
+        with problems.reporting():
+            mode = os.stat(source).st_mode if source != "-" else 0  # noqa: PTH116 - minds a slash
+            if stat.S_ISDIR(mode) and not recursive:
+                raise InvalidArgument(f"{source} is a directory: use -r")
+            there.append(os.fsencode(source))
+    if not there:
+        problems.finish()
+    file = cluster_file(cluster_path)
+
+    async def work() -> PutTransfer:
+        async with volume(file, target.volume, adds=True) as (fs, chunks):
+            upload = PutTransfer(
+                fs, chunks, problems, recursive=recursive, force=force, preserve=preserve
+            )
+            await upload.run(there, target, several=len(sources) > 1)
+        return upload
+
+    upload = run_async(work)
+    if as_json:
+        echo_json({"files": upload.files, "bytes": upload.size, "bytes_known": upload.known_bytes})
+    elif upload.files or not problems.count:
+        known = f", {human_size(upload.known_bytes)} of it deduplicated"
+        click.echo(
+            f"put {count(upload.files, 'file')}, {human_size(upload.size)}"
+            f"{known if upload.known_bytes else ''}"
+        )
+    problems.finish()
+
+
+@click.command()
+@cluster_option
+@json_option
+@recursive_option
+@force_option
+@preserve_option
+@at_option
+@click.argument(
+    "sources",
+    type=LOCATION,
+    nargs=-1,
+    required=True,
+    metavar="VOLUME:/PATH...",
+    shell_complete=sources_to_get,
+)
+@click.argument("target", metavar="TARGET", shell_complete=files)
+def get(
+    cluster_path: str | None,
+    as_json: bool,
+    recursive: bool,
+    force: bool,
+    preserve: bool,
+    at: str | None,
+    sources: tuple[VolumeLocation, ...],
+    target: str,
+) -> None:
+    """Copy files from a volume to the local file system.
+
+    The files are copied to TARGET, or into it if it is a directory. The TARGET `-` is standard
+    output; a pipe or device is written to, not replaced. Modification times are preserved, and
+    all data is verified against its hash. A file that cannot be copied is reported and skipped,
+    and the exit status is 1.
+
+    \b
+    Examples:
+      dfs get photos:/docs/report.pdf .
+      dfs get -r photos:/Pictures /tmp/
+      dfs get 'photos:/docs/*.pdf' .
+      dfs get photos:/src.tar - | tar t
+      dfs get -r --at yesterday photos:/Pictures /tmp/
+    """
+    from dfs.cli.common.client import volume
+    from dfs.cli.common.lookup import expand_location
+    from dfs.cli.display.output import output_stream
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.cli.files.download import GetTransfer
+
+    volumes = {source.volume for source in sources}
+    if len(volumes) > 1:
+        raise click.UsageError("dfs get copies from one volume at a time")
+    if is_location(target) and not Path(target).parent.exists():
+        raise click.UsageError(f"{target} is in a volume: dfs get copies to local files")
+    into = output_stream(os.fsencode(target))
+    if into is not None and (recursive or len(sources) > 1):
+        what = "standard output" if into.is_stdout else f"{target}, which is not a directory"
+        raise click.UsageError(f"only one file can be written to {what}")
+    file = cluster_file(cluster_path)
+    problems = ErrorReporter()
+
+    async def work() -> GetTransfer:
+        async with volume(file, sources[0].volume, mode="ro", at=at) as (fs, _):
+            download = GetTransfer(
+                fs, problems, recursive=recursive, force=force, preserve=preserve
+            )
+            places = [match for source in sources for match in await expand_location(fs, source)]
+            if into is None:
+                await download.run(places, os.fsencode(target))
+            elif len(places) > 1:
+                raise InvalidArgument(f"{sources[0]} matches several files: use `dfs cat`")
+            else:
+                await download.run_to_stream(places[0], into)
+        return download
+
+    download = run_async(work)
+    if into is not None and into.is_stdout:
+        return
+    if as_json:
+        echo_json({"files": download.files, "bytes": download.size})
+    elif download.files or not problems.count:
+        click.echo(f"got {count(download.files, 'file')}, {human_size(download.size)}")
+    problems.finish()

@@ -1,0 +1,99 @@
+"""`dfs kv lsm`, which shows the storage engine statistics of the metadata nodes."""
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dfs.base.formatting import count, human_size
+from dfs.cli.common.invocation import echo_json, metadata_addresses, run_async
+from dfs.client.diagnosis import reached
+from dfs.errors import DfsError
+from dfs.rpc.hedging import all_answers
+
+TIMEOUT = 5.0  # seconds for a node to respond
+
+
+def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
+    """Ask every metadata node, or the one of that name; raises `ConfigError` for no such node."""
+
+    async def work() -> list[tuple[str, Any]]:
+        async with reached(file) as cluster:
+            addresses = metadata_addresses(cluster.get_map(), name or None)
+
+            async def ask(node: str) -> Any:
+                (state,), _ = await cluster.rpc.call(addresses[node], "node.lsm", timeout=TIMEOUT)
+                return state
+
+            return [*(await all_answers(addresses, ask)).items()]
+
+    answers = run_async(work)
+    if as_json:
+        echo_json(
+            {
+                node: {"error": str(state)} if isinstance(state, DfsError) else state
+                for node, state in answers
+            }
+        )
+        return
+    for i, (node, state) in enumerate(answers):
+        if i:
+            click.echo()
+        if isinstance(state, DfsError):
+            click.echo(f"{node}: {state}")
+        else:
+            _print(node, state)
+
+
+def _print(node: str, state: dict[str, Any]) -> None:
+    from rich.console import Console
+    from rich.table import Table
+
+    table = Table(title=node, title_justify="left", box=None, pad_edge=False)
+    for column in ("level", "runs", "tables", "size", "entries", "deleted", "bits/key"):
+        table.add_column(column, justify="right")
+    for column in ("filter passed", "stopped", "false positives"):
+        table.add_column(column, justify="right")
+    for level in state["levels"]:
+        table.add_row(
+            str(level["level"]),
+            str(level["runs"]),
+            str(level["tables"]),
+            human_size(level["bytes"]),
+            str(level["entries"]),
+            str(level["tombstones"]),
+            f"{level['filter_bits_per_key']:.1f}",
+            str(level["filter_hits"]),
+            str(level["filter_negatives"]),
+            str(level["filter_false_positives"]),
+        )
+    Console().print(table)
+    memory, log, reserve = state["memory"], state["log"], state["reserve"]
+    click.echo(
+        f"  amplification  write {state['write_amplification']:.2f}, "
+        f"space at most {state['space_amplification']:.2f}"
+    )
+    click.echo(f"  block cache    hit rate {state['cache_hit_rate']:.1%}")
+    click.echo(
+        f"  memory         {human_size(memory['total'])} of at most "
+        f"{human_size(memory['budget'])}: memtables {human_size(memory['memtables'])}, "
+        f"blocks {human_size(memory['cache'])}, indexes and filters "
+        f"{human_size(memory['indexes'])}, snapshots {human_size(memory['snapshots'])}"
+    )
+    click.echo(
+        f"  log            {count(log['segments'], 'segment')}, {human_size(log['bytes'])}, "
+        f"{human_size(log['unsynced_bytes'])} not synced yet"
+    )
+    click.echo(
+        f"  work           {count(state['flushes'], 'flush')}, {count(state['merges'], 'merge')} "
+        f"since the start, {count(state['frozen_memtables'], 'memtable')} and "
+        f"{count(state['pending_merge'], 'run')} waiting"
+    )
+    if reserve["missing"]:
+        click.echo("  FULL DISK      the reserve is in use: puts are refused, deletes are not")
+    for name in state["quarantined"]:
+        click.echo(f"  QUARANTINED    {name}")
+    for first, last, name in state["lost"]:
+        click.echo(
+            f"  LOST           {first!r} to {last!r} of {name}: fetching from other replicas"
+        )

@@ -1,0 +1,498 @@
+"""`dfs backup`, which schedules, runs, lists, checks and restores backups."""
+
+import itertools
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+import click
+
+from dfs.base.formatting import count, local_time, printable
+from dfs.cli.common.completion import policy_names, volume_names
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    run_async,
+    warn,
+)
+from dfs.cli.common.suggestions import files
+from dfs.cli.common.units import duration
+from dfs.cli.replication import backup_output as output
+from dfs.cli.volumes.oldcopies import warn_if_too_small
+from dfs.errors import Corrupt, DfsError, InUse, NotFound, WrongVersion
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from dfs.admin.backups.catalog import Chain, StoredBackup
+    from dfs.admin.backups.inspection import BackupVerdict
+    from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
+    from dfs.admin.backups.runner import BackupRunner
+    from dfs.client.backup.stores import ObjectStore
+    from dfs.client.registry import Registry
+
+T = TypeVar("T")
+
+_from_option = click.option(
+    "--from",
+    "target",
+    metavar="TARGET",
+    shell_complete=files,
+    help="Read the backups in this directory or s3:// URL. The policy need not exist in the "
+    "cluster. [default: the target of the policy]",
+)
+_identity_option = click.option(
+    "--identity",
+    "identity_files",
+    type=click.Path(path_type=Path),
+    multiple=True,
+    metavar="FILE",
+    shell_complete=files,
+    help="A file with the age secret key of encrypted backups. May be repeated.",
+)
+
+
+def _seconds(text: str) -> int:
+    if (seconds := duration(text)) < 1:
+        raise click.BadParameter(f"{text!r} is not a duration of at least one second")
+    return round(seconds)
+
+
+def _with_runner(
+    cluster_path: str | None, work: "Callable[[BackupRunner, Registry], Awaitable[T]]"
+) -> T:
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.runner import BackupRunner
+    from dfs.cli.common.client import connect_registry
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.backup.target import chunk_client
+
+    async def main() -> T:
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            with ProgressMeter("back up and verify") as meter:
+                chunks = partial(chunk_client, volumes.cluster)
+                progress = ByteProgress(meter.expect, meter.done)
+                return await work(BackupRunner(volumes, chunks, progress=progress), volumes)
+
+    return run_async(main)
+
+
+async def _policies(cluster_path: str | None, name: str | None) -> "list[PolicyStatus]":
+    """Return the named policy, or all."""
+    from dfs.admin.backups.policies import PolicyTable
+    from dfs.client.diagnosis import reached
+
+    async with reached(cluster_file(cluster_path)) as cluster:
+        table = PolicyTable(cluster, timeout=quorum_timeout())
+        return await table.all() if name is None else [await table.find(name)]
+
+
+async def _store(cluster_path: str | None, target: str | None, name: str) -> "ObjectStore":
+    """Open the backups of a policy. The cluster is asked only if no target is given."""
+    from dfs.admin.backups.targets import normalize_target, open_store
+
+    if target is None:
+        (status,) = await _policies(cluster_path, name)
+        if not (target := status.readable().target):
+            raise NotFound(
+                f"policy {name} makes only snapshots: `dfs snapshot list {status.volume}` shows"
+                " them, and `dfs restore` restores files from them"
+            )
+    return open_store(normalize_target(target), name)
+
+
+@click.group()
+def backup() -> None:
+    """Schedule snapshots and backups, and restore volumes from backups.
+
+    A policy says which volume to back up, how often and where to. The cluster stores the
+    policies, and `dfs backup run` does what is due. Start that command every few minutes from a
+    systemd timer or a Kubernetes CronJob.
+
+    A TARGET is a directory or s3://BUCKET/PREFIX. S3 needs AWS_ACCESS_KEY_ID and
+    AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
+
+    \b
+    Examples:
+      dfs backup add photos --every 1d --keep 30 --to /mnt/backup
+      dfs backup run
+      dfs backup restore photos photos-restored --from /mnt/backup
+    """
+
+
+@backup.command()
+@cluster_option
+@json_option
+@click.option("--name", metavar="POLICY", help="Name of the policy. [default: VOLUME]")
+@click.option(
+    "--to",
+    "target",
+    metavar="TARGET",
+    shell_complete=files,
+    help="An existing directory, or s3://BUCKET/PREFIX. The backups go into its folder POLICY. "
+    "[default: make only snapshots]",
+)
+@click.option(
+    "--every",
+    type=_seconds,
+    default="1d",
+    show_default=True,
+    metavar="DURATION",
+    help="Make one backup in each period of this length.",
+)
+@click.option(
+    "--start",
+    default="now",
+    show_default=True,
+    metavar="TIME",
+    help="A time at which a period begins, such as 02:00. The first backup is due at once.",
+)
+@click.option(
+    "--keep",
+    type=int,
+    default=30,
+    show_default=True,
+    metavar="N",
+    help="Keep the newest N backups or snapshots, and the older backups that they need.",
+)
+@click.option(
+    "--full-every",
+    type=int,
+    default=7,
+    show_default=True,
+    metavar="N",
+    help="Make every Nth backup a full one. The others are incremental.",
+)
+@click.option(
+    "--grace",
+    type=_seconds,
+    metavar="DURATION",
+    help="Report a backup as late if it is not complete this long after it became due. "
+    "[default: half a period, and at least 15m]",
+)
+@click.option(
+    "--encrypt-to",
+    "recipients",
+    multiple=True,
+    metavar="PUBLIC_KEY",
+    help="Encrypt the backups for this age public key. May be repeated.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace an existing policy. Options that you leave out return to their defaults.",
+)
+@click.option(
+    "--adopt",
+    is_flag=True,
+    help="Take over the backups that another volume or cluster has in the folder. This policy's "
+    "retention will expire them.",
+)
+@click.argument("volume", shell_complete=volume_names)
+def add(
+    cluster_path: str | None,
+    as_json: bool,
+    name: str | None,
+    target: str | None,
+    every: int,
+    start: str,
+    keep: int,
+    full_every: int,
+    grace: int | None,
+    recipients: tuple[str, ...],
+    replace: bool,
+    adopt: bool,
+    volume: str,
+) -> None:
+    """Add a policy that backs up VOLUME, or makes snapshots of it.
+
+    The command prepares the target, so run it on a machine that can write there. The policy
+    contains no secrets.
+
+    \b
+    Examples:
+      dfs backup add photos --start 02:00 --to s3://backups/dfs
+      dfs backup add photos --name photos-hourly --every 1h --keep 48
+    """
+    from dfs.admin.backups.age import normalize_recipients
+    from dfs.admin.backups.policies import SECOND, BackupPolicy
+    from dfs.admin.backups.targets import normalize_target
+    from dfs.client.history import timespec
+
+    async def work(runner: "BackupRunner", volumes: "Registry") -> "BackupPolicy":
+        now = volumes.cluster.clock.time_ns()
+        if (moment := timespec.parse(start, now)) is None:
+            raise click.BadParameter(f"{start!r} is not a time such as 02:00", param_hint="--start")
+        policy = BackupPolicy(
+            name=volume if name is None else name,
+            volume=volume,
+            volume_id=(await volumes.find(volume)).volume_id.hex(),
+            created=now,
+            start=moment - moment % SECOND,
+            every=every,
+            keep=keep,
+            target="" if target is None else normalize_target(target),
+            full_every=full_every,
+            recipients=normalize_recipients(recipients),
+            grace=grace,
+        )
+        await runner.add(policy, overwrite=replace, adopt=adopt, warn=warn)
+        return policy
+
+    policy = _with_runner(cluster_path, work)
+    if as_json:
+        echo_json(asdict(policy))
+    else:
+        click.echo(output.describe_policy(policy))
+        click.echo("`dfs backup run` does the work: start it every few minutes from a timer")
+
+
+@backup.command()
+@cluster_option
+@json_option
+@click.argument("policy", shell_complete=policy_names)
+def remove(cluster_path: str | None, as_json: bool, policy: str) -> None:
+    """Remove POLICY, and keep its backups.
+
+    The snapshot that was the base of the next incremental backup is deleted. A policy that makes
+    only snapshots keeps all of them.
+    """
+    _with_runner(cluster_path, lambda runner, _: runner.remove(policy))
+    if as_json:
+        echo_json({"name": policy})
+    else:
+        click.echo(f"removed policy {policy}; its backups or scheduled snapshots are kept")
+
+
+@backup.command()
+@cluster_option
+@json_option
+@click.option("--now", is_flag=True, help="Make backups even if they are not due.")
+@click.option("--full", is_flag=True, help="Make full backups now, and discard interrupted ones.")
+@click.option(
+    "--jobs",
+    type=click.IntRange(1, 64),
+    default=2,
+    show_default=True,
+    metavar="N",
+    help="Number of policies that run at the same time.",
+)
+@click.argument("policies", metavar="[POLICY]...", nargs=-1, shell_complete=policy_names)
+def run(
+    cluster_path: str | None,
+    as_json: bool,
+    now: bool,
+    full: bool,
+    jobs: int,
+    policies: tuple[str, ...],
+) -> None:
+    """Make the backups and snapshots that are due, and expire old ones.
+
+    Without POLICY, all policies are considered. Each backup is read back and verified before it
+    counts. An interrupted backup is resumed, and a failed one is tried again by the next run.
+
+    The exit status is 1 if any policy failed. A policy on which another runner is working is
+    skipped, which counts as a failure only with --now or --full.
+    """
+    force, report = now or full, partial(output.print_outcome, quiet=as_json)
+    outcomes = _with_runner(
+        cluster_path,
+        lambda runner, _: runner.run(policies, force=force, full=full, jobs=jobs, report=report),
+    )
+    if as_json:
+        echo_json([asdict(outcome) for outcome in outcomes])
+    elif not outcomes:
+        click.echo("no backup is due")
+    if any(outcome.error and (force or outcome.result != "busy") for outcome in outcomes):
+        click.get_current_context().exit(1)
+
+
+@backup.command("list")
+@cluster_option
+@json_option
+@_from_option
+@click.argument("policy", required=False, shell_complete=policy_names)
+def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: str | None) -> None:
+    """List the policies, or the stored backups.
+
+    Without arguments, the command lists the policies and their last results. With POLICY, it
+    lists the backups of that policy, oldest first. With --from, it lists the backups in a target
+    and needs no cluster.
+    """
+    from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.inspection import list_backups, stored_policies
+    from dfs.admin.backups.targets import normalize_target, open_target
+
+    if policy is None and target is None:
+        output.print_policies(run_async(_policies, cluster_path, None), as_json=as_json)
+        return
+    found: dict[str, list[BackupVerdict]] = {}
+
+    async def work() -> list[str]:
+        if policy is None:
+            names = await stored_policies(open_target(normalize_target(target or "")))
+        else:
+            names = [policy]
+        for name in names:
+            store = await _store(cluster_path, target, name)
+            try:
+                found[name] = await list_backups(store, (await read_catalog(store)).chains)
+            except (Corrupt, NotFound, WrongVersion) as e:
+                warn(printable(str(e)))
+        return names
+
+    names = run_async(work)
+    if found:
+        output.print_backups(found, "complete", as_json=as_json)
+    if len(found) < len(names):
+        click.get_current_context().exit(1)
+
+
+@backup.command()
+@cluster_option
+@json_option
+@_from_option
+@_identity_option
+@click.option(
+    "--at",
+    metavar="BACKUP|TIME",
+    help="Check only what `dfs backup restore --at` would read. [default: all backups]",
+)
+@click.argument("policy", shell_complete=policy_names)
+def check(
+    cluster_path: str | None,
+    as_json: bool,
+    target: str | None,
+    identity_files: tuple[Path, ...],
+    at: str | None,
+    policy: str,
+) -> None:
+    """Read the stored backups of POLICY and verify them.
+
+    Encrypted backups are verified by their checksums, and with --identity they are decrypted
+    too. With --from, the command needs no cluster. The exit status is 1 if a backup cannot be
+    restored, or if there is none.
+
+    Damaged backups are marked in the target, so that no run continues their chain. Without
+    --from, damage in the newest chain also fails the policy until its next run.
+    """
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.contents import ByteProgress, record_check
+    from dfs.admin.backups.inspection import check_backups, select_chain
+    from dfs.base.clock import SystemClock
+    from dfs.cli.display.progress import ProgressMeter
+
+    identities = AgeIdentities(identity_files)
+
+    async def work() -> "tuple[list[BackupVerdict], Chain]":
+        store = await _store(cluster_path, target, policy)
+        catalog = await read_catalog(store)
+        chosen = select_chain(catalog, at, SystemClock().time_ns())
+        chains = catalog.chains if at is None else (chosen,)
+        with ProgressMeter("check") as meter:
+            progress = ByteProgress(meter.expect, meter.done)
+            verdicts = await check_backups(store, chains, identities, progress)
+        try:
+            for stored, problem in verdicts:
+                await record_check(store, stored, damaged=bool(problem))
+        except DfsError as e:
+            warn(printable(f"cannot record the result in the target: {e}"))
+        return verdicts, catalog.chains[-1]
+
+    verdicts, newest = run_async(work)
+    output.print_backups({policy: verdicts}, "verified", as_json=as_json)
+    if not (damaged := [verdict.backup for verdict in verdicts if verdict.problem]):
+        return
+    advice = "; the newest chain does not depend on the damaged data"
+    if first := next((stored for stored in newest if stored in damaged), None):
+        advice = f", and begin a new chain with `dfs backup run --full {policy}`"
+        if target is None:
+            _with_runner(cluster_path, lambda runner, _: _report_damage(runner, policy, first))
+    raise Corrupt(
+        f"{count(len(damaged), 'backup')} of policy {policy} cannot be restored: check the"
+        f" target's storage{advice}"
+    )
+
+
+async def _report_damage(runner: "BackupRunner", policy: str, damaged: "StoredBackup") -> None:
+    """Wait for a run in progress, whose success would hide the damage, and fail the policy."""
+    import trio
+
+    for attempt in itertools.count():
+        try:
+            await runner.report_damage(policy, damaged)
+        except InUse:
+            if not attempt:
+                warn(f"waiting for the current run of policy {policy}, to record the damage")
+            await trio.sleep(1)
+        else:
+            return
+
+
+@backup.command()
+@cluster_option
+@json_option
+@_from_option
+@_identity_option
+@click.option(
+    "--at",
+    metavar="BACKUP|TIME",
+    help="Restore the backup with this name, or the newest one that is not later than a time such "
+    'as "2 days ago" or "2026-12-23 14:30". [default: the newest backup]',
+)
+@click.argument("policy", shell_complete=policy_names)
+@click.argument("new_volume")
+def restore(
+    cluster_path: str | None,
+    as_json: bool,
+    target: str | None,
+    identity_files: tuple[Path, ...],
+    at: str | None,
+    policy: str,
+    new_volume: str,
+) -> None:
+    """Create NEW_VOLUME from a backup of POLICY.
+
+    With --from, nothing is needed from the cluster that made the backup. The volume appears only
+    when it is complete and verified. If the command is interrupted, repeat it to resume.
+
+    \b
+    Examples:
+      dfs backup restore photos photos-old --at "3 days ago"
+      dfs backup restore photos photos --from s3://backups/dfs --identity backup.key
+    """
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.inspection import select_chain
+    from dfs.admin.backups.restoring import restore_chain
+    from dfs.cli.common.client import connect_registry, session_name
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.backup.target import chunk_client
+
+    identities = AgeIdentities(identity_files)
+
+    async def work() -> "StoredBackup":
+        store = await _store(cluster_path, target, policy)
+        catalog = await read_catalog(store)
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            chain = select_chain(catalog, at, volumes.cluster.clock.time_ns())
+            chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
+            with ProgressMeter("restore") as meter:
+                progress = ByteProgress(meter.expect, meter.done)
+                await restore_chain(
+                    volumes, new_volume, store, chain, chunks, identities, by=by, progress=progress
+                )
+            warn_if_too_small(volumes.cluster)
+        return chain[-1]
+
+    done = run_async(work)
+    if as_json:
+        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done))
+    else:
+        click.echo(f"restored backup {done.name} of {local_time(done.time)} as volume {new_volume}")

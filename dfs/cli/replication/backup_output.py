@@ -1,0 +1,138 @@
+"""Prints the policies, outcomes and stored backups of `dfs backup`."""
+
+import sys
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.base.durations import format_duration
+from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.cli.common.invocation import echo_json, warn
+from dfs.cli.replication.geo import aligned
+
+if TYPE_CHECKING:
+    from dfs.admin.backups.catalog import StoredBackup
+    from dfs.admin.backups.inspection import BackupVerdict
+    from dfs.admin.backups.job import RunOutcome
+    from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
+
+
+def describe_policy(policy: "BackupPolicy") -> str:
+    """Return a policy as one sentence."""
+    what = f"makes a snapshot of volume {policy.volume}"
+    if policy.target:
+        how = " with encryption" if policy.recipients else " without encryption"
+        what = f"backs up volume {policy.volume}{how} to {printable(policy.target)}/{policy.name}"
+    every = format_duration(policy.every)
+    return f"policy {policy.name} {what} every {every} and keeps the last {policy.keep}"
+
+
+def print_outcome(outcome: "RunOutcome", *, quiet: bool) -> None:
+    """Print what a run did for a policy. If `quiet` is set, print only its problems."""
+    for problem in filter(None, (*outcome.warnings, outcome.error)):
+        warn(printable(f"{outcome.policy}: {problem}"))
+    if quiet or outcome.error:
+        return
+    if outcome.result == "snapshot":
+        noun, text = "snapshot", f"made snapshot {outcome.name}"
+    else:
+        verb, size = "resumed" if outcome.resumed else "made", human_size(outcome.bytes_stored)
+        noun, text = "backup", f"{verb} and verified {outcome.result} backup {outcome.name}, {size}"
+    expired = f"; expired {count(len(outcome.expired), noun)}" if outcome.expired else ""
+    click.echo(f"{outcome.policy}: {text}{expired}", file=sys.stdout)
+
+
+def print_policies(found: "list[PolicyStatus]", *, as_json: bool) -> None:
+    """Print the table of policies, followed by their errors."""
+    from dfs.base.clock import SystemClock
+
+    now = SystemClock().time_ns()
+    if as_json:
+        echo_json([_status_as_dict(status, now) for status in found])
+        return
+    if not found:
+        click.echo("there are no backup policies: add one with `dfs backup add`", err=True)
+        return
+    rows = [["policy", "volume", "every", "keep", "last success", "next due", "state", "target"]]
+    rows += [
+        [
+            policy.name,
+            policy.volume,
+            format_duration(policy.every),
+            str(policy.keep),
+            local_time(status.record.finished) if status.record.finished else "never",
+            "now"
+            if policy.is_due(status.record, now)
+            else local_time(policy.due_at(status.record)),
+            _state(status, now),
+            printable(policy.target) or "(snapshots only)",
+        ]
+        for status in found
+        if (policy := status.policy)
+    ]
+    errors = [printable(f"{status.name}: {status.error}") for status in found if status.error]
+    click.echo("\n".join([*aligned(rows), *errors]))
+
+
+def _state(status: "PolicyStatus", now: int) -> str:
+    if status.error or status.policy is None:
+        return "failed"
+    if now >= status.policy.late_at(status.record):
+        return "late"
+    return "due" if status.policy.is_due(status.record, now) else "ok"
+
+
+def _status_as_dict(status: "PolicyStatus", now: int) -> dict[str, Any]:
+    policy, record = status.policy, status.record
+    return (asdict(policy) if policy else {"name": status.name}) | {
+        "state": _state(status, now),
+        "last_success": record.finished or None,
+        "due_at": policy and policy.due_at(record),
+        "late_at": policy and policy.late_at(record),
+        "error": record.error,
+    }
+
+
+def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json: bool) -> None:
+    """Print the backups of each policy. `good` is the state of a backup without a problem."""
+    backups = [
+        backup_as_dict(policy, backup) | {"problem": problem}
+        for policy, verdicts in found.items()
+        for backup, problem in verdicts
+    ]
+    if as_json:
+        echo_json(backups)
+        return
+    if not backups:
+        click.echo("there is no complete backup yet: `dfs backup run` makes one", err=True)
+        return
+    rows = [["policy", "backup", "time", "kind", "size", "encrypted", "state"]]
+    rows += [
+        [
+            backup["policy"],
+            backup["name"],
+            local_time(backup["time"]),
+            backup["kind"],
+            human_size(backup["bytes_stored"]),
+            "yes" if backup["recipients"] else "no",
+            "DAMAGED" if backup["problem"] else good,
+        ]
+        for backup in backups
+    ]
+    problems = [printable(f"{b['name']}: {b['problem']}") for b in backups if b["problem"]]
+    click.echo("\n".join([*aligned(rows), *problems]))
+
+
+def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
+    """Return the JSON form of a stored backup."""
+    return {
+        "policy": policy,
+        "name": backup.name,
+        "time": backup.time,
+        "kind": "incremental" if backup.base else "full",
+        "root": backup.root,
+        "bytes_stored": backup.size,
+        "recipients": backup.recipients,
+        "folder": f"{policy}/{backup.folder}",
+    }

@@ -1,0 +1,113 @@
+"""`dfs conflicts`, which lists and resolves the conflicts of an active-active volume."""
+
+import os
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.base.formatting import human_size, local_time, printable
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    run_async,
+)
+from dfs.cli.replication import geo
+from dfs.errors import Busy, InvalidArgument, NotFound
+
+if TYPE_CHECKING:
+    from dfs.client.geo.conflicts import FileConflict
+
+
+@click.command()
+@cluster_option
+@json_option
+@click.option(
+    "--keep",
+    metavar="SITE|newest|both",
+    help="Resolve the conflicts: keep that site's version or the newest one, and delete the "
+    "others. `both` gives each copy an ordinary name, such as report.busan.txt.",
+)
+@geo.volume_argument
+@click.argument("path", default="/")
+def conflicts(
+    cluster_path: str | None, as_json: bool, keep: str | None, volume: str, path: str
+) -> None:
+    """List or resolve the conflicts at or below PATH in VOLUME.
+
+    When two sites change a file concurrently, one version keeps the name, and the other becomes
+    NAME.conflict-SITE-ID. Resolving a conflict at one site resolves it everywhere. Removing or
+    renaming the copy with `rm` or `mv` resolves it too.
+
+    \b
+    Examples:
+      dfs conflicts photos
+      dfs conflicts photos /report.txt --keep busan
+    """
+    from dfs.cli.common.client import session_name
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.client.diagnosis import reached
+    from dfs.client.geo.conflicts import list_conflicts, resolve_conflict
+    from dfs.client.geo.control import require_site
+    from dfs.client.opening import find_volume
+    from dfs.client.session.session import open_session
+
+    problems, timeout = ErrorReporter(), quorum_timeout()
+    if ":" in volume and path == "/":
+        volume, _, path = volume.partition(":")
+
+    async def work() -> "list[FileConflict]":
+        async with reached(cluster_file(cluster_path)) as cluster:
+            info, _ = await find_volume(cluster, volume, timeout=timeout)
+            if info.params:  # A user cannot read the registry.
+                require_site(info)
+            found = await list_conflicts(cluster, info.volume_id, timeout)
+            found = [conflict for conflict in found if conflict.is_under(path)]
+            if keep is None or not found:
+                return found
+            resolved, by = [], session_name(cluster)
+            async with open_session(cluster, info.volume_id, name=by, deadline=timeout) as session:
+                for conflict in found:
+                    try:
+                        kept = await resolve_conflict(session, conflict, keep)
+                    except (Busy, InvalidArgument, NotFound) as e:
+                        problems.report(e)
+                    else:
+                        resolved.append(conflict._replace(versions=kept))
+            return resolved
+
+    shown = run_async(work)
+    if as_json:
+        echo_json([_as_dict(conflict) for conflict in shown])
+    elif not shown and not problems.count:
+        click.echo(printable(f"{volume}:{path} has no conflicts"), err=True)
+    else:
+        for conflict in shown:
+            click.echo(printable(conflict.path()) + ("" if keep is None else " is resolved; kept:"))
+            click.echo("\n".join(_lines(conflict)))
+    problems.finish()
+
+
+def _lines(conflict: "FileConflict") -> list[str]:
+    rows = []
+    for version in conflict.versions:
+        size = "directory" if version.is_dir else human_size(version.size)
+        name = printable(os.fsdecode(version.name))
+        rows.append(["", version.site, local_time(version.mtime), size, name])
+    return geo.aligned(rows)
+
+
+def _as_dict(conflict: "FileConflict") -> dict[str, Any]:
+    versions = [
+        {
+            "path": conflict.path(v.name),
+            "site": v.site,
+            "mtime": v.mtime,
+            "size": v.size,
+            "is_dir": v.is_dir,
+        }
+        for v in conflict.versions
+    ]
+    return {"path": conflict.path(), "versions": versions}

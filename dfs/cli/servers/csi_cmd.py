@@ -1,0 +1,79 @@
+"""`dfs csi`, which runs the CSI driver for Kubernetes."""
+
+import contextlib
+import os
+from pathlib import Path
+
+import click
+
+from dfs.cli.common.invocation import Interrupted, cluster_file, cluster_option, run_async
+from dfs.errors import ConfigError
+
+
+@click.command()
+@cluster_option
+@click.option(
+    "--endpoint",
+    required=True,
+    envvar="CSI_ENDPOINT",
+    metavar="unix:///PATH",
+    help="The socket to listen on.  [env: CSI_ENDPOINT]",
+)
+@click.option(
+    "--node-id",
+    envvar="NODE_NAME",
+    metavar="NAME",
+    help="The name of this machine in Kubernetes.  [default: the host name; env: NODE_NAME]",
+)
+@click.option(
+    "--zone",
+    default="",
+    help="The zone of this machine.  [default: the zone that the cluster map gave this machine on "
+    "first use]",
+)
+@click.option(
+    "--mounts",
+    type=click.Path(path_type=Path),
+    metavar="SOCKET",
+    help="The socket of the mount service on this machine.  [default: /run/dfs/mounts.sock]",
+)
+@click.option(
+    "--max-volumes",
+    type=click.IntRange(0, 2**31 - 1),  # Kubernetes stores an int32
+    envvar="DFS_MAX_VOLUMES",
+    metavar="N",
+    help="The number of volumes that Kubernetes may schedule onto this machine; 0 means no "
+    "limit.  [default: what fits into the memory of the mount service; env: DFS_MAX_VOLUMES]",
+)
+def csi(
+    cluster_path: str | None,
+    endpoint: str,
+    node_id: str | None,
+    zone: str,
+    mounts: Path | None,
+    max_volumes: int | None,
+) -> None:
+    """Run the Container Storage Interface (CSI) driver for Kubernetes.
+
+    One process serves all CSI services. The driver asks `dfs mount-service` on the same machine
+    to create mounts, so mounts keep running when the driver stops. It needs the gRPC packages:
+    pip install 'dfs[csi]'.
+
+    \b
+    Example:
+      dfs csi --endpoint unix:///csi/csi.sock
+    """
+    try:
+        from dfs.csi.driver import run
+        from dfs.csi.node import NodeLocation
+    except ModuleNotFoundError as e:
+        if (e.name or "").partition(".")[0] not in ("grpc", "google"):
+            raise
+        raise ConfigError("the driver needs gRPC: pip install 'dfs[csi]'") from e
+    from dfs.mountservice.client import SOCKET
+    from dfs.system.logs import start_logging
+
+    start_logging(os.environ.get("DFS_LOG", "info"))
+    place = NodeLocation(node_id or os.uname().nodename, zone, max_volumes=max_volumes)
+    with contextlib.suppress(Interrupted):  # a signal is the normal way to stop
+        run_async(run, endpoint, cluster_file(cluster_path), mounts or Path(SOCKET), place)

@@ -1,0 +1,1 @@
+"""The commands for volumes, their mounts and their history."""

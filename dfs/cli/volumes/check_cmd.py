@@ -1,0 +1,379 @@
+"""`dfs sim` and `dfs fsck`, which search for violations and report them in their exit status."""
+
+import importlib
+import pkgutil
+import re
+from collections.abc import Callable, Mapping
+from functools import partial
+from math import inf
+from pathlib import Path
+from time import perf_counter
+from typing import Any, Protocol
+
+import click
+
+from dfs.base.formatting import printable
+from dfs.cli.common.completion import volume_names
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    explain,
+    json_option,
+    run_async,
+    warn,
+)
+from dfs.cli.display.progress_line import ProgressLine
+from dfs.errors import DfsError, leaves
+
+
+class ScenarioModule(Protocol):
+    """The interface of a scenario module in `dfs.testing`."""
+
+    NAME: str
+    MUTANTS: Mapping[str, str]  # name -> what it breaks
+    run: Callable[..., list[str]]
+
+
+@click.command()
+@click.option("--scenario", help="The scenario to run; see --list.")
+@click.option(
+    "--seeds",
+    default="1..20",
+    show_default=True,
+    metavar="FIRST..LAST",
+    help="The range of seeds to run.",
+)
+@click.option(
+    "--mutant", help="Inject this deliberate bug, which the checks are expected to detect."
+)
+@click.option(
+    "--mutants",
+    is_flag=True,
+    help="Try every mutant of the scenario, and print the first seed that detects each.",
+)
+@click.option(
+    "--nightly",
+    type=int,
+    metavar="N",
+    help="Run N seeds, divided among all scenarios, and print a summary table.",
+)
+@click.option(
+    "--shrink-limits",
+    is_flag=True,
+    help="Shrink counters, caches, windows, batches and segments at random. Without --scenario,"
+    " each seed also selects one of the scenarios that support this.",
+)
+@click.option(
+    "--seconds",
+    type=click.FloatRange(0, min_open=True),
+    help="Start no further seed of --seeds after this time.",
+)
+@click.option("--list", "list_all", is_flag=True, help="List the scenarios and their mutants.")
+@json_option
+@click.pass_context
+def sim(
+    ctx: click.Context,
+    scenario: str | None,
+    seeds: str,
+    mutant: str | None,
+    mutants: bool,
+    nightly: int | None,
+    shrink_limits: bool,
+    seconds: float | None,
+    list_all: bool,
+    as_json: bool,
+) -> None:
+    """Run a scenario of the deterministic simulator, once per seed.
+
+    This is a tool for developers of dfs; it needs no cluster. Each violation is printed with
+    its seed, and the same seed reproduces the same run on any machine. The exit status is 1 if
+    there were violations, or with --mutants if a mutant was not detected.
+
+    \b
+    Examples:
+      dfs sim --scenario kv --seeds 1..5
+      dfs sim --shrink-limits --seeds 1..100000 --seconds 600
+    """
+    from dfs.testing.simulator import limits
+
+    known = scenarios()
+    if list_all:
+        listed: list[dict[str, Any]] = [
+            {"name": name, "about": _about(s), "mutants": _mutants(s)} for name, s in known.items()
+        ]
+        if as_json:
+            echo_json(listed)
+            return
+        for entry in listed:
+            click.echo(f"{entry['name']}: {entry['about']}")
+            for name, broken in entry["mutants"].items():
+                click.echo(f"    --mutant {name:20} {broken}")
+        return
+    if (shrink_limits or seconds) and (mutants or nightly is not None):
+        raise click.UsageError("--mutants and --nightly take neither --shrink-limits nor --seconds")
+    if nightly is not None:
+        chosen_ones = known if scenario is None else {scenario: known[scenario]}
+        ctx.exit(1 if _nightly(chosen_ones, nightly, parse_seeds(seeds)[0], as_json) else 0)
+    names = limits.SCENARIOS if shrink_limits else tuple(known)
+    if scenario in names:
+        names = (scenario,)
+    elif scenario or mutant or not shrink_limits:
+        raise click.UsageError(f"--scenario must be one of: {', '.join(names)}")
+    chosen = known[names[0]]
+    if mutant is not None and mutant not in chosen.MUTANTS:
+        raise click.UsageError(f"--mutant must be one of: {', '.join(sorted(chosen.MUTANTS))}")
+    first, last = parse_seeds(seeds)
+    if mutants:
+        ctx.exit(1 if _find_mutants(chosen, range(first, last + 1), as_json) else 0)
+    runs = {
+        name: partial(limits.run_shrunk, known[name].run) if shrink_limits else known[name].run
+        for name in names
+    }
+    count, found = _run_seeds(runs, range(first, last + 1), mutant, seconds or inf, as_json)
+    if as_json:
+        echo_json({"scenario": scenario, "mutant": mutant, "seeds": count, "violations": found})
+    else:
+        click.echo(f"{count} seeds, {len(found)} violations")
+    ctx.exit(1 if found else 0)
+
+
+def _run_seeds(
+    runs: Mapping[str, Callable[..., list[str]]],
+    seeds: range,
+    mutant: str | None,
+    seconds: float,
+    as_json: bool,
+) -> tuple[int, list[dict[str, Any]]]:
+    """Give the seeds to the scenarios in turn; returns how many have run, and the violations."""
+    found: list[dict[str, Any]] = []
+    count, end = 0, perf_counter() + seconds
+    for seed in seeds:
+        name = list(runs)[seed % len(runs)]
+        label = f"{name}: " if len(runs) > 1 else ""
+        for violation in runs[name](seed, mutant=mutant):
+            found.append({"seed": seed, "violation": label + violation})
+            if not as_json:
+                click.echo(f"seed {seed}: {label}{violation}")
+        count += 1
+        if perf_counter() >= end:
+            break
+    return count, found
+
+
+def _nightly(known: Mapping[str, ScenarioModule], count: int, first: int, as_json: bool) -> int:
+    """Divide `count` seeds among the scenarios and run them; returns the number of violations."""
+    share = max(1, count // len(known))
+    table = []
+    for name, one in known.items():
+        began, found = perf_counter(), 0
+        for seed in range(first, first + share):
+            for violation in one.run(seed):
+                found += 1
+                click.echo(f"{name}: seed {seed}: {violation}", err=as_json)
+        row = {"scenario": name, "seeds": share, "violations": found}
+        table.append(row | {"seconds": round(perf_counter() - began, 1)})
+        if not as_json:
+            click.echo(f"{name:12} {share:7} seeds {found:5} violations {table[-1]['seconds']:9} s")
+    if as_json:
+        echo_json(table)
+    return sum(int(str(row["violations"])) for row in table)
+
+
+def _find_mutants(chosen: ScenarioModule, seeds: range, as_json: bool) -> int:
+    """Print the first seed at which a checker detects each mutant; return how many go undetected.
+
+    A run that raises an exception says nothing about the checkers.  It is reported on standard
+    error, and the search continues with the next seed.
+    """
+    table = []
+    for name in chosen.MUTANTS:
+        began, seen = perf_counter(), None
+        violation = ""
+        for seed in seeds:
+            try:
+                found = chosen.run(seed, mutant=name)
+            except Exception as e:
+                errors = "; ".join(f"{type(leaf).__name__}: {leaf}" for leaf in leaves(e))
+                click.echo(f"dfs: mutant {name} crashed with seed {seed}: {errors}", err=True)
+                continue
+            if found:
+                seen, violation = seed, found[0]
+                break
+        seconds = round(perf_counter() - began, 1)
+        table.append({"mutant": name, "seed": seen, "seconds": seconds, "violation": violation})
+        if not as_json:
+            shown = "not seen" if seen is None else f"seed {seen}"
+            click.echo(f"{name:16} {shown:12} {seconds:7} s  {violation[:90]}")
+    if as_json:
+        echo_json(table)
+    return sum(row["seed"] is None for row in table)
+
+
+def scenarios() -> dict[str, ScenarioModule]:
+    """All scenario modules by name."""
+    import dfs.testing
+
+    found: dict[str, ScenarioModule] = {}
+    for module in pkgutil.walk_packages(dfs.testing.__path__, "dfs.testing."):
+        if ".scenario_" in module.name:
+            loaded: Any = importlib.import_module(module.name)
+            found[loaded.NAME] = loaded
+    return dict(sorted(found.items()))
+
+
+def parse_seeds(text: str) -> tuple[int, int]:
+    """(first, last) of `FIRST..LAST` or of a single number."""
+    match = re.fullmatch(r"(\d+)(?:\.\.(\d+))?", text)
+    first = int(match[1]) if match else 0
+    last = int(match[2] or first) if match else -1
+    if first > last:
+        raise click.UsageError(f"--seeds takes FIRST..LAST, such as 1..20, not {text}")
+    return first, last
+
+
+def _mutants(scenario: Any) -> dict[str, str]:
+    """Name and meaning of each mutant; a scenario may also just name them."""
+    mutants = scenario.MUTANTS
+    if isinstance(mutants, Mapping):
+        return {str(name): str(about) for name, about in mutants.items()}
+    return {str(name): "" for name in mutants}
+
+
+def _about(scenario: Any) -> str:
+    return str(scenario.__doc__ or "").strip().splitlines()[0]
+
+
+@click.command()
+@cluster_option
+@json_option
+@click.option(
+    "--all-copies",
+    is_flag=True,
+    help="Require all replicas of every chunk, not only a write quorum.",
+)
+@click.option(
+    "--repair", is_flag=True, help="Repair what can be repaired. Needs exclusive write access."
+)
+@click.option("--lost", is_flag=True, help="Only list the files with data that no chunkserver has.")
+@click.argument("volume", required=False, shell_complete=volume_names)
+@click.pass_context
+def fsck(
+    ctx: click.Context,
+    cluster_path: str | None,
+    as_json: bool,
+    all_copies: bool,
+    repair: bool,
+    lost: bool,
+    volume: str | None,
+) -> None:
+    """Check the consistency of VOLUME, and optionally repair it.
+
+    The command checks the metadata tree, link counts and usage, and that every chunk is present
+    and intact. Without --repair it only reads, and mounts may keep writing.
+
+    --repair corrects link counts, parents, directory sizes and usage. It removes dangling
+    names, completes interrupted deletions, links orphaned files into /lost+found, and waits for
+    missing replicas to be recreated. If parts of the metadata tree are lost, it takes them from
+    the newest restore point that has them, and lists the files that went back in time. It
+    prints every repair. Lost data is never replaced by a guess: it is listed with its file,
+    byte range and the next step. Unreferenced chunks are left to garbage collection.
+
+    --lost is fast, because it only asks the chunkservers which chunks they have. Without VOLUME
+    it checks all volumes. Run it after disks or nodes are lost.
+
+    \b
+    Exit status, as in fsck(8):
+      0  no problems were found
+      1  problems were found, and all were corrected
+      4  problems remain, or data is lost
+      8  the check could not run; standard error gives the cause
+
+    \b
+    Examples:
+      dfs fsck photos
+      dfs fsck --repair photos
+      dfs fsck --lost
+    """
+    from dfs.cli.common.client import registry
+    from dfs.client import fsck as checker
+    from dfs.client.diagnosis import known_forks, reached
+
+    if lost:
+        if repair or all_copies:
+            raise click.UsageError("--lost cannot be used with --repair or --all-copies")
+        ctx.exit(_lost(cluster_file(cluster_path), volume, as_json=as_json))
+    if volume is None:
+        raise click.UsageError("Missing argument 'VOLUME'.")
+
+    async def check() -> Any:
+        async with reached(cluster_file(cluster_path)) as cluster:
+            try:
+                async with registry(cluster, mode="ro") as volumes:
+                    await volumes.find(volume)
+                with ProgressLine(f"checking {volume}") as line:
+                    return await checker.fsck(
+                        cluster, volume, all_copies=all_copies, repair=repair, progress=line.update
+                    )
+            except DfsError:  # a fork may be the cause: its sides form no quorum together
+                for fork in await known_forks(cluster):
+                    click.echo(f"dfs: {fork.describe(cluster.get_map())}", err=True)
+                raise
+
+    try:
+        report = run_async(check)
+    except (DfsError, OSError) as e:
+        for line in explain(e) or [str(e)]:
+            click.echo(f"dfs: {line}", err=True)
+        ctx.exit(8)
+    if as_json:
+        echo_json(report.as_dict())
+    else:
+        for line in report.lines():
+            click.echo(printable(line))  # file names may have control characters
+    ctx.exit(report.status)
+
+
+def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
+    """Name the files whose data no server has; returns the exit status of fsck(8)."""
+    from dfs.cli.common.client import registry
+    from dfs.client.diagnosis import reached
+    from dfs.client.losses import DamagedFile, lost_files
+    from dfs.client.registry import CREATED
+
+    failed = 0
+
+    def fail(error: Exception, what: str = "") -> None:
+        nonlocal failed
+        failed += 1
+        for line in explain(error) or [str(error)]:
+            warn(f"{what}{line}")
+
+    async def look() -> list[DamagedFile]:
+        found: list[DamagedFile] = []
+        async with reached(file) as cluster:
+            async with registry(cluster, mode="ro") as volumes:
+                known = [x.name for x in await volumes.list() if x.state == CREATED]
+                names = known if volume is None else [(await volumes.find(volume)).name]
+            with ProgressLine("looking for lost data") as line:
+                for done, name in enumerate(names):
+                    line.update("volumes", done, len(names))
+                    try:
+                        found += await lost_files(cluster, name)
+                    except DfsError as e:  # continue with the other volumes
+                        fail(e, f"volume {name}: ")
+        return found
+
+    found: list[DamagedFile] = []
+    try:
+        found = run_async(look)
+    except (DfsError, OSError) as e:
+        fail(e)
+    if as_json:
+        echo_json([entry.as_dict() for entry in found])
+    else:
+        for entry in found:
+            click.echo(printable(str(entry)))
+        if not found and not failed:
+            click.echo("nothing is lost")
+    return 8 if failed else 4 if found else 0

@@ -1,0 +1,325 @@
+"""`dfs log`, `dfs diff` and `dfs restore`, which inspect and restore earlier versions of files."""
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.base.formatting import count, human_size, local_time, printable
+from dfs.cli.common.at import time_option
+from dfs.cli.common.completion import volume_names
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    quorum_timeout,
+    run_async,
+    warn,
+)
+from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.files.file_cmd import KINDS
+from dfs.cli.volumes.oldcopies import warn_of_old_copies
+from dfs.errors import AlreadyExists, FsError, NotFound
+
+if TYPE_CHECKING:
+    from dfs.client.connect import Cluster
+    from dfs.client.history.changes import PathChange
+    from dfs.client.history.restore_points import RestorePoints
+    from dfs.client.history.tree_paths import Names
+    from dfs.client.history.versions import PathHistory, PathVersion
+    from dfs.client.session.fixed import FixedSession
+    from dfs.client.states import State
+    from dfs.volume.items import Inode
+
+
+async def open_history(cluster: "Cluster", volume: str) -> "tuple[RestorePoints, FixedSession]":
+    """Return the restore points of a volume, and a session that can read any of them."""
+    from dfs.cli.common.client import registry
+    from dfs.client.history.restore_points import read_restore_points
+    from dfs.client.session.fixed import FixedSession
+
+    async with registry(cluster, mode="ro") as volumes:
+        info = await volumes.find(volume)
+        past = await volumes.read(partial(read_restore_points, info=info))
+    session = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=quorum_timeout())
+    return past, session
+
+
+@click.command()
+@cluster_option
+@json_option
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def log(cluster_path: str | None, as_json: bool, place: VolumeLocation) -> None:
+    """List the versions of a file or directory, newest first.
+
+    The command prints one line for each restore point or snapshot in which the file changed. A
+    line shows the time (which --at accepts), the size, the kind of change, and the clients that
+    wrote to the volume since the previous restore point. A directory changes when entries are
+    added or removed. Renames are followed.
+
+    \b
+    Example:
+      dfs log photos:/docs/report.pdf
+    """
+    from dfs.client.diagnosis import reached
+    from dfs.client.history.restore_points import current_state
+    from dfs.client.history.tree_paths import names_of
+    from dfs.client.history.versions import history_of
+    from dfs.client.session.naming import summarize_sessions
+
+    async def work() -> "tuple[PathHistory, State]":
+        async with reached(cluster_file(cluster_path)) as cluster:
+            past, session = await open_history(cluster, place.volume)
+            now = await current_state(cluster, session.volume, deadline=quorum_timeout())
+            states = [*past.by_time(), now]
+            names = await names_of(session, place.path, reversed(states))
+            found = await history_of(session, names, states)
+            if not found.versions:
+                raise NotFound(f"{place} does not exist, and no restore point contains it: {past}")
+            return found, now
+
+    with ProgressLine(f"searching the history of {place}"):
+        found, now = run_async(work)
+    if as_json:
+        versions = [(version, version.state is not now) for version in found.versions]
+        echo_json([_version_as_dict(place.volume, v, kept=kept) for v, kept in versions])
+    else:
+        for version in found.versions:
+            when = "now" if version.state is now else local_time(version.state.time)
+            by = printable(summarize_sessions(version.writers))
+            what = _what(place.volume, version)
+            click.echo(f"{when:19}  {_size(version.inode):>10}  {what}{f', by {by}' if by else ''}")
+    if found.lost:
+        warn(
+            "the file was renamed from a directory that is too large to search, so earlier "
+            "versions are not listed"
+        )
+    if found.unread:
+        states = count(found.unread, "restore point")
+        warn(
+            f"skipped {states} in which this path cannot be read, because metadata tree nodes are "
+            "lost"
+        )
+
+
+def _what(volume: str, version: "PathVersion") -> str:
+    from dfs.client.history.versions import OLDEST
+
+    if version.inode is not None and OLDEST in version.what:
+        return f"unchanged since {local_time(version.inode.mtime)}"
+    what = " and ".join(version.what)
+    if version.other is None:
+        return what
+    return f"{what} {'to' if version.inode is None else 'from'} {_place(volume, version.other)}"
+
+
+def _size(inode: "Inode | None") -> str:
+    if inode is None:
+        return ""
+    return (
+        count(inode.size, "name")
+        if KINDS.get(inode.kind) == "directory"
+        else human_size(inode.size)
+    )
+
+
+def _place(volume: str, names: "Names") -> VolumeLocation:
+    return VolumeLocation(volume, b"/" + b"/".join(names), directory=False)
+
+
+def _version_as_dict(volume: str, version: "PathVersion", *, kept: bool) -> dict[str, Any]:
+    other = version.other and _place(volume, version.other).text
+    return {
+        "time_ns": version.state.time,
+        "kept": kept,
+        "snapshot": version.state.name or None,
+        "what": version.what,
+        "path": _place(volume, version.path).text,
+        "other_path": other,
+        "writers": version.writers,
+        **_inode_as_dict(version.inode),
+    }
+
+
+def _inode_as_dict(inode: "Inode | None") -> dict[str, Any]:
+    if inode is None:
+        return {}
+    return {
+        "type": KINDS.get(inode.kind, "special"),
+        "size": inode.size,
+        "mode": inode.mode,
+        "uid": inode.uid,
+        "gid": inode.gid,
+        "mtime_ns": inode.mtime,
+    }
+
+
+@click.command()
+@cluster_option
+@json_option
+@time_option("--from", text="The earlier point in time.", required=True)
+@time_option(
+    "--to", text="The later point in time.", syntax="Same syntax as --from. [default: now]"
+)
+@click.argument("volume", shell_complete=volume_names)
+def diff(cluster_path: str | None, as_json: bool, volume: str, **moments: str | None) -> None:
+    """List the paths that differ between two versions of VOLUME.
+
+    Each line shows whether the path was created, changed, renamed or removed, or only its
+    attributes changed. The contents of a renamed directory are not listed as changed. The
+    command reads only the metadata that differs, and the directories above it.
+
+    \b
+    Examples:
+      dfs diff photos --from yesterday
+      dfs diff photos --from release --to "2026-12-23 14:30"
+    """
+    from dfs.client.diagnosis import reached
+    from dfs.client.history.changes import changes_between
+    from dfs.client.history.restore_points import current_state
+
+    async def work() -> "list[PathChange]":
+        async with reached(cluster_file(cluster_path)) as cluster:
+            past, session = await open_history(cluster, volume)
+            now = cluster.clock.time_ns()
+            old = past.find(moments["from"] or "", now)
+            if moments["to"] in (None, "now"):  # the live volume, not its last restore point
+                new = await current_state(cluster, session.volume, deadline=quorum_timeout())
+            else:
+                new = past.find(moments["to"] or "", now)
+            return await changes_between(session, old.root, new.root)
+
+    with ProgressLine(f"comparing the versions of {volume}"):
+        found = run_async(work)
+    if as_json:
+        echo_json([_change_as_dict(change) for change in found])
+        return
+    for change in found:
+        before = f"{_path(change.before)} -> " if change.before is not None else ""
+        click.echo(printable(f"{change.what:10}  {before}{_path(change.path)}"))
+
+
+def _path(names: "Names") -> str:
+    return "/" + os.fsdecode(b"/".join(names))
+
+
+def _change_as_dict(change: "PathChange") -> dict[str, Any]:
+    return {
+        "what": change.what,
+        "path": _path(change.path),
+        "old_path": None if change.before is None else _path(change.before),
+        **_inode_as_dict(change.inode),
+    }
+
+
+@click.command()
+@cluster_option
+@json_option
+@time_option("--at", text="Restore the version that existed at TIME.", required=True)
+@click.option(
+    "--to",
+    "target",
+    type=LOCATION,
+    help="Restore to this path, or into this directory. [default: the original path]",
+)
+@click.option(
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Replace an existing file, or an existing directory with all its contents.",
+)
+@click.argument("place", type=LOCATION, metavar="VOLUME:/PATH")
+def restore(
+    cluster_path: str | None,
+    as_json: bool,
+    at: str,
+    target: VolumeLocation | None,
+    force: bool,
+    place: VolumeLocation,
+) -> None:
+    """Restore a file or directory from a snapshot or a point in time.
+
+    The path may have been deleted. The command restores contents, names, owners, modes,
+    timestamps, links and extended attributes. It copies no file data, so the size of the files
+    does not matter. Missing parent directories are recreated, without their other contents.
+
+    A file whose data is lost is reported and skipped, and the exit status is 1. In that case -f
+    replaces nothing.
+
+    \b
+    Examples:
+      dfs restore photos:/docs --at "yesterday 14:00"
+      dfs restore photos:/docs/report.pdf --at release --to photos:/docs/old.pdf
+    """
+    from dfs.cli.common.client import volume
+    from dfs.cli.common.lookup import final_target, prefix_errors, stat_location, time_of
+    from dfs.cli.display.problems import ErrorReporter
+    from dfs.client.data.replication import read_copies
+    from dfs.client.history.restore import Restore, RestoreProgress
+    from dfs.client.paths import real_path
+
+    if not place.name and (target is None or not target.name):
+        raise click.UsageError(
+            f"{place} is the whole volume: name a new directory with --to, or use `dfs snapshot "
+            "rollback` to restore the volume in place"
+        )
+    file = cluster_file(cluster_path)
+    done, problems, seen = RestoreProgress(), ErrorReporter(), 0
+
+    def restored() -> str:
+        return f"{count(done.files, 'file')}, {human_size(done.bytes)}"
+
+    def unreadable(path: bytes, error: FsError) -> None:
+        nonlocal seen
+        if done.files > seen:
+            problems.note_progress()
+        seen = done.files
+        problems.below(place)(place.path.rstrip(b"/") + path, error)
+
+    async def work() -> tuple[VolumeLocation, int]:
+        async with volume(file, place.volume, at=at) as (past, _):
+            with prefix_errors(place):
+                source = await stat_location(past, place, follow=False)
+                above = place.path.rpartition(b"/")[0]
+                into = target or place._replace(path=await real_path(past, above))
+            async with volume(file, into.volume, adds=True) as (fs, chunks):
+                job = Restore(past, fs, chunks, done, unreadable=unreadable)
+                copies = await read_copies(past.session), await read_copies(fs.session)
+                if target is None:
+                    into = into / place.name
+                elif place.name:
+                    with prefix_errors(target):
+                        into = await final_target(fs, source, place.name, target)
+                try:
+                    with prefix_errors(into), ProgressLine(f"restoring {into}", restored):
+                        if target is None:
+                            await job.restore_parents(into.path)
+                        await job.run(source, into.path, force=force)
+                except AlreadyExists:
+                    raise AlreadyExists(
+                        f"{into} exists already: -f replaces it, --to restores to another place"
+                    ) from None
+                warn_of_old_copies(fs.session.cluster, into.volume, *copies)
+        return into, time_of(past)
+
+    into, then = run_async(work)
+    if as_json:
+        echo_json(
+            {
+                "path": into.text,
+                "files": done.files,
+                "directories": done.directories,
+                "bytes": done.bytes,
+                "time_ns": then,
+            }
+        )
+        problems.finish()
+        return
+    what = count(done.files, "file")
+    if done.directories:
+        what += f" and {done.directories} director{'y' if done.directories == 1 else 'ies'}"
+    click.echo(f"restored {into} as of {local_time(then)}: {what}, {human_size(done.bytes)}")
+    problems.finish()

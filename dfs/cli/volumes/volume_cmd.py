@@ -1,0 +1,521 @@
+"""`dfs volume`, which creates, clones, configures, lists and deletes volumes."""
+
+import os
+import pwd
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dfs.base.formatting import count, human_size, local_time
+from dfs.base.ids import Scheme
+from dfs.cli.common.at import time_option
+from dfs.cli.common.completion import snapshot_names, volume_names
+from dfs.cli.common.invocation import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    confirm,
+    echo_json,
+    json_option,
+    json_result,
+    quorum_timeout,
+    run_async,
+    warn,
+)
+from dfs.cli.volumes.oldcopies import copies_in_state, warn_of_old_copies
+from dfs.cli.volumes.volumelist import (
+    copies_in_words,
+    copies_of,
+    entry_as_dict,
+    quota_in_words,
+    table,
+    usage_as_dict,
+    with_default_copies,
+)
+from dfs.cli.volumes.volumeoptions import (
+    check_one_redundancy,
+    copies_option,
+    erasure_option,
+    history_option,
+    quota_options,
+)
+from dfs.errors import DfsError, InUse
+from dfs.volume.redundancy import as_fields
+
+if TYPE_CHECKING:
+    from dfs.client.chunks.client import ChunkClient
+    from dfs.client.filesystem import FileSystem
+    from dfs.client.registry import VolumeInfo
+    from dfs.client.usage import VolumeUsage
+
+
+@click.group()
+def volume() -> None:
+    """Create, clone, configure, list and delete volumes.
+
+    A volume is an independent file system with its own quotas, snapshots and history.
+    """
+
+
+def _owner() -> tuple[int, int]:
+    """Return the UID and GID that own a new volume, so that its creator can write to it."""
+    from dfs.auth.local_trust import ACCOUNT
+
+    try:
+        name = pwd.getpwuid(os.geteuid()).pw_name
+    except KeyError:  # a UID without a name, as in many containers
+        return 0, 0
+    return (0, 0) if name == ACCOUNT else (os.geteuid(), os.getegid())
+
+
+@volume.command()
+@cluster_option
+@json_option
+@click.option("--no-compress", is_flag=True, help="Store file data without compression.")
+@quota_options
+@history_option
+@copies_option
+@erasure_option
+@click.option(
+    "--encrypt",
+    is_flag=True,
+    help="Encrypt file data with the key in the file DFS_KEY_FILE, or the key that "
+    "DFS_KEY_COMMAND prints. If the key is lost, the data is lost.",
+)
+@click.argument("name")
+def create(
+    cluster_path: str | None,
+    as_json: bool,
+    no_compress: bool,
+    quota_bytes: int | None,
+    quota_files: int | None,
+    history: str | None,
+    copies: int | None,
+    erasure: Scheme | None,
+    encrypt: bool,
+    name: str,
+) -> None:
+    """Create the volume NAME.
+
+    NAME has up to 63 letters, digits, dots, dashes and underscores. The root directory of the
+    volume belongs to the user who runs the command. It belongs to root if that user is the
+    daemons' account, or has no name, as in many containers.
+
+    \b
+    Examples:
+      dfs volume create photos
+      dfs volume create --quota-bytes 10GiB --quota-files 100000 scratch
+      dfs volume create --erasure 2+1 archive
+      head -c 32 /dev/urandom | base64 > vault.key
+      DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
+    """
+    from dfs.cli.common.client import connect_registry
+    from dfs.client.data.replication import validate_copies
+    from dfs.client.registry import check_name
+
+    check_name(name)
+    check_one_redundancy(copies, erasure)
+    params: dict[str, Any] = {"compress": False} if no_compress else {}
+    if any(owner := _owner()):
+        params["owner"] = owner
+    if quota_bytes:
+        params["quota_bytes"] = quota_bytes
+    if quota_files:
+        params["quota_inodes"] = quota_files
+    if history:
+        params["history"] = history
+    if erasure:
+        params["erasure"] = erasure
+
+    async def work() -> "VolumeInfo":
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            if copies and (asked := await validate_copies(volumes.cluster, copies)):
+                params["copies"] = asked
+            if encrypt:
+                import trio
+
+                from dfs.client.encryption import check_servers, new_key
+
+                await check_servers(volumes.cluster)
+                params["secret"] = await trio.to_thread.run_sync(new_key)
+            created = await volumes.create(name, params)
+            return with_default_copies(created, volumes.cluster.get_map())
+
+    info = run_async(work)
+    if as_json:
+        echo_json(entry_as_dict(info))
+    else:
+        number = info.params.get("copies", info.params["n"])
+        click.echo(f"created volume {name}, {copies_in_words(number)}")
+
+
+@volume.command()
+@cluster_option
+@json_option
+@click.option(
+    "--snapshot",
+    metavar="NAME",
+    shell_complete=snapshot_names,
+    help="Clone this snapshot of VOLUME.",
+)
+@time_option("--at", text="Clone VOLUME as it was at TIME.")
+@click.argument("volume", shell_complete=volume_names)
+@click.argument("new")
+def clone(
+    cluster_path: str | None,
+    as_json: bool,
+    snapshot: str | None,
+    at: str | None,
+    volume: str,
+    new: str,
+) -> None:
+    """Create the volume NEW as a writable copy of VOLUME.
+
+    No data is copied: the two volumes share data until one of them changes it. NEW gets the
+    current encryption key, quotas and other settings of VOLUME. Either volume can be deleted
+    without affecting the other.
+
+    \b
+    Examples:
+      dfs volume clone photos photos-test
+      dfs volume clone --snapshot before-cleanup photos photos-then
+      dfs volume clone --at "yesterday 14:00" photos photos-yesterday
+    """
+    from dfs.cli.common.client import connect_registry
+    from dfs.client.history.restore_points import SNAPSHOT, read_restore_points
+    from dfs.client.snapshots import clone_volume
+
+    if snapshot and at:
+        raise click.UsageError("--snapshot and --at cannot be used together")
+    when = SNAPSHOT + snapshot if snapshot else at
+
+    async def work() -> "VolumeInfo":
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            state = None
+            if when:
+                past = await volumes.read(
+                    partial(read_restore_points, info=await volumes.find(volume))
+                )
+                state = past.find(when, volumes.cluster.clock.time_ns())
+            then = state and await copies_in_state(volumes, volume, state)
+            made = await clone_volume(volumes, volume, new, state)
+            if then is not None:
+                warn_of_old_copies(volumes.cluster, new, then, made.params.get("copies", 0))
+            return made
+
+    info = run_async(work)
+    if as_json:
+        echo_json(entry_as_dict(info))
+    else:
+        click.echo(f"created volume {new}, a clone of {volume}")
+
+
+@volume.command("list")
+@cluster_option
+@json_option
+def list_(cluster_path: str | None, as_json: bool) -> None:
+    """List volumes with their usage and quotas.
+
+    A user sees only the granted volumes. Sizes are the sum of the file sizes, before
+    compression and replication. A size that cannot be determined is shown as `?`, and a warning
+    gives the cause.
+    """
+    from dfs.client.diagnosis import reached
+    from dfs.client.opening import list_volumes
+    from dfs.client.usage import survey
+
+    unknown: dict[str, str] = {}  # name -> why its size is not known
+
+    async def work() -> "list[tuple[VolumeInfo, VolumeUsage | None]]":
+        async with reached(cluster_file(cluster_path)) as cluster:
+            found = await list_volumes(cluster, timeout=quorum_timeout())
+            created = [v.volume_id for v in found if v.state == "created"]
+            answers = await survey(cluster, created, timeout=quorum_timeout())
+        rows: list[tuple[VolumeInfo, VolumeUsage | None]] = []
+        for entry in found:
+            used = answers.get(entry.volume_id)
+            if isinstance(used, DfsError):
+                unknown[entry.name], used = str(used), None
+            rows.append((with_default_copies(entry, cluster.get_map()), used))
+        return rows
+
+    found = run_async(work)
+    for name, why in unknown.items():
+        click.echo(f"dfs: the size of volume {name} is not known: {why}", err=True)
+    if as_json:
+        echo_json(
+            [
+                {**entry_as_dict(entry), **usage_as_dict(used), **as_fields(copies_of(entry, used))}
+                | ({"usage_error": unknown[entry.name]} if entry.name in unknown else {})
+                for entry, used in found
+            ]
+        )
+        return
+    if not found:
+        click.echo("there are no volumes: create one with `dfs volume create NAME`", err=True)
+        return
+    click.echo("\n".join(table(found)))
+
+
+@volume.command()
+@cluster_option
+@json_option
+@click.argument("name", shell_complete=volume_names)
+def info(cluster_path: str | None, as_json: bool, name: str) -> None:
+    """Show the settings, usage and metadata replicas of a volume."""
+    from dfs.cli.common.client import volume as open_volume
+    from dfs.client.data.quota import read_limits
+    from dfs.client.data.replication import read_copies
+    from dfs.volume.retention import DEFAULT
+
+    async def work() -> dict[str, Any]:
+        file = cluster_file(cluster_path)
+        async with open_volume(file, name, mode="ro") as (fs, _):
+            stats = await fs.statfs()
+            limits = await read_limits(fs.session)
+            cluster = fs.session.cluster
+            found = entry_as_dict(with_default_copies(await _entry(fs, name), cluster.get_map()))
+            found.update(
+                bytes=stats.used,
+                inodes=stats.inodes,
+                quota_bytes=limits[0] or None,
+                quota_files=limits[1] or None,
+                copies=await read_copies(fs.session) or found["params"]["n"],
+                seq=fs.session.view.seq,
+                checkpoint=fs.session.view.root_seq,
+                homes=[
+                    cluster.get_map().node(n).name
+                    for n in cluster.get_map().volume_replicas(bytes.fromhex(found["id"]))
+                ],
+            )
+            return found
+
+    found = run_async(work)
+    if as_json:
+        echo_json(found | as_fields(found["copies"]))
+        return
+    click.echo(f"volume {name} ({found['id']}), {found['state']}")
+    click.echo(f"  made        {local_time(found['params']['created'])}")
+    click.echo(f"  class       {found['params']['class']}, {copies_in_words(found['copies'])}")
+    click.echo(f"  contents    {human_size(found['bytes'])}, {count(found['inodes'], 'inode')}")
+    click.echo(f"  quota       {quota_in_words(found['quota_bytes'], found['quota_files'])}")
+    click.echo(
+        f"  history     {found['params'].get('history', DEFAULT) or 'visible to operators only'}"
+    )
+    click.echo(f"  commits     {found['seq']}, checkpoint at {found['checkpoint']}")
+    click.echo(f"  replicas    {', '.join(found['homes'])}")
+
+
+async def _entry(fs: "FileSystem", name: str) -> "VolumeInfo":
+    """Return a volume's registry entry.  For a user, build it from the session's parameters."""
+    from dfs.cli.common.client import registry
+    from dfs.client.opening import granted_volumes
+    from dfs.client.registry import CREATED, VolumeInfo
+
+    if await granted_volumes(fs.session.cluster) is None:
+        async with registry(fs.session.cluster, mode="ro") as volumes:
+            return await volumes.find(name)
+    fields = {key: fs.session.params[key] for key in ("n", "w", "created", "class", "compress")}
+    return VolumeInfo(name, fs.session.volume, CREATED, {**fields, "history": None})
+
+
+@volume.command("set")
+@cluster_option
+@json_option
+@quota_options
+@history_option
+@copies_option
+@erasure_option
+@click.argument("name", shell_complete=volume_names)
+def set_(
+    cluster_path: str | None,
+    as_json: bool,
+    quota_bytes: int | None,
+    quota_files: int | None,
+    history: str | None,
+    copies: int | None,
+    erasure: Scheme | None,
+    name: str,
+) -> None:
+    """Change the quotas, retention policy or redundancy.
+
+    Mounts apply a new quota within a second. If a quota is below the current usage, only
+    operations that would increase the usage fail. Restore points that a shorter retention
+    policy no longer covers expire within minutes.
+
+    A new replication factor or erasure coding scheme applies to new writes at once, and the
+    command converts existing data before it returns. If it is interrupted, repeat it. Snapshots
+    and restore points keep their data as it was stored. --copies ends erasure coding.
+
+    \b
+    Examples:
+      dfs volume set --quota-bytes 20GiB --quota-files none scratch
+      dfs volume set --history "10m:1d" --copies 2 scratch
+    """
+    from dfs.cli.common.client import registry
+    from dfs.cli.common.client import volume as open_volume
+    from dfs.client.data.quota import read_limits
+    from dfs.client.data.replication import prepare_erasure, set_copies, validate_copies
+    from dfs.client.diagnosis import reached
+    from dfs.client.session.session import open_session
+    from dfs.client.usage import change_limits
+
+    check_one_redundancy(copies, erasure)
+    redundancy = erasure.redundancy() if erasure else copies
+    changes_quota = quota_bytes is not None or quota_files is not None
+    if not changes_quota and history is None and redundancy is None:
+        options = "--quota-bytes, --quota-files, --history, --copies or --erasure"
+        raise click.UsageError(f"nothing to set: give {options}")
+    file = cluster_file(cluster_path)
+
+    changed: list[str] = []
+
+    async def change(stack: AsyncExitStack) -> tuple[int, int]:
+        cluster = await stack.enter_async_context(reached(file))
+        volumes = await stack.enter_async_context(registry(cluster))
+        # Everything that may refuse the command comes before the first change.
+        volume_id = (await volumes.find(name)).volume_id
+        if copies:
+            asked = await validate_copies(cluster, copies)
+        if redundancy:
+            fs, chunks = await stack.enter_async_context(open_volume(file, name))
+        if erasure:
+            asked = await prepare_erasure(fs.session.cluster, erasure)
+        if changes_quota:
+            limits = await change_limits(volumes, name, quota_bytes, quota_files)
+            changed.append("quota")
+        else:
+            async with open_session(
+                cluster, volume_id, mode="ro", deadline=quorum_timeout()
+            ) as session:
+                limits = await read_limits(session)
+        if history is not None:
+            await volumes.keep(name, history)
+            changed.append("history")
+        if redundancy:
+            await set_copies(fs.session, asked)
+            changed.append(f"{'scheme' if erasure else 'number of copies'} for new data")
+            await volumes.note(name, {"copies": asked})
+            await _recopy(fs, chunks)
+        return limits
+
+    async def work() -> tuple[int, int]:
+        try:
+            async with AsyncExitStack() as stack:
+                return await change(stack)
+        except DfsError:
+            if changed:
+                warn(f"already changed: {', '.join(changed)}; repeat the command for the rest")
+            raise
+
+    size, files = run_async(work)
+    if as_json:
+        fields = {"name": name, "quota_bytes": size or None, "quota_files": files or None}
+        set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
+        echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
+    else:
+        kept = "" if history is None else f", history {history}"
+        kept += f", {copies_in_words(redundancy)}" if redundancy else ""
+        click.echo(f"volume {name}: quota {quota_in_words(size, files)}{kept}")
+
+
+@volume.command()
+@cluster_option
+@json_result
+@click.option(
+    "--new-key-file",
+    required=True,
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="The file that contains the new key.",
+)
+@click.argument("name", shell_complete=volume_names)
+def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> JsonObject:
+    """Change the key of an encrypted volume.
+
+    The data is not re-encrypted. DFS_KEY_FILE or DFS_KEY_COMMAND must supply the current key,
+    so a lost key cannot be replaced. Afterwards, snapshots and restore points open only with
+    the new key. Existing clones and backup streams keep the old key.
+
+    \b
+    Example:
+      DFS_KEY_FILE=old.key dfs volume rekey --new-key-file new.key vault
+    """
+    from dfs.cli.common.client import volume as open_volume
+    from dfs.client.encryption import change_secret
+    from dfs.client.keysource import canonical, read_file
+
+    new = read_file(new_key_file)
+    if not canonical(new):
+        raise click.UsageError(f"the key file {new_key_file} is empty")
+
+    async def work() -> None:
+        async with open_volume(cluster_file(cluster_path), name) as (fs, _):
+            await change_secret(fs.session, new)
+
+    run_async(work)
+    click.echo(f"volume {name} now uses the key in {new_key_file}")
+    return {"name": name, "key_file": str(new_key_file)}
+
+
+@volume.command()
+@cluster_option
+@json_result
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Delete the volume even if it is in use or has snapshots. Its mounts fail, and its "
+    "snapshots are deleted.",
+)
+@click.argument("name", shell_complete=volume_names)
+def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonObject:
+    """Delete the volume NAME with all its files and history.
+
+    Without --force, the command refuses to delete a volume that has snapshots, or that a mount
+    or another program has open.
+    """
+    from dfs.cli.common.client import connect_registry, session_name
+    from dfs.client.registry import check_name
+
+    check_name(name)
+    file = cluster_file(cluster_path)
+
+    async def find() -> None:
+        async with connect_registry(file, mode="ro") as volumes:
+            await volumes.there(name)
+
+    async def work() -> "VolumeInfo":
+        async with connect_registry(file) as volumes:
+            try:
+                return await volumes.delete(name, force=force, by=session_name(volumes.cluster))
+            except InUse as e:
+                raise InUse(f"{e}, or delete it with --force", *e.details) from e
+
+    if not yes:
+        run_async(find)
+        if not confirm(f"Delete volume {name} and everything in it?"):
+            raise click.ClickException(
+                f"volume {name} was not deleted: pass --yes to delete it without confirmation"
+            )
+    deleted = run_async(work)
+    click.echo(f"deleted volume {name}")
+    return {"name": name, "id": deleted.volume_id}
+
+
+async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
+    """Give all file data of a volume the redundancy that the volume asks for."""
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.data.recopy import recopy
+
+    with ProgressMeter("copying") as meter:
+        meter.expect((await fs.statfs()).used)
+        done = await recopy(fs.session, fs.namespace, chunks, meter.done)
+    if done.lost:
+        click.echo(
+            f"{count(done.lost, 'chunk')} cannot be copied, since no server has an intact "
+            "replica: `dfs fsck --lost` lists the files",
+            err=True,
+        )
