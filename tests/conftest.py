@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 import trio
 import trio.testing
-from cputime import CpuTimes
-from localcluster import LocalCluster
-from randomness import Randomness
-from watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
-from tests import fasttrio, preloaded
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.plugins import fasttrio, preloaded
+from tests.support.plugins.cputime import CpuTimes
+from tests.support.plugins.randomness import Randomness
+from tests.support.plugins.watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
 # Thousands of processes are started.  Where Python is told not to keep what it compiles, each would
 # compile all of its modules once more, which is a third of what a start costs.

@@ -44,8 +44,17 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from chaosworker import DEAD, LARGE, PAUSE, RUN, STOP, Database, Shared, Worker
-from localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.workloads.chaosworker import (
+    DEAD,
+    LARGE,
+    PAUSE,
+    RUN,
+    STOP,
+    Database,
+    Shared,
+    Worker,
+)
 
 VOLUME = "chaos"
 

@@ -18,7 +18,8 @@ from pathlib import Path
 sys.path[:0] = [str(Path(__file__).resolve().parents[1]), str(Path(__file__).resolve().parent)]
 
 from compare import SLOW_IS_BIG, run_workload
-from localcluster import LocalCluster, end_in_order
+
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 WORKLOADS = "small_create,small_create_fsync,fsync_append,rand_write_4k,seq_write,small_read_cold,sqlite_wal"
 

@@ -20,7 +20,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent))
-from localcluster import ROLES, LocalCluster, end_in_order
+from tests.support.clusters.localcluster import ROLES, LocalCluster, end_in_order
 
 SLOW_IS_BIG = {"git"}  # rate is seconds: lower is better
 

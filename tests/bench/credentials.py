@@ -31,9 +31,10 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1]), str(Path(__file__).resolve().parent)]
 
-from localcluster import LocalCluster, end_in_order, free_ports
-from netcluster import NetCluster
 from turns import WORKLOADS, show, take_turns
+
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, free_ports
+from tests.support.clusters.netcluster import NetCluster
 
 TICK = os.sysconf("SC_CLK_TCK")
 MIB = 1 << 20

@@ -21,12 +21,11 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from random import Random
 
-from localcluster import LocalCluster, wait_until
-from mountservice import Service
-
 from dfs.client.opening import registry
 from dfs.mountservice.client import MountRequest
 from dfs.system.cgroup import MemoryCgroup
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.services.mountservice import Service
 
 MIB = 1 << 20
 

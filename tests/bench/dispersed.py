@@ -25,9 +25,10 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
-from localcluster import end_in_order, wait_gone
 from rivals import figure, in_turn
 from systems import Dfs, GlusterFs, isolate, shell
+
+from tests.support.clusters.localcluster import end_in_order, wait_gone
 
 MIB = 1 << 20
 SERVERS = 6

@@ -21,9 +21,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from localcluster import end_in_order
-from netcluster import NetCluster
-from wire import Distant
+from tests.support.clusters.localcluster import end_in_order
+from tests.support.clusters.netcluster import NetCluster
+from tests.support.hosts.wire import Distant
 
 SLICE, MOURNING = 1, 4
 

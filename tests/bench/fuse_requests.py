@@ -24,7 +24,7 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1])]
 
-from localcluster import LocalCluster, end_in_order, free_ports
+from tests.support.clusters.localcluster import LocalCluster, end_in_order, free_ports
 
 FOLDERS, FILES = 20, 50  # in each
 PAUSE = 1.5  # seconds

@@ -29,7 +29,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 VOLUME = "kills"
 FREEZE = 0.2  # seconds

@@ -24,11 +24,10 @@ import trio
 
 sys.path.insert(0, os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
-from localcluster import LocalCluster, end_in_order
-
 from dfs.client.connect import ClusterRef, connect
 from dfs.client.kv import BLIND, KV
 from dfs.errors import DfsError
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 KEYS = 20_000
 VALUE = random.Random(1).randbytes(100)

@@ -14,9 +14,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from localcluster import LocalCluster, end_in_order
 from overload import counters
 from sharing import cpu_seconds
+
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 WAITED_FOR = ("vol.look", "vol.tail", "vol.watch", "vol.lease", "vol.delegate")
 

@@ -23,11 +23,11 @@ from pathlib import Path
 from random import Random
 
 import trio
-from localcluster import ROLES, LocalCluster, end_in_order
 
 from dfs.client.diagnosis import reached
 from dfs.client.opening import open_volume, registry
 from dfs.errors import DfsError
+from tests.support.clusters.localcluster import ROLES, LocalCluster, end_in_order
 
 PERIOD = 100_000  # microseconds, as container runtimes set it
 COUNTER = re.compile(

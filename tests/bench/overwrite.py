@@ -17,7 +17,7 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 PAGE, MIB = 8192, 1 << 20
 IDLE = 12  # seconds; longer than any wait of the compactor

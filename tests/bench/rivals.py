@@ -29,9 +29,10 @@ sys.path[:0] = [str(HERE.parent), str(HERE)]
 
 import sharing
 from compare import SLOW_IS_BIG, run_workload
-from localcluster import end_in_order
 from systems import Dfs, GlusterFs, LocalDisk, MooseFs, isolate
 from workload import ORDER
+
+from tests.support.clusters.localcluster import end_in_order
 
 ALONE = "dfs-alone"
 SYSTEMS = {"local": LocalDisk, "GlusterFS": GlusterFs, "MooseFS": MooseFs, ALONE: Dfs, "dfs": Dfs}

@@ -22,10 +22,10 @@ from pathlib import Path
 sys.path[:0] = [str(Path(__file__).resolve().parents[1])]
 
 import trio
-from localcluster import LocalCluster, end_in_order
 
 from dfs.admin.nodes import reach
 from dfs.base.clock import SystemClock
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 TICK = 0.1  # seconds
 AFTER, BESIDE = 5.0, 10.0  # seconds after a round that count as its own; to compare with

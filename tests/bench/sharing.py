@@ -18,8 +18,9 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
-from localcluster import wait_until
 from workload import TICK, drop_caches, put
+
+from tests.support.clusters.localcluster import wait_until
 
 SECONDS = 8  # for which a workload runs, at scale 1
 BLOCK = 4096

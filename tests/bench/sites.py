@@ -25,15 +25,14 @@ import trio
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from geoclusters import scrape, sites_on
-from localcluster import end_in_order, wait_gone
-from netcluster import run
-from wire import Distant
-
 import dfs
 import dfs.blocking
 from dfs.client.geo.site import LINGER
 from dfs.client.posix.namespace import Caller
+from tests.support.clusters.geoclusters import scrape, sites_on
+from tests.support.clusters.localcluster import end_in_order, wait_gone
+from tests.support.clusters.netcluster import run
+from tests.support.hosts.wire import Distant
 
 MIB, SIZE, PER_DIRECTORY = 1 << 20, 100, 100
 LIMIT = 3600  # seconds for any one step

@@ -21,7 +21,7 @@ from random import Random
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
-from localcluster import LocalCluster, end_in_order
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 
 def cpu_seconds(pids):

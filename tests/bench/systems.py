@@ -14,8 +14,9 @@ import subprocess
 import sys
 from collections import Counter
 
-from localcluster import LocalCluster, wait_gone, wait_until
 from overload import counters
+
+from tests.support.clusters.localcluster import LocalCluster, wait_gone, wait_until
 
 ADDRESS = "192.0.2.1"
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000

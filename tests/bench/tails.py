@@ -19,9 +19,10 @@ from pathlib import Path
 HERE = Path(__file__).resolve()
 sys.path[:0] = [str(HERE.parents[1]), str(HERE.parent)]
 
-from localcluster import end_in_order
 from standstill import Sentinels
 from versions import THIS, running
+
+from tests.support.clusters.localcluster import end_in_order
 
 COLUMNS = (
     *("syncs a second", "median, ms", "p99", "p99.9", "longest"),

@@ -22,8 +22,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
-from localcluster import end_in_order
 from versions import THIS, pids, running
+
+from tests.support.clusters.localcluster import end_in_order
 
 APPENDS = 100  # in one turn
 # What each does for a commit, in the order in which they first do something.

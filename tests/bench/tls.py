@@ -20,8 +20,9 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
 from credentials import BULK, SETTLE, WORK
-from localcluster import end_in_order
-from netcluster import NetCluster
+
+from tests.support.clusters.localcluster import end_in_order
+from tests.support.clusters.netcluster import NetCluster
 
 
 def synced_files(kib, here, _there, number, count=10):

@@ -13,8 +13,9 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[1]), str(Path(__file__).resolve().parent)]
 
-from localcluster import LocalCluster, end_in_order
 from turns import WORKLOADS, show, take_turns
+
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 NAMES = "kernel", "pyfuse3"
 

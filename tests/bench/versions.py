@@ -16,8 +16,9 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
-from localcluster import LocalCluster, end_in_order
 from turns import show, take_turns
+
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 THIS = HERE.parents[1]
 SYNCED = "fsync_append small_create_fsync sqlite_wal sqlite_delete"

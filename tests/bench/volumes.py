@@ -21,7 +21,6 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE.parent), str(HERE)]
 
 import trio
-from localcluster import LocalCluster, end_in_order
 from overload import counters
 from sharing import cpu_seconds
 
@@ -29,6 +28,7 @@ from dfs.admin import garbage_collection
 from dfs.base.codec import pack
 from dfs.client.diagnosis import reached
 from dfs.client.opening import open_volume, registry
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 PARALLEL = 16  # volumes that are created, opened or closed at a time
 TIMEOUT = 120.0

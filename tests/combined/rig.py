@@ -7,10 +7,10 @@ import re
 import shutil
 from unittest import mock
 
-from tests import forkserver
 from tests.combined.actions import CHECKS, enabled
 from tests.combined.compare import Mismatch, expect_tree
 from tests.combined.visibility import Visibility
+from tests.support.plugins import forkserver
 
 QUORUM_TIMEOUT = 60  # seconds
 S3_USER = "gateway"  # it outlives the seeds of a cluster

@@ -10,7 +10,7 @@ from collections import Counter
 from tests.combined.actions import ACTIONS
 from tests.combined.plan import ALWAYS, FEATURES, features_of, plan, possible
 from tests.combined.supervisor import Supervisor
-from tests.localcluster import end_in_order
+from tests.support.clusters.localcluster import end_in_order
 
 PROGRAM = "python -m tests.combined.run"
 

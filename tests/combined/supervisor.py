@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.system.mountinfo import mounts
-from tests import forkserver
 from tests.combined.actions import CLEANUPS, enabled
 from tests.combined.features.volumes import final_check
 from tests.combined.model import Model
 from tests.combined.rig import Rig
-from tests.localcluster import LocalCluster
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.plugins import forkserver
 
 STEP_TIMEOUT = 180  # seconds
 PR_SET_CHILD_SUBREAPER = 36

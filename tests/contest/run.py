@@ -19,12 +19,11 @@ import time
 from dataclasses import astuple
 from pathlib import Path
 
-from localcluster import LocalCluster, wait_gone
-
 from dfs.admin.mounts import servers_of
 from dfs.client.registry import create_volume
 from tests.contest import program
 from tests.contest.judge import Call, Fault, Judge, parse
+from tests.support.clusters.localcluster import LocalCluster, wait_gone
 
 SOURCE = Path(program.__file__)
 STOPS = (0.3, 1, 3, 8, 17, 25)  # seconds

@@ -3,7 +3,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from geoclusters import running
+
+from tests.support.clusters.geoclusters import running
 
 RELEASED = "eacc23f"
 ROOT = Path(__file__).resolve().parents[2]

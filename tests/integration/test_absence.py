@@ -4,7 +4,8 @@ import os
 from urllib.request import urlopen
 
 import pytest
-from localcluster import LocalCluster, wait_until
+
+from tests.support.clusters.localcluster import LocalCluster, wait_until
 
 MOVED = 60  # seconds that a change is given
 

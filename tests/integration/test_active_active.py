@@ -13,8 +13,9 @@ from pathlib import Path
 
 import pytest
 import yaml
-from localcluster import free_ports, wait_gone, wait_until
-from postgresserver import BIN, Postgres, directory
+
+from tests.support.clusters.localcluster import free_ports, wait_gone, wait_until
+from tests.support.services.postgresserver import BIN, Postgres, directory
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "deploy/k8s/example/active-active"
 PASSWORD = "secret"

@@ -4,7 +4,8 @@ import json
 import socket
 
 import pytest
-from localcluster import LocalCluster, free_ports, wait_until
+
+from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

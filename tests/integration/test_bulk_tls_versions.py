@@ -5,7 +5,8 @@ import random
 import signal
 
 import pytest
-from netcluster import NetCluster
+
+from tests.support.clusters.netcluster import NetCluster
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

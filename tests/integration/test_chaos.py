@@ -5,7 +5,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from chaosmodel import PAGE, Journal, Model
+
+from tests.support.workloads.chaosmodel import PAGE, Journal, Model
 
 SCRIPT = Path(__file__).resolve().parent.parent / "bench" / "chaos.py"
 

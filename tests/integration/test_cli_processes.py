@@ -10,9 +10,9 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import LocalCluster, wait_gone
 
 from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import LocalCluster, wait_gone
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

@@ -5,9 +5,9 @@ import subprocess
 import sys
 
 import pytest
-from localcluster import wait_gone
 
 from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_gone
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 import yaml
-from containers import REPO, UID, Machine, image_environment
-from dockerengine import PLUGINS, Engine
-from localcluster import wait_until
 
 from dfs.admin.local import ClusterDir
+from tests.support.clusters.localcluster import wait_until
+from tests.support.hosts.containers import REPO, UID, Machine, image_environment
+from tests.support.hosts.dockerengine import PLUGINS, Engine
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.slow]
 

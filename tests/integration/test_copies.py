@@ -4,8 +4,9 @@ import json
 import os
 
 import pytest
-from localcluster import LocalCluster, wait_until
-from tiers import tiered
+
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.fixture(scope="module")

@@ -14,10 +14,10 @@ import sys
 import time
 
 import pytest
-from localcluster import wait_gone, wait_until
 
 from dfs.metadata.intents.ring import RING
 from tests.mount.differential import content, tree, umask
+from tests.support.clusters.localcluster import wait_gone, wait_until
 
 pytestmark = pytest.mark.mount
 BIG = random.Random(1).randbytes(200_000)

@@ -13,12 +13,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from csidriver import GIB, WRITER, Pod, mode, running
-from localcluster import wait_until
-from namespaces import forgets
 
 from dfs.csi.messages import SERVICES
 from dfs.csi.node import ZONE
+from tests.support.clusters.localcluster import wait_until
+from tests.support.hosts.namespaces import forgets
+from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 
 pytestmark = pytest.mark.mount
 

@@ -5,8 +5,6 @@ import json
 
 import pytest
 import trio
-from csidriver import GIB, WRITER, Pod, mode, running
-from localcluster import LocalCluster
 
 from dfs.csi import links
 from dfs.csi.named_locks import NamedLocks
@@ -15,6 +13,8 @@ from dfs.csi.requests import CLAIM
 from dfs.csi.volumes import VolumeController
 from dfs.errors import InUse, Unreachable
 from dfs.mountservice import dockervolume
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

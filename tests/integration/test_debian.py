@@ -4,9 +4,10 @@ import json
 import re
 
 import pytest
-from localcluster import wait_until
-from machines import REPO, Machines
 from manual.pages import blocks
+
+from tests.support.clusters.localcluster import wait_until
+from tests.support.hosts.machines import REPO, Machines
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
 

@@ -8,7 +8,8 @@ import sys
 import time
 
 import pytest
-from localcluster import wait_until
+
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 

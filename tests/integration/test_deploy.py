@@ -15,10 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import yaml
-from containers import REPO, UID, Container, Machine, Volume
 
 from dfs.cluster.map import ROLES
 from dfs.daemon.datadir import read_map
+from tests.support.hosts.containers import REPO, UID, Container, Machine, Volume
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.full]
 

@@ -7,8 +7,6 @@ import tarfile
 import time
 
 import pytest
-from localcluster import LocalCluster, wait_gone, wait_until
-from terminal import on_terminal
 
 from dfs.base.clock import SystemClock
 from dfs.cli.runner import run
@@ -18,6 +16,8 @@ from dfs.client.volume import File
 from dfs.diagnostics import benchmark, local_checks
 from dfs.errors import NoQuorum
 from dfs.system.mountinfo import mounts
+from tests.support.clusters.localcluster import LocalCluster, wait_gone, wait_until
+from tests.support.hosts.terminal import on_terminal
 
 TINY = "--size", "5MiB", "--files", "5"
 

@@ -5,13 +5,13 @@ import random
 import shutil
 
 import pytest
-from dashboardserver import DashboardServer, marked
-from localcluster import LocalCluster, wait_until
 
 from dfs.admin import disk_hosts
 from dfs.cli.runner import run
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.services.dashboardserver import DashboardServer, marked
 
 pytestmark = pytest.mark.full
 

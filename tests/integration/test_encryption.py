@@ -6,9 +6,9 @@ import random
 import signal
 
 import pytest
-from localcluster import LocalCluster
 
 from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import LocalCluster
 
 pytestmark = pytest.mark.mount
 PHRASE = b"the cat sat on the mat and nobody else may know. "

@@ -7,15 +7,15 @@ from itertools import combinations
 from random import Random
 from urllib.request import urlopen
 
-import csidriver
 import pytest
 import trio
-from localcluster import LocalCluster, free_ports, wait_until
-from mixedversions import ROOT, Versions
 
 from dfs.errors import AlreadyExists, InvalidArgument
 from dfs.mountservice import dockervolume
-from tests.redundancy import stored_as
+from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
+from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.clusters.redundancy import stored_as
+from tests.support.services import csidriver
 
 pytestmark = pytest.mark.full
 

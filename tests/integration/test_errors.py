@@ -13,7 +13,14 @@ import threading
 import time
 
 import pytest
-from localcluster import ROLES, LocalCluster, free_ports, wait_gone, wait_until
+
+from tests.support.clusters.localcluster import (
+    ROLES,
+    LocalCluster,
+    free_ports,
+    wait_gone,
+    wait_until,
+)
 
 pytestmark = pytest.mark.realtime
 

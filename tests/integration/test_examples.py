@@ -13,12 +13,12 @@ from functools import partial
 
 import pytest
 import yaml
-from containers import REPO
-from csidriver import GIB, Pod, mode, running
-from localcluster import wait_until
-from postgresserver import AS_POSTGRES, BIN, Postgres, directory
 
 from dfs.csi.identity import NAME
+from tests.support.clusters.localcluster import wait_until
+from tests.support.hosts.containers import REPO
+from tests.support.services.csidriver import GIB, Pod, mode, running
+from tests.support.services.postgresserver import AS_POSTGRES, BIN, Postgres, directory
 
 K8S = REPO / "deploy/k8s"
 ACCESS = {

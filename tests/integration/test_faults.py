@@ -11,12 +11,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import trio
-from localcluster import wait_until
-from tiers import tiered
 
 from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
+from tests.support.clusters.localcluster import wait_until
+from tests.support.plugins.tiers import tiered
 
 pytestmark = pytest.mark.mount
 

@@ -16,7 +16,6 @@ from concurrent.futures import ThreadPoolExecutor
 import fsspec
 import pytest
 from fsspec.tests import abstract
-from localcluster import LocalCluster
 from manual.pages import ROOT
 
 import dfs.blocking
@@ -25,6 +24,7 @@ from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, Unreachable
 from dfs.fsspec import file as fsspec_file
 from dfs.fsspec import pool
+from tests.support.clusters.localcluster import LocalCluster
 
 numbers = itertools.count()
 

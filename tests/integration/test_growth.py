@@ -8,8 +8,9 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from localcluster import LocalCluster, free_ports, wait_until
-from mixedversions import ROOT, Versions
+
+from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
+from tests.support.clusters.mixedversions import ROOT, Versions
 
 pytestmark = [pytest.mark.full, pytest.mark.mount]
 

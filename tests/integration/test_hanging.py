@@ -6,9 +6,9 @@ import signal
 import time
 
 import pytest
-from localcluster import wait_until
 
 import dfs.blocking
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 MOST = 4.0  # seconds; without hedging each step waits 3 to 6 s for the node, and there are several

@@ -16,9 +16,10 @@ from random import Random
 from threading import Event
 
 import pytest
-from dashboardserver import DashboardServer
-from localcluster import ROLES, wait_until
-from netcluster import NetCluster, entered, run
+
+from tests.support.clusters.localcluster import ROLES, wait_until
+from tests.support.clusters.netcluster import NetCluster, entered, run
+from tests.support.services.dashboardserver import DashboardServer
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

@@ -4,8 +4,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-import otheruser
 import pytest
+
+from tests.support.hosts import otheruser
 
 STRANGER = 12345
 

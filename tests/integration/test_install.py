@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 
 import pytest
-from localcluster import LocalCluster
 
 from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")

@@ -4,9 +4,10 @@ import json
 import re
 
 import pytest
-from localcluster import LocalCluster, free_ports
 from manual.pages import ROOT
-from terminal import on_terminal
+
+from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.hosts.terminal import on_terminal
 
 pytestmark = pytest.mark.full
 

@@ -8,9 +8,10 @@ import json
 import time
 
 import pytest
-from kvload import Load
-from localcluster import wait_until
-from netcluster import NetCluster
+
+from tests.support.clusters.localcluster import wait_until
+from tests.support.clusters.netcluster import NetCluster
+from tests.support.workloads.kvload import Load
 
 pytestmark = pytest.mark.mount
 

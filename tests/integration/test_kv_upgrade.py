@@ -1,9 +1,9 @@
 """Keys and the sessions of users in a cluster that is upgraded from release 0.3."""
 
 import pytest
-from mixedversions import ROOT, Versions
 
 import dfs.blocking
+from tests.support.clusters.mixedversions import ROOT, Versions
 
 
 @pytest.mark.full

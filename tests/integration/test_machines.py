@@ -13,9 +13,10 @@ import subprocess
 import sys
 
 import pytest
-from localcluster import LocalCluster, wait_until
-from netcluster import Network, within
-from syncedwriter import Writer
+
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.netcluster import Network, within
+from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = pytest.mark.mount
 LISTEN = """

@@ -15,8 +15,9 @@ import threading
 import time
 
 import pytest
-from kvload import Load
-from localcluster import LocalCluster, wait_until
+
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.workloads.kvload import Load
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 CHANGED = 60  # seconds that a change is given

@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from geoclusters import PATIENCE, contents, linked, scrape, wait_for_equal
-from localcluster import wait_until
-from postgresserver import BIN, Postgres, directory
 
 from dfs.client.geo.mirror import MAX_COMMIT
+from tests.support.clusters.geoclusters import PATIENCE, contents, linked, scrape, wait_for_equal
+from tests.support.clusters.localcluster import wait_until
+from tests.support.services.postgresserver import BIN, Postgres, directory
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

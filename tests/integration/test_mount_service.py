@@ -10,10 +10,6 @@ import time
 from pathlib import Path
 
 import pytest
-from dockerengine import Engine
-from localcluster import wait_gone, wait_until
-from mountservice import Service
-from namespaces import forgets
 
 from dfs.admin.mounts import servers_of
 from dfs.errors import (
@@ -26,6 +22,10 @@ from dfs.errors import (
 )
 from dfs.mountservice.client import MountRequest
 from dfs.system.mountinfo import mounts, mounts_at
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.hosts.dockerengine import Engine
+from tests.support.hosts.namespaces import forgets
+from tests.support.services.mountservice import Service
 
 pytestmark = pytest.mark.mount
 

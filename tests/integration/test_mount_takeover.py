@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from localcluster import wait_gone, wait_until
-from mountservice import Service
 
 from dfs.admin.mounts import servers_of, serving, upgrade_mount
 from dfs.client.diagnosis import reached
@@ -22,6 +20,8 @@ from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant
 from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.services.mountservice import Service
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 PATIENCE = 180  # seconds

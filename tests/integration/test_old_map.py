@@ -4,10 +4,10 @@ import os
 
 import pytest
 import trio
-from localcluster import LocalCluster
 
 from dfs.cluster.map import ClusterMap
 from dfs.metadata.gc.job import collect
+from tests.support.clusters.localcluster import LocalCluster
 
 
 @pytest.fixture

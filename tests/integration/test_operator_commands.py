@@ -3,9 +3,9 @@
 import json
 
 import pytest
-from localcluster import LocalCluster, wait_until
 
 import dfs.blocking
+from tests.support.clusters.localcluster import LocalCluster, wait_until
 
 pytestmark = pytest.mark.full
 

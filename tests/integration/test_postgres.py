@@ -16,10 +16,10 @@ import threading
 import time
 
 import pytest
-from localcluster import wait_gone, wait_until
-from postgresserver import BIN, Postgres, directory
 
 from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.services.postgresserver import BIN, Postgres, directory
 
 SCALE = int(os.environ.get("DFS_PG_SCALE", "1"))
 SECONDS = int(os.environ.get("DFS_PG_SECONDS", "4"))

@@ -8,10 +8,16 @@ from functools import partial
 import httpx
 import pytest
 import yaml
-from dashboardserver import DashboardServer
-from geoclusters import PATIENCE
-from localcluster import free_ports, wait_until
-from prometheusfiles import MONITORING, RULES, needs_prometheus, panel_queries
+
+from tests.support.clusters.geoclusters import PATIENCE
+from tests.support.clusters.localcluster import free_ports, wait_until
+from tests.support.services.dashboardserver import DashboardServer
+from tests.support.services.prometheusfiles import (
+    MONITORING,
+    RULES,
+    needs_prometheus,
+    panel_queries,
+)
 
 pytestmark = [pytest.mark.full, pytest.mark.mount, needs_prometheus]
 

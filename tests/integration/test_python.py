@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from localcluster import LocalCluster
 
 import dfs
 import dfs.blocking
 from dfs.errors import ConfigError, FsError, InvalidArgument, NoQuorum, Unreachable, VolumeNotFound
+from tests.support.clusters.localcluster import LocalCluster
 
 pytestmark = pytest.mark.realtime
 ROOT = Path(__file__).resolve().parents[2]

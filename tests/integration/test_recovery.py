@@ -5,7 +5,7 @@ import random
 import subprocess
 import sys
 
-from localcluster import LocalCluster
+from tests.support.clusters.localcluster import LocalCluster
 
 DATA = random.Random(1).randbytes(300_000)
 WAIT = 120  # seconds

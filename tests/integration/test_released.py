@@ -1,4 +1,4 @@
-"""Programs and scripts written against a release keep working; `tests/released.py` has the format."""
+"""Programs and scripts written against a release keep working; `tests/support/released.py` has the format."""
 
 import contextlib
 import os
@@ -9,11 +9,11 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-import released
-from localcluster import LocalCluster
 
 import dfs
 from dfs.cli import runner
+from tests.support import released
+from tests.support.clusters.localcluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
 RELEASES = ("eacc23f", "7bc1a43", "c120a5b")

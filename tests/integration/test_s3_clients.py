@@ -16,8 +16,8 @@ from random import Random
 import httpx
 import pytest
 
-from tests.localcluster import LocalCluster
-from tests.s3gateway import REGION, TIMEOUT, GatewayProcess, add_user
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.services.s3gateway import REGION, TIMEOUT, GatewayProcess, add_user
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

@@ -17,11 +17,11 @@ from urllib.parse import urlsplit
 import httpx
 import pytest
 from botocore.exceptions import BotoCoreError, ClientError
-from geoclusters import PATIENCE, linked
-from localcluster import wait_until
 
 from dfs.s3.operations.table import OPERATIONS
-from tests.s3gateway import GatewayProcess, add_user, refused
+from tests.support.clusters.geoclusters import PATIENCE, linked
+from tests.support.clusters.localcluster import wait_until
+from tests.support.services.s3gateway import GatewayProcess, add_user, refused
 
 MIB = 1 << 20
 full = pytest.mark.full

@@ -4,8 +4,8 @@ import copy
 
 import pytest
 
-from tests.localcluster import LocalCluster, wait_until
-from tests.s3gateway import GatewayProcess, add_user, refused
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.services.s3gateway import GatewayProcess, add_user, refused
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

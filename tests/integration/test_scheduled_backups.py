@@ -9,19 +9,19 @@ from random import Random
 
 import pytest
 import trio
-from geoclusters import linked
-from localcluster import wait_until
-from objectstores import BUCKET, check_store_contract, minio
 
 from dfs.client.backup.bucket_streams import BucketStream
 from dfs.client.backup.s3 import BucketStore
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.errors import AlreadyExists, ConfigError, Forbidden, Unreachable
-from tests.s3gateway import REGION, GatewayProcess, add_user
+from tests.support.clusters.geoclusters import linked
+from tests.support.clusters.localcluster import wait_until
+from tests.support.services.objectstores import BUCKET, check_store_contract, minio
+from tests.support.services.s3gateway import REGION, GatewayProcess, add_user
 
 pytestmark = pytest.mark.full
-KILLER = Path(__file__).parents[1] / "killedbackup.py"
+KILLER = Path(__file__).parents[1] / "support/workloads/killedbackup.py"
 
 
 @pytest.fixture(scope="module")

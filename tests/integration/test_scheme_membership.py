@@ -4,10 +4,10 @@ import json
 from random import Random
 
 import pytest
-from localcluster import LocalCluster, wait_until
-from mixedversions import ROOT, Versions
 
 from dfs.cluster.map import CHUNK
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.mixedversions import ROOT, Versions
 
 WAIT = 300  # seconds
 

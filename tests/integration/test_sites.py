@@ -7,8 +7,9 @@ import subprocess
 from functools import partial
 
 import pytest
-from geoclusters import PATIENCE, contents, linked, untagged, wait_for_equal
-from localcluster import wait_until
+
+from tests.support.clusters.geoclusters import PATIENCE, contents, linked, untagged, wait_for_equal
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -8,10 +8,11 @@ import signal
 import subprocess
 
 import pytest
-from geoclusters import PATIENCE, LoopbackSite, linked, running, scrape
-from localcluster import wait_gone, wait_until
-from mixedversions import ROOT, Versions
-from tiers import tiered
+
+from tests.support.clusters.geoclusters import PATIENCE, LoopbackSite, linked, running, scrape
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.plugins.tiers import tiered
 
 pytestmark = pytest.mark.full
 both_kinds = pytest.mark.parametrize("kind", tiered(["site", "mirror"], default=0, full=1))

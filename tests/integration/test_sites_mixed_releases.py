@@ -7,7 +7,7 @@ import pytest
 from dfs.client.geo.merge.applier import Contended
 from dfs.testing.geo import scenario_merge
 from tests.integration.conftest import unpack
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.fixture(scope="module")

@@ -7,8 +7,16 @@ import stat
 import time
 
 import pytest
-from geoclusters import PATIENCE, describe, described, sites_on, untagged, wait_for_equal
-from netcluster import Network
+
+from tests.support.clusters.geoclusters import (
+    PATIENCE,
+    describe,
+    described,
+    sites_on,
+    untagged,
+    wait_for_equal,
+)
+from tests.support.clusters.netcluster import Network
 
 pytestmark = pytest.mark.mount
 

@@ -7,7 +7,8 @@ import sys
 import time
 
 import pytest
-from localcluster import LocalCluster
+
+from tests.support.clusters.localcluster import LocalCluster
 
 DIRECTORIES = {"metadata": "metadata", "chunkserver": "chunks"}
 UP = "INFO dfs.daemon: node node1"

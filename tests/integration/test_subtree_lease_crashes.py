@@ -9,8 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
-from localcluster import wait_gone, wait_until
-from meteredmount import (
+
+from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.meteredmount import (
     MeteredMount,
     acquire_write_leases,
     assert_sound,
@@ -19,8 +21,6 @@ from meteredmount import (
     tree,
     write_synced,
 )
-
-from dfs.admin.mounts import servers_of
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

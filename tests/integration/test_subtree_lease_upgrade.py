@@ -4,10 +4,16 @@ import contextlib
 import time
 
 import pytest
-from localcluster import wait_until
-from meteredmount import MeteredMount, acquire_write_leases, assert_sound, tree
-from mixedversions import ROOT, Versions
-from syncedwriter import Writer
+
+from tests.support.clusters.localcluster import wait_until
+from tests.support.clusters.meteredmount import (
+    MeteredMount,
+    acquire_write_leases,
+    assert_sound,
+    tree,
+)
+from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

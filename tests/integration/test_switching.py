@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from netcluster import NetCluster
-from syncedwriter import Writer
 
 from tests.mount.differential import content
+from tests.support.clusters.netcluster import NetCluster
+from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

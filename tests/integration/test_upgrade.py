@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import wait_gone, wait_until
-from mixedversions import ROOT, Versions
 
 from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.mixedversions import ROOT, Versions
 
 pytestmark = pytest.mark.mount
 

@@ -4,12 +4,12 @@ import contextlib
 from random import Random
 
 import pytest
-from geoclusters import LoopbackSite
-from meteredmount import MeteredMount, acquire_write_leases, write_synced
-from mixedversions import ROOT, Versions
-from redundancy import stored_as
 
-from tests.s3gateway import GatewayProcess, add_user
+from tests.support.clusters.geoclusters import LoopbackSite
+from tests.support.clusters.meteredmount import MeteredMount, acquire_write_leases, write_synced
+from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.clusters.redundancy import stored_as
+from tests.support.services.s3gateway import GatewayProcess, add_user
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 LARGE = Random(1).randbytes(1 << 20)

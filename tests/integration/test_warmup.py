@@ -8,11 +8,11 @@ import subprocess
 import urllib.request
 
 import pytest
-from localcluster import LocalCluster, free_ports
-from mountservice import Service
 
 from dfs.errors import InvalidArgument
 from dfs.mountservice.client import MountRequest
+from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.services.mountservice import Service
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

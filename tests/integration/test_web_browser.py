@@ -5,9 +5,9 @@ from playwright.sync_api import expect
 
 import dfs.blocking
 from dfs.dashboard.app import ROUTES, RouteAccess
-from tests.browser import chromium, watched_page
-from tests.dashboardserver import DashboardServer
-from tests.localcluster import LocalCluster
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.services.browser import chromium, watched_page
+from tests.support.services.dashboardserver import DashboardServer
 
 pytestmark = pytest.mark.full
 NAMES = ['"><img src=x onerror=alert(1)>', "<script>", "w" * 255]

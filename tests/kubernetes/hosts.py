@@ -9,7 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from namespaces import forgets
+from tests.support.hosts.namespaces import forgets
 
 NAMESPACES = ("--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup")
 

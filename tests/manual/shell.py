@@ -13,7 +13,8 @@ import tempfile
 from pathlib import Path
 
 from manual.pages import ROOT
-from namespaces import forgets
+
+from tests.support.hosts.namespaces import forgets
 
 UNSHARE = ["unshare", "--mount", "--pid", "--net", "--fork", "--mount-proc", "--kill-child"]
 

@@ -8,7 +8,8 @@ import time
 import pytest
 from manual.pages import ROOT, Step, all_pages, steps_of
 from manual.shell import Shell
-from tiers import tiered
+
+from tests.support.plugins.tiers import tiered
 
 REPEAT_SECONDS = 120
 MANUAL = [page for page in all_pages() if page == "README.md" or page.startswith("docs/")]

@@ -5,12 +5,12 @@ import os
 import subprocess
 
 import pytest
-from localcluster import LocalCluster
 
 from dfs.client.registry import create_volume
 from dfs.fuse import transport
 from tests.mount.differential import compare
 from tests.mount.fakeprocess import FakeMount
+from tests.support.clusters.localcluster import LocalCluster
 
 _numbers = itertools.count()
 

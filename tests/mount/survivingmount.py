@@ -3,9 +3,8 @@
 import os
 import signal
 
-from localcluster import wait_gone
-
 from dfs.admin.mounts import servers_of
+from tests.support.clusters.localcluster import wait_gone
 
 
 class Mount:

@@ -12,7 +12,6 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import wait_until
 
 from dfs.client.posix import acl
 from dfs.errors import ConfigError
@@ -21,6 +20,7 @@ from dfs.system.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.kernelcaches import drop_caches
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 HERE = Path(__file__).parent

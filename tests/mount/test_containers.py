@@ -10,9 +10,9 @@ import threading
 from collections import Counter
 
 import pytest
-from localcluster import wait_until
 
 from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -17,7 +17,7 @@ from dfs.env import Env
 from dfs.errors import Corrupt, StoreFailed, leaves
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.unsynced_start_mutant import trusting_cache
-from tests.disklives import LIVES, store_life
+from tests.support.workloads.disklives import LIVES, store_life
 
 pytestmark = pytest.mark.mount
 # mkfs writes the tables of inodes, so that they have room when the data has none: without a journal

@@ -9,8 +9,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from localcluster import wait_gone
-from namespaces import forgets
+
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.hosts.namespaces import forgets
 
 pytestmark = pytest.mark.mount
 LAUNCHERS = Path(__file__).resolve().parents[2] / "dfs/launchers"

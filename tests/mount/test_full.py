@@ -13,9 +13,9 @@ import subprocess
 import time
 
 import pytest
-from localcluster import LocalCluster, wait_until
 
 from tests.mount.differential import content, errno_of
+from tests.support.clusters.localcluster import LocalCluster, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("slow, and about disks of servers")]
 MIB = 1 << 20

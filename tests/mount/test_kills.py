@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import wait_until
+
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 KILLS = Path(__file__).resolve().parents[1] / "bench" / "kills.py"

@@ -6,12 +6,12 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from localcluster import wait_gone, wait_until
 
 from dfs.admin.mount_outcome import open_outcomes
 from dfs.admin.mounts import servers_of
 from dfs.admin.unmount import unmount
 from dfs.errors import DfsError
+from tests.support.clusters.localcluster import wait_gone, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

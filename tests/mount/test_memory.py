@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import LocalCluster, wait_until
+
+from tests.support.clusters.localcluster import LocalCluster, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 MIB = 1 << 20

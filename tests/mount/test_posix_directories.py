@@ -6,13 +6,13 @@ import random
 import time
 
 import pytest
-from localcluster import wait_until
 
 from dfs.client.posix.namespace import Caller, Namespace
 from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.volume.items import REG
 from tests.mount.differential import create
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -17,7 +17,6 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import wait_until
 
 from dfs.system.mountinfo import mounts_at
 from tests.mount import (
@@ -37,6 +36,7 @@ from tests.mount.differential import (
     user,
 )
 from tests.mount.kernelcaches import drop_caches
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -7,9 +7,9 @@ import subprocess
 import time
 
 import pytest
-from localcluster import wait_until
 
 from tests.mount.differential import content, create, errno_of
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
 MIB = 1 << 20

@@ -7,7 +7,8 @@ import time
 from collections import Counter
 
 import pytest
-from localcluster import wait_until
+
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 SECONDS = 3.0

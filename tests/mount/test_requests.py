@@ -8,9 +8,9 @@ import time
 import urllib.request
 
 import pytest
-from localcluster import free_ports, wait_until
 
 from tests.mount.kernelcaches import caches_kept
+from tests.support.clusters.localcluster import free_ports, wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about our own transport")]
 REQUEST = re.compile(r'^dfs_fuse_requests_total\{kind="(\w+)"\} (\S+)', re.MULTILINE)

@@ -11,7 +11,12 @@ import time
 from functools import partial
 
 import pytest
-from meteredmount import (
+
+from dfs.client.registry import create_volume
+from dfs.client.session.freshness import FRESH_SECONDS
+from dfs.fuse.cache.validity import SHORT
+from tests.mount.kernelcaches import caches_kept
+from tests.support.clusters.meteredmount import (
     MeteredMount,
     acquire_read_lease,
     acquire_write_leases,
@@ -20,11 +25,6 @@ from meteredmount import (
     revocations,
     tree,
 )
-
-from dfs.client.registry import create_volume
-from dfs.client.session.freshness import FRESH_SECONDS
-from dfs.fuse.cache.validity import SHORT
-from tests.mount.kernelcaches import caches_kept
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("only it lets the kernel cache long")]
 

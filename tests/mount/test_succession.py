@@ -4,7 +4,8 @@ import os
 import signal
 
 import pytest
-from localcluster import wait_gone
+
+from tests.support.clusters.localcluster import wait_gone
 
 pytestmark = [
     pytest.mark.mount,

@@ -11,12 +11,12 @@ import sys
 import time
 
 import pytest
-from localcluster import wait_gone, wait_until
-from tiers import tiered
 
 from dfs.admin.mounts import servers_of
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.plugins.tiers import tiered
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 

@@ -7,11 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
-from localcluster import wait_gone, wait_until
 
 from dfs.fuse.kernel.mounting import unmount
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
+from tests.support.clusters.localcluster import wait_gone, wait_until
 
 pytestmark = [
     pytest.mark.mount,

@@ -8,10 +8,10 @@ import stat
 import subprocess
 
 import pytest
-from localcluster import wait_until
 
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
+from tests.support.clusters.localcluster import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 

@@ -7,9 +7,9 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from localcluster import free_ports
 
 from tests.mount.test_adapter import OPEN_DEVICE
+from tests.support.clusters.localcluster import free_ports
 
 pytestmark = [
     pytest.mark.mount,

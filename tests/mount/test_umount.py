@@ -10,10 +10,10 @@ import subprocess
 import sys
 
 import pytest
-from localcluster import wait_gone, wait_until
 
 from dfs.admin.mount_users import copies, users
 from dfs.system.mountinfo import mounts_at
+from tests.support.clusters.localcluster import wait_gone, wait_until
 
 pytestmark = pytest.mark.mount
 HOLD = "import sys; {}; print('holds', flush=True); input()"

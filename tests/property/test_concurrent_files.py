@@ -29,9 +29,9 @@ from dfs.errors import DiskFull, FsError, NoQuorum
 from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents, items
 from tests.conftest import run_seeded
-from tests.pinned import expect_violation
 from tests.property.fileoracle import Disk, Model
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
 
 WINDOW = 64 << 10

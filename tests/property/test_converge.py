@@ -13,7 +13,7 @@ from dfs.errors import FsError
 from dfs.volume import tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_home, read_file
 
 NAMES = (b"a", b"b", b"c")

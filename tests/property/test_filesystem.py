@@ -17,7 +17,7 @@ from dfs.testing.client.posix_model import DIR, FIFO, LNK, REG, PosixModel
 from dfs.volume import items, tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_home, read_file
 
 NAMES = (b"a", b"b", b"c", b"d", b"x" * 255, b"x" * 256)

@@ -7,7 +7,7 @@ import pytest
 
 from dfs.testing.maps.joint_mutants import MUTANTS
 from dfs.testing.maps.joint_simulation import SHAPES, JointSimulation
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 TRACES = 300
 

@@ -20,7 +20,7 @@ from dfs.volume.locks import (
     RangeLock,
     TooManyLocks,
 )
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 BYTES = 8  # of a file; the last one stands for all that follow
 KINDS = (SHARED, EXCLUSIVE)

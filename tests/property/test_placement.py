@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dfs.base.hashing import PARTITIONS, digest
 from dfs.cluster import placement
 from dfs.cluster.placement import TOLERANCE, Candidate, Placer, achievable, balance, calibrate
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 PROBES = range(0, PARTITIONS, 61)  # enough partitions for laws that hold for each of them
 

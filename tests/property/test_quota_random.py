@@ -9,8 +9,8 @@ import trio
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import expect_violation
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import filesystem, new_home, read_file
 
 LIMIT = 200_000

@@ -19,7 +19,7 @@ from dfs.errors import StoreFailed
 from dfs.testing.clusters.chunk_cluster import SALT, SimClock
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 OPS = ("put", "put", "put", "put", "sync", "touch", "delete", "delete", "drop")
 RARE = ("compact", "crash", "reopen", "unhinted")

@@ -25,8 +25,8 @@ from dfs.metadata.store.table import SSTable
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import expect_violation
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
 
 KEYS = st.integers(0, 30).map(lambda i: b"k%02d" % i)
 VALUES = st.none() | st.binary(max_size=30) | st.integers(100, 900).map(lambda n: b"x" * n)

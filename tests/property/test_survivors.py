@@ -21,8 +21,8 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import expect_violation
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import filesystem, new_home
 
 LIVES, STEPS = 8, 60

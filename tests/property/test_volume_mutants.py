@@ -8,8 +8,8 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from dfs.volume import conflict_window, extents, node, overlay, tree, treeedit, view
 from dfs.volume import effects as fx
 from dfs.volume.localtxn import LocalTxn
-from tests.pinned import expect_violation
 from tests.property import test_extents, test_tree, test_view
+from tests.support.plugins.pinned import expect_violation
 
 CHECKERS = {
     "canonical": (test_tree.test_incremental_equals_from_scratch, test_tree.HISTORIES),

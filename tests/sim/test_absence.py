@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.maps import scenario_absence
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(3), full=2))

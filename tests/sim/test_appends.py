@@ -5,7 +5,7 @@ import functools
 import pytest
 
 from dfs.testing.client import scenario_appends
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 SEEDS = range(3)
 traced = functools.cache(scenario_appends.trace)

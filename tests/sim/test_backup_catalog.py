@@ -13,8 +13,6 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 import trio.lowlevel
-from objectstores import MemoryStore
-from tiers import tiered
 
 from dfs.admin.backups import documents, job
 from dfs.admin.backups.catalog import BackupCatalog, CatalogWriter, RunnerSuperseded
@@ -22,6 +20,8 @@ from dfs.admin.backups.contents import SILENT
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.client.states import State
 from dfs.errors import Corrupt, DiskFull, NotFound
+from tests.support.plugins.tiers import tiered
+from tests.support.services.objectstores import MemoryStore
 
 PARTS = 3
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.chunks import scenario_chunks as scenario
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 pytestmark = pytest.mark.filterwarnings("ignore")
 

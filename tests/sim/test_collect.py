@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.gc import scenario_collect, scenario_collect_stripes
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered([47, 31], full=1))

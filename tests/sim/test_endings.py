@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.gc import scenario_endings
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(2), full=1))

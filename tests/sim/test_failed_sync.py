@@ -16,9 +16,9 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.testing.simulator.unsynced_start_mutant import trusting_cache
-from tests.disklives import LIVES, chunk_life, journal_life, store_life
-from tests.pinned import expect_violation
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
+from tests.support.workloads.disklives import LIVES, chunk_life, journal_life, store_life
 
 SEEDS = 3  # for each sync: what of it reaches the disk all the same, which pages are dropped
 

@@ -40,7 +40,7 @@ from dfs.testing.geo.site_cluster import VOLUME, make_sites
 from dfs.volume.entries import SAME
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.test_subtree_leases import ROUND_TRIP, round_trips, untar
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 full = pytest.mark.full
 

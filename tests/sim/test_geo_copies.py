@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 import trio
-from objectstores import MemoryStore
 
 from dfs.admin.backups.catalog import DATA, read_catalog
 from dfs.admin.backups.policies import BackupPolicy
@@ -24,6 +23,7 @@ from dfs.testing.geo.site_cluster import VOLUME, chunk_client, make_sites
 from dfs.wire.geo_report import MIRROR, SITE
 from tests.sim.test_geo import linked, sent, write
 from tests.sim.test_site_redundancy import chunks_of
+from tests.support.services.objectstores import MemoryStore
 from tests.unit.s3.store.support import get, put, upload
 
 pytestmark = pytest.mark.full

@@ -12,9 +12,9 @@ from dfs.errors import DeadlineExceeded
 from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE
-from tests.redundancy import classes_of
 from tests.sim.test_geo import sent, write
-from tests.tiers import tiered
+from tests.support.clusters.redundancy import classes_of
+from tests.support.plugins.tiers import tiered
 
 MIB = 1 << 20
 RATE = 250_000  # bytes per second, which is 2 Mbit/s

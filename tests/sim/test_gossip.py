@@ -4,8 +4,8 @@ import pytest
 
 from dfs.testing.gossip.scenario_gossip import ACTS, MUTANTS, play, run
 from dfs.testing.gossip.simulation import GossipSimulation, address_of, key_of
-from tests.pinned import expect_violation
-from tests.tiers import tiered
+from tests.support.plugins.pinned import expect_violation
+from tests.support.plugins.tiers import tiered
 
 # For each mutant: the act that exposes it, the seed, and the violation.
 FOUND_BY = {

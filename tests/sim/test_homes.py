@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.leader import scenario_homes
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(4), default=2))

@@ -21,7 +21,7 @@ from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import read_file, write_file
 
 THINK = 0.02  # seconds between two files of a writer

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.leader import scenario_intents
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered([0, 1], full=1))

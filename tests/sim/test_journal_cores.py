@@ -4,7 +4,7 @@ import pytest
 
 from dfs.testing.journal.mutants import MUTANTS
 from dfs.testing.journal.simulation import run_cores
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 # These take hundreds of schedules; tests/unit/metadata/journal/test_directed.py finds them at once.
 RARE = {"noprep", "atonce", "vote", "ownack", "forgetful", "staleconfirm", "yesman", "selfconfirm"}

@@ -6,7 +6,7 @@ from dfs.testing.journal.mutants import MUTANTS as CORE_MUTANTS
 from dfs.testing.journal.scenario_journal import MUTANTS, NAME, play, run
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ import secrets
 import pytest
 
 from dfs.testing.kv.scenario_keys import run
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(8), default=2))

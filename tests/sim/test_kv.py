@@ -6,7 +6,7 @@ import pytest
 
 from dfs.testing.kv.scenario_kv import run
 from dfs.testing.kv.simulation import run_cores
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(60, 72), default=2))

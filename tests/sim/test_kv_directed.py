@@ -11,7 +11,7 @@ from dfs.testing.kv.directed import (
     home_again_to_a_new_value,
 )
 from dfs.testing.kv.mutants import MUTANTS
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 @pytest.mark.parametrize("schedule", dict.fromkeys(SCHEDULES.values()), ids=lambda f: f.__name__)

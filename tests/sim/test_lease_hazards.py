@@ -29,8 +29,8 @@ from dfs.testing.client.subtree_mutants import MUTANTS, broken
 from dfs.testing.simulator.seeded import run_seeded
 from dfs.volume import entries
 from dfs.volume.check import check
-from tests.pinned import violates
 from tests.sim.test_subtree_leases import mounts, round_trips, together
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import read_file, write_file
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.maps import scenario_maps
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 MISSED_CONFIG = 937201263482  # a member is away while both others are replaced
 

@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 import trio
-from tiers import tiered
 
 from dfs.base.hashing import digest
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
@@ -23,6 +22,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint
 from tests.sim.test_volume_usage import make_volume
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import read_file, write_file
 
 

@@ -1,14 +1,14 @@
 """The checkers of each scenario detect each of its mutants, at a pinned seed.
 
-`dfs sim --list` says what each mutant breaks.  `tests.pinned` explains how to renew a seed.
+`dfs sim --list` says what each mutant breaks.  `tests.support.plugins.pinned` explains how to renew a seed.
 """
 
 import pytest
 
 from dfs.cli.volumes.check_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
-from tests.pinned import expect_violation
 from tests.sim.test_lease_hazards import STORIES
+from tests.support.plugins.pinned import expect_violation
 
 SCENARIOS = scenarios()
 

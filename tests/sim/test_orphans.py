@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.client import scenario_orphans
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 SEEDS = range(3)
 

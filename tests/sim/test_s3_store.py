@@ -30,7 +30,7 @@ from dfs.s3.store.tree import ObjectTree
 from dfs.s3.store.writing import ObjectDraft
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.seeded import run_seeded
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 from tests.unit.s3.store.support import BytesBody, content, get, listed, put, upload
 
 SECONDS = 20  # virtual, with faults

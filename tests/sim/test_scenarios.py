@@ -7,7 +7,7 @@ import pytest
 
 from dfs.cli.volumes.check_cmd import scenarios
 from dfs.testing.maps import scenario_joint
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 SCENARIOS = scenarios()
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.testing.chunks import scenario_stripes as scenario
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered([1, 0, *range(2, 30)], default=0, full=1))

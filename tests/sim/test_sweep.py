@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from dfs.testing.gc import scenario_sweep
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(20, 26), default=2))

@@ -9,7 +9,7 @@ from dfs.metadata.digests import partition_of_row
 from dfs.testing.sync.model_nodes import key_row, run
 from dfs.testing.sync.scenario_sync import HOUR, SyncViolation, node_class, play
 from dfs.testing.sync.small_maps import NOW, first_map
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 
 def led_by_one():

@@ -5,7 +5,7 @@ import functools
 import pytest
 
 from dfs.testing.client import scenario_volume
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 
 SEEDS = (4, 1, 2, 3, 5, 6, 7, 8, 16)  # the cheapest come first
 

@@ -19,9 +19,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from localcluster import LocalCluster, end_in_order
-from meteredmount import MeteredMount
-
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.clusters.meteredmount import MeteredMount
 from tests.turns.programs import CHANGES, READS, tool, tree
 
 HOMES = ("top/a", "top/b", "top/deep/c")  # where each mount does most of its work

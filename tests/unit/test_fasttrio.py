@@ -1,4 +1,4 @@
-"""The shortcuts of `tests.fasttrio` leave the schedule of a seed as it is."""
+"""The shortcuts of `tests.support.plugins.fasttrio` leave the schedule of a seed as it is."""
 
 from random import Random
 
@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from dfs.testing.simulator.seeded import run_seeded
-from tests import fasttrio
+from tests.support.plugins import fasttrio
 
 DELAYS = (0, 1e-30, 0.1, 0.25, 0.5, 1)  # few values, so that many deadlines coincide
 

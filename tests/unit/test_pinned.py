@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.pinned import FIND, expect_violation, violates
+from tests.support.plugins.pinned import FIND, expect_violation, violates
 
 FAILED = pytest.fail.Exception
 

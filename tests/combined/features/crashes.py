@@ -7,7 +7,7 @@ import signal
 from tests.combined.actions import Action, Pick
 from tests.combined.compare import expect_tree
 from tests.combined.features.mounts import writable_mount
-from tests.localcluster import wait_gone
+from tests.support.clusters.localcluster import wait_gone
 
 
 class CrashMount(Action):

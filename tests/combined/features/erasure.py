@@ -5,7 +5,7 @@ from tests.combined.compare import expect
 from tests.combined.features.copies import SetCopies
 from tests.combined.features.files import Put, WriteFile
 from tests.combined.features.volumes import CreateVolume, initial_settings
-from tests.redundancy import stored_as
+from tests.support.clusters.redundancy import stored_as
 
 SCHEME = "2+1"  # the only one that three chunkservers can carry
 SIZES = (1 << 20, 1_300_001)

@@ -11,7 +11,7 @@ from tests.combined.compare import expect
 from tests.combined.features.files import Put, volume_for_commands
 from tests.combined.model import DIRECTORY, PATHS, File
 from tests.combined.rig import QUORUM_TIMEOUT, S3_USER
-from tests.s3gateway import REGION, s3_client
+from tests.support.services.s3gateway import REGION, s3_client
 
 
 @contextlib.contextmanager

@@ -9,7 +9,7 @@ from tests.combined.actions import MOUNT_OPTIONS, Action, Pick
 from tests.combined.compare import eventually, expect
 from tests.combined.features.files import write
 from tests.combined.features.handles import expect_handle, handle_of_kind
-from tests.localcluster import wait_gone
+from tests.support.clusters.localcluster import wait_gone
 
 MOUNT_OPTIONS["--survive"] = "survive"
 

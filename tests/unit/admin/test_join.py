@@ -8,7 +8,6 @@ from types import SimpleNamespace
 import pytest
 import trio
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.admin import join
 from dfs.admin import machine as here
@@ -22,6 +21,7 @@ from dfs.cluster.edits import Remove, SetWeight, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.daemon.datadir import read_map
 from dfs.errors import ConfigError, Forbidden
+from tests.support.clusters.fakecluster import FakeCluster
 
 ADDRESS = "tcp://10.0.0.9:7401"
 

@@ -1,11 +1,11 @@
 """`dfs cluster secure` where something is in its way: it says what, and goes on afterwards."""
 
 import pytest
-from fakecluster import FakeCluster
 
 from dfs.admin import securing
 from dfs.auth.authority import FILE, CertificateAuthority, new_key
 from dfs.errors import AlreadyExists, ConfigError, DfsError, Unreachable
+from tests.support.clusters.fakecluster import FakeCluster
 
 
 class Cluster(FakeCluster):

@@ -2,7 +2,6 @@
 
 import pytest
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.admin import self_join
 from dfs.cli.commands import cli
@@ -11,6 +10,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.daemon.datadir import read_map, read_marker
 from dfs.disk.real import RealDisk
 from dfs.errors import ConfigError, Unreachable
+from tests.support.clusters.fakecluster import FakeCluster
 
 
 @pytest.fixture

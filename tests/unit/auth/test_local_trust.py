@@ -5,7 +5,6 @@ import random
 import socket
 import struct
 
-import otheruser
 import pytest
 import trio
 
@@ -16,6 +15,7 @@ from dfs.base.clock import SystemClock
 from dfs.daemon import lifecycle
 from dfs.errors import ConfigError, Forbidden
 from dfs.rpc.endpoint import RpcEndpoint
+from tests.support.hosts import otheruser
 
 pytestmark = pytest.mark.realtime
 STRANGER = 12345

@@ -4,7 +4,7 @@ import pytest
 
 from dfs.base.disk_limits import UNCHECKED_BYTES, UNCHECKED_WRITES, DiskLevel, DiskLimits, DiskWatch
 from dfs.errors import ConfigError, DiskFull
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 G = 1 << 30
 

@@ -10,7 +10,7 @@ from dfs.base.throttle import (
     RateMeter,
     Tranquility,
 )
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 def test_a_meter_tells_rates_over_its_window_only():

@@ -15,7 +15,7 @@ from dfs.cluster.settings import ClusterSettings
 from dfs.errors import Corrupt, InvalidArgument
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 WIDE, NARROW = Scheme(4, 2), Scheme(2, 2)
 

@@ -20,7 +20,7 @@ from dfs.errors import Corrupt
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import SALT, ChunkCluster, SimClock, inline
 from dfs.testing.simulator.network import SimNetwork
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 class KeptCluster(ChunkCluster):

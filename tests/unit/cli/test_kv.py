@@ -4,11 +4,11 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.cli.commands import cli
 from dfs.cli.runner import run as run_to_end
 from dfs.errors import ConfigError, InvalidArgument, NoQuorum, NotFound, UnknownMethod, Unreachable
+from tests.support.clusters.fakecluster import FakeCluster
 
 
 @pytest.fixture

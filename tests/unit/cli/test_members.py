@@ -10,7 +10,6 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.admin import changes, members
 from dfs.admin.local import ClusterDir
@@ -33,6 +32,7 @@ from dfs.errors import (
     Unreachable,
     WrongVersion,
 )
+from tests.support.clusters.fakecluster import FakeCluster
 
 REGISTER = (CLUSTER_SPACE, STAGED)
 FAR = ("--metadata", "tcp://10.0.0.9:7400", "--chunk", "tcp://10.0.0.9:7401")

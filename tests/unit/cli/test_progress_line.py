@@ -2,9 +2,8 @@
 
 import time
 
-from terminal import on_terminal
-
 from dfs.cli.display import progress_line
+from tests.support.hosts.terminal import on_terminal
 
 LONG = "dfs node join " + "x" * 200
 PROGRAM = f"""

@@ -5,7 +5,6 @@ import os
 
 import pytest
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.admin.users import UserAdmin
 from dfs.auth.authority import CertificateAuthority
@@ -13,6 +12,7 @@ from dfs.auth.grants import Grants
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound
+from tests.support.clusters.fakecluster import FakeCluster
 
 ALICE = (CLUSTER_SPACE, b"user/alice")
 

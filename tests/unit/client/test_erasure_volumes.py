@@ -22,7 +22,7 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.sizes import measure
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
-from tests.redundancy import classes_of
+from tests.support.clusters.redundancy import classes_of
 from tests.unit.client.backup.streams import chunks_of, registry, send, take
 
 WIDE, NARROW = Scheme(3, 1), Scheme(2, 2)

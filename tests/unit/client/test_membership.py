@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import pytest
-from fakecluster import FakeCluster
 
 from dfs.base import codec
 from dfs.base.ids import CLUSTER_SPACE
@@ -12,6 +11,7 @@ from dfs.client.membership import STAGED, Membership
 from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, edit_fields
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NoQuorum, StaleEpoch, Unreachable
+from tests.support.clusters.fakecluster import FakeCluster
 
 REGISTER = (CLUSTER_SPACE, STAGED)
 

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from fakecluster import FakeCluster
 
 from dfs.auth.authority import CertificateAuthority
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME
@@ -31,6 +30,7 @@ from dfs.errors import (
 )
 from dfs.testing.client.fake_cluster import FakeLeader
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from tests.support.clusters.fakecluster import FakeCluster
 
 
 def new_home():

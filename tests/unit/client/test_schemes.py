@@ -1,7 +1,6 @@
 """Enabling and disabling erasure coding schemes, over a cluster that is a dict of this process."""
 
 import pytest
-from fakecluster import FakeCluster
 
 from dfs.admin import schemes
 from dfs.base.ids import Scheme
@@ -11,6 +10,7 @@ from dfs.client.schemes import enable_scheme
 from dfs.cluster.edits import Drain, Remove
 from dfs.errors import Busy, ConfigError, Forbidden, InUse, StaleEpoch, Unreachable
 from dfs.rpc.mapkeeper import MapKeeper
+from tests.support.clusters.fakecluster import FakeCluster
 
 SCHEME = Scheme(2, 1)
 CURRENT = {"commit": ""}

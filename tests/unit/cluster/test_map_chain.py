@@ -4,13 +4,13 @@ from dataclasses import astuple
 from random import Random
 
 import pytest
-from tiers import tiered
 
 from dfs.base.hashing import PARTITIONS
 from dfs.cluster.edits import Add, Drain, NewNode, Remove, Replace, SetWeight, Undrain, apply_edits
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.errors import ConfigError
 from dfs.testing.maps.joint_simulation import member
+from tests.support.plugins.tiers import tiered
 
 PROBES = range(0, PARTITIONS, 97)
 

@@ -25,7 +25,7 @@ from dfs.monitor.report import (
     Severity,
     VolumeSummary,
 )
-from tests.dashboardserver import marked
+from tests.support.services.dashboardserver import marked
 
 URL, TOKEN = "https://dfs.test", "t" * 16
 MARKUP = "<img src=x>`<img>`\udce9"

@@ -10,13 +10,13 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 import yaml
-from kubernetes_api import TOKEN, MemoryApi, serving
 
 from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
 from dfs.cli.servers.s3_cmd import serve
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
 from dfs.kubernetes.daemons import WANTED
+from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
 CHART = K8S / "chart"

@@ -7,12 +7,18 @@ import subprocess
 import pytest
 import yaml
 from manual.test_links import exists
-from prometheusfiles import GROUPS, MONITORING, RULES, needs_prometheus, panel_queries
 
 from dfs.daemon.metrics import MetricsPage, render
 from dfs.monitor.codes import CODES
 from dfs.monitor.exporter import measure_cluster
 from dfs.monitor.report import Check, ClusterReport, Severity
+from tests.support.services.prometheusfiles import (
+    GROUPS,
+    MONITORING,
+    RULES,
+    needs_prometheus,
+    panel_queries,
+)
 
 K8S = MONITORING.parent / "k8s"
 

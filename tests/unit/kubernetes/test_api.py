@@ -1,10 +1,10 @@
 """The client of the Kubernetes API, against a server on loopback."""
 
 import pytest
-from kubernetes_api import MemoryApi, serving
 
 from dfs.errors import ConfigError, Unreachable
 from dfs.kubernetes.api import PAGE, ApiServerClient, WriteConflict
+from tests.support.services.kubernetes_api import MemoryApi, serving
 
 
 def test_writes_are_conditional_and_lists_are_complete(tmp_path):

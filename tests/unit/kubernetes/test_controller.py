@@ -7,7 +7,6 @@ from base64 import b64encode
 from random import Random
 
 import pytest
-from kubernetes_api import MemoryApi
 
 from dfs.auth.authority import CertificateAuthority
 from dfs.cluster.map import ROLES, ClusterMap
@@ -17,6 +16,7 @@ from dfs.kubernetes.controller import PORTS, SetupController, SetupOptions
 from dfs.kubernetes.daemons import VOLUMES, WANTED
 from dfs.kubernetes.identity import IdentityStore
 from dfs.kubernetes.nodes import HOSTNAME, KubernetesNode
+from tests.support.services.kubernetes_api import MemoryApi
 
 SETS, CLAIMS, PODS, SECRETS, CONFIGMAPS = (
     collection("dfs", kind)

@@ -2,7 +2,6 @@
 
 import pytest
 import trio
-from synccluster import Cluster
 
 from dfs.base.disk_limits import DiskLimits, DiskWatch
 from dfs.base.hashing import digest
@@ -11,6 +10,7 @@ from dfs.errors import DfsError, DiskFull
 from dfs.metadata.digests import BLOBS, REGISTERS
 from dfs.metadata.kv.replica import HINT, MERGE
 from dfs.testing.sync.model_nodes import key_row
+from tests.support.clusters.synccluster import Cluster
 
 TOTAL = 1_000_000
 LIMITS = DiskLimits(near=85, backfill=90, full=95, floor=0)

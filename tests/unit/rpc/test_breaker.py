@@ -5,7 +5,7 @@ import random
 import pytest
 
 from dfs.rpc.breaker import CLOSED, ERRORS, HALF_OPEN, OPEN, PAUSE, WINDOW, CircuitBreaker
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 def breaker(cls=CircuitBreaker):

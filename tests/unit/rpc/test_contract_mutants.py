@@ -10,7 +10,7 @@ from dfs.base.clock import SystemClock
 from dfs.errors import DfsError, Unreachable
 from dfs.testing.contracts.rpc import EndpointPair, RpcContract
 from dfs.testing.simulator.network import SimEndpoint, SimNetwork
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 class Twice(SimEndpoint):

@@ -6,7 +6,7 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.errors import Busy
 from dfs.rpc.budget import WriteBudget, WriteCharge
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 def full(budget, peer=1, at=0.0):

@@ -8,7 +8,7 @@ from dfs.volume import items, predecessor, tree
 from dfs.volume.node import Missing
 from dfs.volume.predecessor import KeyRangeIndex, before, last_before
 from dfs.volume.view import NodeCache, View
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 SALT = b"s" * 16
 TARGET = 200  # bytes of a node: a few items

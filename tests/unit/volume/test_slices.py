@@ -20,7 +20,7 @@ from dfs.volume.items import (
 )
 from dfs.volume.nodecache import NodeCache
 from dfs.volume.slices import slices, split_final
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 SALT = b"salt of a volume"
 TARGET = 256  # bytes of a node: many nodes from few items

@@ -9,7 +9,6 @@ from random import Random
 import pyrage
 import pytest
 import trio
-from objectstores import MemoryStore
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import read_catalog
@@ -27,6 +26,7 @@ from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshot
 from dfs.errors import AlreadyExists, Corrupt, DiskFull, Forbidden, InUse, NotFound, WrongCluster
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from tests.support.services.objectstores import MemoryStore
 from tests.unit.client.backup.streams import chunks_of, registry
 
 NO_KEYS = AgeIdentities()

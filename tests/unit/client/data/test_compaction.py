@@ -14,7 +14,7 @@ from dfs.client.data.contents import (
     scan_extents,
 )
 from dfs.volume import extents, items
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import filesystem, new_home, read_file
 
 PAGE = 4096

@@ -11,7 +11,7 @@ from dfs.client.data.writebuffer import WriteBuffer
 from dfs.client.posix.attributes import get_inode
 from dfs.errors import FsError
 from dfs.volume import extents, items
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import (
     VOLUME,
     filesystem,

@@ -10,7 +10,7 @@ from dfs.client.data.contents import scan_extents
 from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import filesystem, new_home, write_file
 
 PAGE = 8192

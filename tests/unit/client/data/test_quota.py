@@ -10,7 +10,7 @@ import trio
 from dfs.client.data.quota import Quota
 from dfs.errors import FsError
 from dfs.volume import items
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
 
 KIB = 1 << 10

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dfs.client.chunks.store import PreparedChunk
 from dfs.client.data import writebuffer
 from dfs.client.data.writebuffer import ChunkUpload, WriteBuffer
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 steps = st.lists(
     st.tuples(st.sampled_from("wwwwwwcgpsf"), st.integers(0, 60), st.integers(0, 40)), max_size=40

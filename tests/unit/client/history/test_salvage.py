@@ -5,7 +5,6 @@ import errno
 from random import Random
 
 import pytest
-from tiers import tiered
 
 from dfs.base.formatting import local_time
 from dfs.client.fsck import fsck
@@ -21,6 +20,7 @@ from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume import items, tree
 from dfs.volume.nodecache import NodeCache
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.history.support import past
 
 NAMES = [f"d/f{number:03}" for number in range(200)]

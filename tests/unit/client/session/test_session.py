@@ -12,7 +12,7 @@ from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
 from dfs.volume import items
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 

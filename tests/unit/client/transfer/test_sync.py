@@ -11,7 +11,6 @@ from random import Random
 
 import pytest
 import trio
-from randomtrees import differences, mutate, paths
 
 from dfs.base.clock import SystemClock
 from dfs.base.ids import ROOT_INO
@@ -23,6 +22,7 @@ from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.errors import FsError, InvalidArgument
+from tests.support.workloads.randomtrees import differences, mutate, paths
 from tests.unit.client.support import filesystem, names, new_home
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")

@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.fuse.handlers.listing import LARGE, SHARE, LargeListing, LargeListings
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 
 def names_only(listing, pages):

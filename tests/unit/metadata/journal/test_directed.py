@@ -27,7 +27,7 @@ from dfs.metadata.journal.thrifty import PROBES
 from dfs.testing.journal.mutants import replica_class
 from dfs.testing.journal.simulation import genesis, operation
 from dfs.volume import entries
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 LATE = 1e9
 

@@ -8,7 +8,7 @@ from dfs.metadata.journal.proposer import HEDGE
 from dfs.metadata.journal.thrifty import FEED, PROBES
 from dfs.testing.journal.simulation import operation, run_cores
 from dfs.volume import entries
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 from tests.unit.metadata.journal.test_directed import Bench
 
 STEP = 0.01  # seconds between entries under load

@@ -1,7 +1,6 @@
 """The coordinator and the replicas of a small cluster, driven by hand: every way an operation fails."""
 
 import pytest
-from smallkv import Dict, KeepsHints, make_map, member
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.cluster.node import ReplicationParams
@@ -20,6 +19,7 @@ from dfs.metadata.kv import versions
 from dfs.metadata.kv.coordinator import DONE, OFFER, SEND, KvCoordinator
 from dfs.metadata.kv.quorum import DEFAULTS, QuorumOptions
 from dfs.metadata.kv.replica import HINT, MERGE, MINT, KvReplica, partition_of_row, row_of
+from tests.support.clusters.smallkv import Dict, KeepsHints, make_map, member
 
 
 class Replica:

@@ -3,7 +3,6 @@
 from functools import cache
 
 import pytest
-from smallkv import Dict, KeepsHints, make_map, member
 
 from dfs.base.hashing import digest
 from dfs.cluster.map import METADATA
@@ -22,6 +21,7 @@ from dfs.metadata.kv.replica import (
     partition_of_row,
     row_of,
 )
+from tests.support.clusters.smallkv import Dict, KeepsHints, make_map, member
 
 HOUR = 3600 * 1_000_000
 ROW = row_of(0, b"key")

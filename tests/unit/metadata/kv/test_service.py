@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 import trio
-from smallkv import make_map, member
 
 from dfs.base import codec
 from dfs.cluster.map import METADATA
@@ -23,6 +22,7 @@ from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
+from tests.support.clusters.smallkv import make_map, member
 
 
 class World:

@@ -28,7 +28,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries
 from dfs.volume.effects import PUT
 from dfs.volume.items import DIR, Inode, inode_key
-from tests.pinned import violates
+from tests.support.plugins.pinned import violates
 
 VOLUME = b"v" * 16
 

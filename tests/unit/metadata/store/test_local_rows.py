@@ -17,7 +17,7 @@ from dfs.metadata.store.wal import WriteAheadLog
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.simulator.seeded import run_seeded
-from tests.pinned import expect_violation
+from tests.support.plugins.pinned import expect_violation
 
 OLDER = LsmOptions(memtable_bytes=6000, block_bytes=400, table_bytes=2000, fanout=2, max_runs=8)
 OWN = replace(OLDER, own=b"ns")

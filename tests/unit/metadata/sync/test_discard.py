@@ -4,7 +4,6 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from synccluster import Cluster
 
 from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA
@@ -16,6 +15,7 @@ from dfs.metadata.sync.discard import Discard
 from dfs.testing.sync.discard_mutants import DuringTransitions, OneHomeLacksIt
 from dfs.testing.sync.model_nodes import key_row
 from dfs.testing.sync.small_maps import member, transition
+from tests.support.clusters.synccluster import Cluster
 
 BEFORE, MOVING, READING, AFTER = transition()
 

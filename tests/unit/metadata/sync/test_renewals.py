@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 import trio
-from synccluster import Cluster
 
 from dfs.base import codec
 from dfs.base.clock import SystemClock
@@ -21,6 +20,7 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.sync.model_nodes import Rows
 from dfs.testing.sync.small_maps import first_map
+from tests.support.clusters.synccluster import Cluster
 
 
 class Place:

@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 import trio
-from synccluster import Cluster
 
 from dfs.base import codec
 from dfs.errors import Corrupt, DiskFull
@@ -18,6 +17,7 @@ from dfs.metadata.sync.repair import ROW, recall, remember, repair_lost
 from dfs.metadata.sync.workers import AFTER_ERROR, PULL_AGAIN, StorageRepair
 from dfs.testing.sync.model_nodes import Rows, key_row, run
 from dfs.testing.sync.small_maps import NOW, make
+from tests.support.clusters.synccluster import Cluster
 
 
 async def damaged(cluster):

@@ -4,10 +4,10 @@ from random import Random
 
 import pytest
 import trio
-from synccluster import Cluster
 
 from dfs.errors import Corrupt
 from dfs.metadata.sync.scrub import StoreScrub
+from tests.support.clusters.synccluster import Cluster
 
 
 async def damaged(cluster, *, keys=300, flips=3):

@@ -4,7 +4,6 @@ from random import Random
 
 import pytest
 import trio
-from synccluster import Clock, Cluster
 
 from dfs.base.hashing import digest
 from dfs.cluster.lost_nodes import LOST_AFTER
@@ -18,6 +17,7 @@ from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.testing.sync.model_nodes import key_row
 from dfs.testing.sync.small_maps import member, transition
+from tests.support.clusters.synccluster import Clock, Cluster
 
 
 @pytest.mark.full

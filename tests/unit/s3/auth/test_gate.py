@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import trio
 from click.testing import CliRunner
-from fakecluster import FakeCluster
 
 from dfs.auth.access_keys import PREFIX, AccessKey
 from dfs.auth.audit import AuditLog
@@ -16,6 +15,7 @@ from dfs.base.ids import CLUSTER_SPACE
 from dfs.cli.commands import cli
 from dfs.errors import Corrupt, InvalidArgument, NoQuorum, NotFound
 from dfs.s3.auth.gate import Gatekeeper
+from tests.support.clusters.fakecluster import FakeCluster
 from tests.unit.s3.auth.signing import refused, signed
 
 GRANTS = Grants(b"first", volumes={b"W": ("rw", True), b"R": ("ro", False)}, keys=(b"",))

@@ -9,7 +9,7 @@ from dfs.client.paths import write_path
 from dfs.s3.store import name_index
 from dfs.s3.store.objects import ALWAYS
 from dfs.s3.store.tree import ObjectTree
-from tests.tiers import tiered
+from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import VOLUME, new_home
 from tests.unit.s3.store.support import listed, open_bucket, put, refused
 

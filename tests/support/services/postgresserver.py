@@ -9,7 +9,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from localcluster import wait_gone
+from tests.support.clusters.localcluster import wait_gone
 
 BIN = Path("/usr/lib/postgresql/15/bin")
 SETTINGS = """

@@ -11,10 +11,9 @@ import time
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from localcluster import free_ports, wait_until
-
 from dfs.client.session.lease_planner import READ_AFTER
 from dfs.client.session.write_lease import LEASE_SECONDS
+from tests.support.clusters.localcluster import free_ports, wait_until
 
 PATIENCE = 90  # seconds; a contended directory is not requested for up to a minute
 PROMPT = LEASE_SECONDS - 2  # An operation that takes longer has waited for a lease to expire.

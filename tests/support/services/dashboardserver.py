@@ -9,7 +9,7 @@ import re
 
 import httpx
 
-from tests.servingcommand import TIMEOUT, ServingCommand
+from tests.support.services.servingcommand import TIMEOUT, ServingCommand
 
 
 def marked(response, kind):

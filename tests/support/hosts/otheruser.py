@@ -1,4 +1,4 @@
-"""Runs Python as another user of the machine: `python tests/otheruser.py UID SCRIPT ARGUMENT...`
+"""Runs Python as another user of the machine: `python tests/support/hosts/otheruser.py UID SCRIPT ARGUMENT...`
 
 The interpreter and the checkout may lie where only root gets at, so everything is imported before
 the process changes its user.  The script is a file, or `dfs` for the command.

@@ -8,13 +8,13 @@ import sys
 from pathlib import Path
 
 import trio
-from dockerengine import PLUGINS
-from localcluster import wait_gone, wait_until
 
 from dfs.admin.mounts import serving
 from dfs.errors import Unreachable
 from dfs.mountservice.client import MountService
 from dfs.mountservice.http_client import request_json
+from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.hosts.dockerengine import PLUGINS
 
 
 class Service:

@@ -15,7 +15,7 @@ import pytest
 from botocore.config import Config
 from botocore.exceptions import ClientError
 
-from tests.servingcommand import TIMEOUT, ServingCommand
+from tests.support.services.servingcommand import TIMEOUT, ServingCommand
 
 REGION = "us-east-1"
 

@@ -13,9 +13,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from netcluster import Network, run, within
+from tests.support.clusters.netcluster import Network, run, within
 
-REPO = Path(__file__).resolve().parents[1]
+REPO = Path(__file__).resolve().parents[3]
 _ROOT = """
 set -e
 R=$1; name=$2; shift 2
@@ -40,7 +40,7 @@ chmod 1777 tmp
 for place in "$@"; do mkdir -p .$place; mount --rbind $place .$place; done
 ln -s {prefix} opt/dfs/.venv
 mkdir -p run/test
-cp {repo}/tests/minisystemd.py run/test/systemctl
+cp {repo}/tests/support/hosts/minisystemd.py run/test/systemctl
 printf '#!/bin/sh\\nexec /opt/dfs/.venv/bin/python -P -m dfs.cli.main "$@"\\n' > run/test/dfs
 chmod 755 run/test/*
 mkdir old

@@ -14,7 +14,13 @@ import subprocess
 import sys
 import time
 
-from localcluster import COPIES, RECONNECT_PAUSE, LocalCluster, wait_gone, wait_until
+from tests.support.clusters.localcluster import (
+    COPIES,
+    RECONNECT_PAUSE,
+    LocalCluster,
+    wait_gone,
+    wait_until,
+)
 
 METADATA_PORT, CHUNK_PORT = 7400, 7401
 

@@ -15,7 +15,7 @@ import time
 import traceback
 from pathlib import Path
 
-from chaosmodel import Journal, Model, difference, differing_names
+from tests.support.workloads.chaosmodel import Journal, Model, difference, differing_names
 
 SIZES = (0, 1, 10, 100, 4000, 4096, 5000, 17_000, 20_000, 70_000, 300_000)
 LARGE = 5_000_000  # now and then

@@ -1,6 +1,6 @@
 """Starts daemons and mounts as forks of template processes that have already imported them.
 
-Imports take most of the CPU time of a new cluster.  The commands of `tests.forkserver` therefore
+Imports take most of the CPU time of a new cluster.  The commands of `tests.support.plugins.forkserver` therefore
 start their programs through this module, if the variable `SWITCH` is set.  A fork runs the real
 launcher, with the command line, environment, descriptors and session of a new process.
 
@@ -83,7 +83,7 @@ class Templates:
                         stdin=listener,
                         stdout=self.DEVNULL,
                         stderr=log,
-                        cwd=Path(__file__).parents[1],
+                        cwd=Path(__file__).parents[3],
                         env=early,
                     )
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -3,9 +3,9 @@
 import time
 from pathlib import Path
 
-from localcluster import RECONNECT_PAUSE, LocalCluster
+from tests.support.clusters.localcluster import RECONNECT_PAUSE, LocalCluster
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 class Versions(LocalCluster):

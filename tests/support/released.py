@@ -3,7 +3,7 @@
 `tests/data/released-*.txt` hold these lists, and `tests/integration/test_released.py` checks
 today's code against them.  To record a release, run this script on a checkout of it:
 
-    python tests/released.py CHECKOUT [BASE_PORT] > tests/data/released-NAME.txt
+    python tests/support/released.py CHECKOUT [BASE_PORT] > tests/data/released-NAME.txt
 
 | line | meaning |
 |---|---|

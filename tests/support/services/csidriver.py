@@ -6,11 +6,11 @@ import sys
 
 import grpc
 import pytest
-from localcluster import wait_until
-from mountservice import Service
 
 from dfs.csi.messages import PACKAGE, SERVICES
 from dfs.csi.protocol import CLASSES
+from tests.support.clusters.localcluster import wait_until
+from tests.support.services.mountservice import Service
 
 GIB = 1 << 30
 WRITER = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}

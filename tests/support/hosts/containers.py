@@ -16,10 +16,10 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from localcluster import pause_after_poll
-from namespaces import forgets
+from tests.support.clusters.localcluster import pause_after_poll
+from tests.support.hosts.namespaces import forgets
 
-REPO = Path(__file__).resolve().parents[1]
+REPO = Path(__file__).resolve().parents[3]
 UID = 7400
 
 _MACHINE = """

@@ -8,10 +8,10 @@ import sys
 
 import pytest
 import trio
-from localcluster import free_ports, wait_until
 
 from dfs.client.backup.stores import StoreListing
 from dfs.errors import NotFound
+from tests.support.clusters.localcluster import free_ports, wait_until
 
 BUCKET = "backups"
 

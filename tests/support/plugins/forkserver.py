@@ -2,7 +2,7 @@
 
 Imports take three quarters of a short command's CPU time, and the suite runs thousands of commands.
 A fork runs the real `main` with the caller's arguments, environment, directory and umask.
-`tests.preloaded` does the same for the daemons and mounts that such a command starts.  The commands
+`tests.support.plugins.preloaded` does the same for the daemons and mounts that such a command starts.  The commands
 of `tests/manual` and of the quickstart start as new interpreters, and therefore cover the imports.
 """
 
@@ -26,9 +26,9 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from dfs.system import linux
-from tests import preloaded
+from tests.support.plugins import preloaded
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[3]
 CHEAP_KEY_COST = 8  # log2 of the parameter n of scrypt
 MAX_REQUEST = 1 << 20
 
@@ -44,7 +44,7 @@ def _server():
             with theirs:
                 # TMPDIR may be too long for the address of a socket.
                 directory = tempfile.mkdtemp(prefix="dfs-templates-", dir="/tmp")
-                command = [sys.executable, "-m", "tests.forkserver", directory]
+                command = [sys.executable, "-m", "tests.support.plugins.forkserver", directory]
                 process = subprocess.Popen(command, cwd=ROOT, stdin=theirs)
                 _servers.append((ours, process, directory))
         return _servers[0][0]

@@ -30,9 +30,9 @@ from dfs.errors import DfsError
 from dfs.metadata.kv.replica import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
 from dfs.system import linux
-from tests import forkserver
+from tests.support.plugins import forkserver
 
-ROOT = Path(__file__).resolve().parents[1]
+ROOT = Path(__file__).resolve().parents[3]
 ROLES = ("metadata", "chunkserver")
 COPIES = 3
 RECONNECT_PAUSE = 1.0  # seconds for which a mount of 0.1 takes a restarted server for down

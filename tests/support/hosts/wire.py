@@ -1,6 +1,6 @@
 """A network on which packets take their time: machines at the ends of one process that holds them.
 
-    python tests/wire.py SECONDS NAMESPACE=ADDRESS ...                                               needs root
+    python tests/support/hosts/wire.py SECONDS NAMESPACE=ADDRESS ...                                               needs root
 
 Each namespace gets a TUN device with its address; what one machine sends to another arrives that much later.  (netem
 would do it, but not every kernel has it.)
@@ -17,7 +17,7 @@ import time
 from collections import deque
 from contextlib import suppress
 
-from netcluster import Network, entered, run
+from tests.support.clusters.netcluster import Network, entered, run
 
 TUNSETIFF, TUN, PLAIN = 0x400454CA, 0x0001, 0x1000  # linux/if_tun.h
 PR_SET_TIMERSLACK = 29

@@ -11,11 +11,11 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from localcluster import LocalCluster, wait_until
-from netcluster import NetCluster
 from prometheus_client.parser import text_string_to_metric_families
 
 import dfs.blocking
+from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.netcluster import NetCluster
 
 PATIENCE = 240  # seconds; enough for a machine with a load of 10
 _numbers = itertools.count()
