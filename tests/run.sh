@@ -131,8 +131,8 @@ if [ -v on_pyfuse3 ]; then
         --ignore-glob='*/sim/test_[m-z]*.py'
     priority=()
     tests mount "${tier[@]}" tests/mount
-    tests integration-1 "${tier[@]}" tests/integration/test_[a-d]*.py
-    tests integration-2 "${tier[@]}" tests/integration/test_[e-k]*.py
+    tests integration-1 "${tier[@]}" tests/integration/*/test_[a-d]*.py
+    tests integration-2 "${tier[@]}" tests/integration/*/test_[e-k]*.py
     tests integration-3 "${tier[@]}" tests/integration --ignore-glob='*/test_[a-k]*.py'
     lane linters linters
     wait_for_lanes 7

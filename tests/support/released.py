@@ -1,6 +1,6 @@
 """Lists what programs and scripts can rely on in a release of dfs, one item on each line.
 
-`tests/data/released-*.txt` hold these lists, and `tests/integration/test_released.py` checks
+`tests/data/released-*.txt` hold these lists, and `tests/integration/releases/test_released.py` checks
 today's code against them.  To record a release, run this script on a checkout of it:
 
     python tests/support/released.py CHECKOUT [BASE_PORT] > tests/data/released-NAME.txt

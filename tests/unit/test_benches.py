@@ -1,4 +1,4 @@
-"""Every benchmark can be imported.  `integration/test_benchmarks.py` runs the main ones."""
+"""Every benchmark can be imported.  `integration/cluster/test_benchmarks.py` runs the main ones."""
 
 import importlib.util
 from pathlib import Path

@@ -32,7 +32,7 @@ public names. Internal modules, classes and functions remain importable under th
 and arguments can change.
 
 `tests/data/released-*.txt` list the commands, flags, JSON fields, error codes and signatures of each release, and
-`tests/integration/test_released.py` checks the code against every list.
+`tests/integration/releases/test_released.py` checks the code against every list.
 
 ## Entry points
 

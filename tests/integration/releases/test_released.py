@@ -15,7 +15,7 @@ from dfs.cli import runner
 from tests.support import released
 from tests.support.clusters.localcluster import LocalCluster
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 RELEASES = ("eacc23f", "7bc1a43", "c120a5b")
 
 # Hooks through which the parts of the library called each other.  docs/reference/python-api.md names them.

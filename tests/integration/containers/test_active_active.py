@@ -17,7 +17,7 @@ import yaml
 from tests.support.clusters.localcluster import free_ports, wait_gone, wait_until
 from tests.support.services.postgresserver import BIN, Postgres, directory
 
-EXAMPLE = Path(__file__).resolve().parents[2] / "deploy/k8s/example/active-active"
+EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/k8s/example/active-active"
 PASSWORD = "secret"
 # Each is done on one server and on the other, a moment later, before either hears of it
 CONFLICTS = [

@@ -10,7 +10,7 @@ import pytest
 from dfs.system.mountinfo import mounts
 from tests.combined.plan import FEATURES
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 # Mirrors and sites would double the cost of the long seeds, so they have a brief one of their own.
 # The same goes for the interfaces besides mounts, the disk cache and erasure coding.
 SEPARATE = ("mirrors", "sites", "s3", "fsspec", "transfers", "disk_cache", "erasure")

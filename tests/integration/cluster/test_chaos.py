@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.workloads.chaosmodel import PAGE, Journal, Model
 
-SCRIPT = Path(__file__).resolve().parent.parent / "bench" / "chaos.py"
+SCRIPT = Path(__file__).resolve().parents[2] / "bench" / "chaos.py"
 
 
 def made(model, path, content, *, synced=False):

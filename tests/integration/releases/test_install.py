@@ -21,7 +21,7 @@ import pytest
 from dfs.admin.mounts import servers_of
 from tests.support.clusters.localcluster import LocalCluster
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PACKAGES = ("dfs", "metadata", "chunkserver", "fuse")
 # Names that Debian's Python has and conda-forge's has not, apart from exotic socket families.
 MISSING = (

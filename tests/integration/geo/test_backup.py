@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-MANUAL = Path(__file__).parents[2] / "docs" / "backup.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "backup.md"
 
 
 @pytest.fixture(scope="module")

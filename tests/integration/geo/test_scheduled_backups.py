@@ -21,7 +21,7 @@ from tests.support.services.objectstores import BUCKET, check_store_contract, mi
 from tests.support.services.s3gateway import REGION, GatewayProcess, add_user
 
 pytestmark = pytest.mark.full
-KILLER = Path(__file__).parents[1] / "support/workloads/killedbackup.py"
+KILLER = Path(__file__).parents[2] / "support/workloads/killedbackup.py"
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from dfs.errors import ConfigError, FsError, InvalidArgument, NoQuorum, Unreacha
 from tests.support.clusters.localcluster import LocalCluster
 
 pytestmark = pytest.mark.realtime
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 
 @pytest.fixture(scope="module")
