@@ -19,6 +19,7 @@ from dfs.fuse.kernel import mounting
 from dfs.system.mountinfo import mounts, mounts_at
 from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
+from tests.mount.fuse_device import OPEN_DEVICE
 from tests.mount.kernelcaches import drop_caches
 from tests.support.clusters.localcluster import wait_until
 
@@ -27,13 +28,6 @@ HERE = Path(__file__).parent
 
 
 USER = 65534  # nobody: fusermount3 wants to know his name
-# A device that every user may open, as udev makes it, for this process and its children alone.
-OPEN_DEVICE = """
-mount -t tmpfs -o mode=755 none /mnt
-mknod -m 666 /mnt/fuse c 10 229
-mount --bind /mnt/fuse /dev/fuse
-exec "$@"
-"""
 
 
 @pytest.fixture

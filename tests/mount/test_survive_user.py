@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.mount.test_adapter import OPEN_DEVICE
+from tests.mount.fuse_device import OPEN_DEVICE
 from tests.support.clusters.localcluster import free_ports
 
 pytestmark = [

@@ -25,7 +25,7 @@ from dfs.testing.client.posix_model import DIR, LNK, REG
 from dfs.volume import entries, items
 from dfs.volume.check import check
 from tests.conftest import run_seeded
-from tests.property.test_filesystem import OPS, Pair, small, volume_items
+from tests.property.filesystem_pair import OPS, Pair, small, volume_items
 from tests.support.plugins.pinned import expect_violation
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_home, read_file
 

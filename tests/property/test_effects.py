@@ -10,7 +10,7 @@ from dfs.volume.checkpoint import build_checkpoint
 from dfs.volume.overlay import Overlay
 from dfs.volume.tree import build
 from dfs.volume.view import NodeCache, View
-from tests.property.test_view import TARGET, batch, entry, reference
+from tests.property.journal_strategies import TARGET, batch, entry, reference
 
 SALT = b"s" * 16
 numbers = st.integers(fx.INT_MIN, fx.INT_MAX)

@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
-from tests.sim.test_volume_usage import leader, make_volume
+from tests.sim.volume_setup import leader, make_volume
 from tests.unit.client.support import write_file
 
 BUILD = 3.0  # simulated seconds

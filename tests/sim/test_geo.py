@@ -1,6 +1,5 @@
 """Mirrors and sites on simulated clusters that are 100 ms apart."""
 
-import contextlib
 import errno
 from random import Random
 
@@ -39,7 +38,8 @@ from dfs.testing.geo import scenario_merge, scenario_sites
 from dfs.testing.geo.site_cluster import VOLUME, make_sites
 from dfs.volume.entries import SAME
 from dfs.wire.geo_report import MIRROR, SITE
-from tests.sim.test_subtree_leases import ROUND_TRIP, round_trips, untar
+from tests.sim.linked_sites import linked, sent, write
+from tests.sim.shared_mounts import ROUND_TRIP, round_trips, untar
 from tests.support.plugins.tiers import tiered
 
 full = pytest.mark.full
@@ -58,24 +58,6 @@ def test_whole_clusters_under_faults(seed):
     assert found.violations == []
     assert found.counts["writes"]
     assert found.counts["deleted"]
-
-
-@contextlib.asynccontextmanager
-async def linked(role=SITE, machines=1, **network):
-    async with make_sites(Random(1), {"a": machines, "b": 1}, **network) as (a, b):
-        await a.add(b, role)
-        await sent(a, role)
-        yield a, b
-
-
-async def sent(site, role=SITE, timeout=60):
-    return await site.operate(control.wait_until_sent, role, None, timeout)
-
-
-async def write(site, **files):
-    async with site.mount() as volume:
-        for name, data in files.items():
-            await volume.write_bytes(name, data)
 
 
 async def named_trees(volumes, name):

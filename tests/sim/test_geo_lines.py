@@ -12,7 +12,7 @@ from dfs.errors import DeadlineExceeded
 from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import make_sites
 from dfs.wire.geo_report import MIRROR, SITE
-from tests.sim.test_geo import sent, write
+from tests.sim.linked_sites import sent, write
 from tests.support.clusters.redundancy import classes_of
 from tests.support.plugins.tiers import tiered
 

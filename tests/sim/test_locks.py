@@ -6,7 +6,7 @@ import pytest
 
 from dfs.testing.client import scenario_locks
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.test_lease_hazards import lease, try_lock, two_directories
+from tests.sim.lease_stories import lease, try_lock, two_directories
 from tests.support.plugins.tiers import tiered
 
 SEEDS = range(len(scenario_locks.LIVES) + 1)  # each mix of faults, and a seed that loses locks

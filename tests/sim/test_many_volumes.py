@@ -17,7 +17,7 @@ from dfs.metadata.leader import checkpointer, service
 from dfs.testing.clusters.changing_cluster import MapCluster, member
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.network import SimNetwork
-from tests.unit.metadata.leader import test_routing as routing
+from tests.unit.metadata.leader import routed_cluster as routing
 
 VOLUMES = [bytes([n]) * 16 for n in range(1, 9)]
 

@@ -21,7 +21,7 @@ from dfs.monitor.poller import ClusterMonitor
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimEndpoint
-from tests.sim.test_volume_usage import make_volume
+from tests.sim.volume_setup import make_volume
 from tests.support.plugins.tiers import tiered
 from tests.unit.client.support import read_file, write_file
 

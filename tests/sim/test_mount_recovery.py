@@ -14,10 +14,10 @@ from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff
 from dfs.fuse.survive.supervisor import START_TIMEOUT
 from dfs.testing.simulator.seeded import run_seeded
-from tests.sim.test_lease_hazards import lease, subtrees, two_directories
-from tests.sim.test_subtree_leases import together
+from tests.sim.lease_stories import lease, subtrees, two_directories
+from tests.sim.shared_mounts import together
 from tests.unit.client.support import read_file, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 class SimulatedMount:

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.client.geo import control
-from tests.sim.test_geo import linked, sent, write
+from tests.sim.linked_sites import linked, sent, write
 
 pytestmark = pytest.mark.full
 

@@ -13,7 +13,7 @@ from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import chunk_client, make_sites
 from dfs.volume import extents, items
 from dfs.wire.geo_report import SITE
-from tests.sim.test_geo import linked, sent
+from tests.sim.linked_sites import linked, sent
 
 pytestmark = pytest.mark.full
 DATA, MORE = Random(1).randbytes(100_000), Random(2).randbytes(100_000)

@@ -7,14 +7,13 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.quota import set_limits
-from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.client.usage import VolumeUsage, survey
-from dfs.cluster.map import METADATA
 from dfs.errors import Fenced, NoQuorum
 from dfs.metadata.leader.routing import VolumeDispatcher
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
+from tests.sim.volume_setup import leader, make_volume
 from tests.unit.client.support import write_file
 
 
@@ -29,16 +28,6 @@ def daemons(request, monkeypatch):
             lambda self: {k: v for k, v in handlers(self).items() if k not in new},
         )
     return request.param
-
-
-async def make_volume(world, name):
-    await world.create_volume(name)
-    return (await open_volume_by_name(world.connect("operator"), name)).volume_id
-
-
-def leader(world, volume):
-    (home,) = (n.homes.find(volume) for n in world.nodes(METADATA) if n.homes.leads(volume))
-    return home
 
 
 async def test_usage_has_the_tree_the_journal_and_what_a_holder_has_synced(daemons):

@@ -15,6 +15,7 @@ import trio
 from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
+from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import wait_until
 from tests.support.plugins.tiers import tiered
 
@@ -141,14 +142,6 @@ def test_kill_all_at_a_random_moment(cluster, tmp_path, request):
             cluster.dfs("fsck", "v")
     cluster.umount(mnt)
     cluster.mounts.clear()
-
-
-def flip_a_byte(path, offset):
-    with open(path, "r+b") as f:
-        f.seek(offset)
-        byte = f.read(1)[0]
-        f.seek(offset)
-        f.write(bytes([byte ^ 0x40]))
 
 
 @pytest.mark.full

@@ -10,7 +10,7 @@ from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.volume import items
 from dfs.volume.items import REG, Inode
-from tests.integration.cluster.test_faults import flip_a_byte
+from tests.integration.cluster.corruption import flip_a_byte
 from tests.support.clusters.localcluster import LocalCluster
 
 MIB = 1 << 20

@@ -15,21 +15,13 @@ from dfs.chunks import format as chunks
 from dfs.chunks import fragments, reed_solomon
 from dfs.chunks.format import BLOCK
 from dfs.chunks.fragments import FragmentRows
-from dfs.chunks.sealing import Sealer
 from dfs.errors import ConfigError, Corrupt
+from tests.unit.chunks.fragment_samples import SEALER, mixed
 
 DATA = Path(__file__).parents[2] / "data"
 SALT = b"sixteen byte id!"
-SEALER = Sealer(bytes(range(32)))
 KINDS = {"raw": {"compress": False}, "compressed": {}, "sealed": {"sealer": SEALER}}
 GOLDEN_DATA = b"".join((b"block %d " % 7**i * BLOCK)[:BLOCK] for i in range(6)) + bytes(range(99))
-
-
-def mixed(size):
-    """Data whose blocks compress to different sizes, and some not at all."""
-    random = Random(size)
-    noise = [(100, BLOCK, 30_000)[i % 3] for i in range(chunks.block_count(size))]
-    return b"".join(random.randbytes(n).ljust(BLOCK, b".") for n in noise)[:size]
 
 
 def stripe_of(data, scheme, **options):

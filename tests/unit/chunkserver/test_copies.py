@@ -12,7 +12,7 @@ from dfs.client.chunks.renewal import renew_chunks
 from dfs.cluster import lost_nodes
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK
-from tests.unit.chunkserver.test_moves import kept_cluster, with_out
+from tests.unit.chunkserver.changing_cluster import kept_cluster, with_out
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ from dfs.cluster.map import CHUNK
 from dfs.errors import NoQuorum
 from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
-from tests.unit.chunkserver.test_moves import kept_cluster
+from tests.unit.chunkserver.changing_cluster import kept_cluster
 
 
 @asynccontextmanager

@@ -15,7 +15,7 @@ from dfs.cluster.settings import ClusterSettings
 from dfs.errors import DeadlineExceeded, DiskFull
 from dfs.testing.clusters.chunk_cluster import SimClock
 from tests.support.plugins.pinned import violates
-from tests.unit.chunkserver.test_moves import kept_cluster, put_some
+from tests.unit.chunkserver.changing_cluster import kept_cluster, put_some
 
 ROUND_TRIP = 0.02  # seconds
 CHUNKS = 100

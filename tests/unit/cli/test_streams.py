@@ -15,7 +15,7 @@ from dfs.cli.replication.streams import BackupInput, destination, part_path, sto
 from dfs.client.backup.format import Cut, PartEnd, StreamWriter
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import Corrupt, InvalidArgument
-from tests.unit.client.backup.test_format import CHUNK_ID, ENCODED, FIRST, GOLDEN, HEAD, SECOND
+from tests.unit.client.backup.stream_samples import CHUNK_ID, ENCODED, FIRST, GOLDEN, HEAD, SECOND
 
 pytestmark = pytest.mark.realtime
 

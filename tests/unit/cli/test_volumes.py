@@ -13,7 +13,7 @@ from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
 from dfs.client.usage import VolumeUsage
 from dfs.errors import DiskFull, FsError
-from tests.unit.client.test_capacity import Map, Nodes, cluster_of
+from tests.unit.client.fake_capacity import Map, Nodes, cluster_of
 
 
 def entry(name, state="created"):

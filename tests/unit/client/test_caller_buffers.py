@@ -14,9 +14,9 @@ from dfs.client.kv import MAX_VALUE
 from dfs.client.paths import put_file, read_path
 from dfs.client.volume import Volume
 from dfs.errors import InvalidArgument
+from tests.unit.client.fake_kv import world
 from tests.unit.client.history.support import past
 from tests.unit.client.support import filesystem, new_home
-from tests.unit.client.test_kv import world
 
 SIZE = 64
 # Each function exposes the same 64 bytes of writable memory as another kind of buffer.

@@ -18,7 +18,7 @@ from dfs.client.snapshots import create_snapshot, delete_snapshot, list_snapshot
 from dfs.errors import Fenced, FsError, InUse, NotFound
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
-from tests.unit.client.test_snapshots import read, write
+from tests.unit.client.volume_files import read, write
 
 
 async def put(fs, name, data):

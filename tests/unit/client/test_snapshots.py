@@ -25,21 +25,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.entries import NEXT
 from dfs.volume.view import Missing, NodeCache, View
-
-
-async def write(fs, name, data):
-    _, handle = await fs.create(ROOT_INO, name, 0o644)
-    await fs.write(handle, 0, data)
-    await fs.fsync(handle)
-    return handle
-
-
-async def read(fs, name):
-    attr = await fs.lookup(ROOT_INO, name)
-    handle = await fs.open(attr.ino)
-    data = bytes(await fs.read(handle, 0, 1 << 20))
-    await fs.release(handle)
-    return data
+from tests.unit.client.volume_files import read, write
 
 
 async def names_in(cluster, root, salt):

@@ -8,8 +8,8 @@ import pytest
 
 from dfs.client.history import restore
 from dfs.errors import FsError, from_wire, to_wire
+from tests.unit.client.history.sample_tree import BIG, described, fill, sound
 from tests.unit.client.history.support import past
-from tests.unit.client.history.test_restore import BIG, described, fill, sound
 
 
 async def refusal(call):

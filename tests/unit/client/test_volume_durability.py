@@ -11,7 +11,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.paths import read_path, walk
 from dfs.client.volume import File, Volume
 from dfs.errors import FsError
-from tests.unit.client.session.test_write_lease import delegating, holder
+from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import VOLUME, filesystem, revoke_and_change
 
 

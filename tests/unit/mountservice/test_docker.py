@@ -11,7 +11,7 @@ from dfs.base.clock import SystemClock
 from dfs.errors import ConfigError, InUse, InvalidArgument, NoQuorum, Unreachable
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import parse
-from tests.unit.mountservice.test_manager import FakeMachine, keeping
+from tests.unit.mountservice.fake_machine import FakeMachine, keeping
 
 
 class Engine:

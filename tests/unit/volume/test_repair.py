@@ -10,7 +10,7 @@ from dfs.volume.check import check
 from dfs.volume.items import DIR, LNK, REG, Inode
 from dfs.volume.overlay import Overlay
 from dfs.volume.repair import plan
-from tests.unit.volume.test_check import DAMAGES, SALT, sound
+from tests.unit.volume.damaged_volumes import DAMAGES, SALT, sound
 
 NOW = 77
 FOR_PEOPLE = {  # what is not guessed is still told afterwards

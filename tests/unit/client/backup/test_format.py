@@ -1,7 +1,6 @@
 """The stream of `dfs send`: its golden file, and what becomes of streams that are no good."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
@@ -12,24 +11,16 @@ from dfs.client.backup.checking import check
 from dfs.client.backup.format import MAGIC, Cut, PartEnd, StreamChunk, StreamHead, StreamWriter
 from dfs.errors import Corrupt, WrongVersion
 from dfs.volume import items
-from tests.unit.client.backup.streams import reading
-
-GOLDEN = Path(__file__).parents[3] / "data" / "backup-v1.bin"
-SALT = b"sixteen byte id!"
-CHUNK_ID, ENCODED = chunks.encode(b"snow " * 100, SALT)
-HEAD = StreamHead(
-    salt=SALT,
-    root=b"r" * 32,
-    base=b"b" * 32,
-    volume="photos",
-    snapshot="tuesday",
-    base_snapshot="monday",
-    time=1_766_500_000_000_000_000,
-    size=500,
-    params={"compress": True, "chunk_size": 4 << 20},
+from tests.unit.client.backup.stream_samples import (
+    CHUNK_ID,
+    ENCODED,
+    FIRST,
+    GOLDEN,
+    HEAD,
+    SALT,
+    SECOND,
 )
-FIRST = ((items.extent_key(9, 0), items.encode_chunk(500, CHUNK_ID, 0, 500)),)
-SECOND = ((items.extent_key(9, 500), None), (items.inode_key(10), None))
+from tests.unit.client.backup.streams import reading
 
 
 def joined(*written):

@@ -24,7 +24,7 @@ from dfs.errors import Corrupt, DiskFull, InvalidArgument, NoQuorum, NotFound, O
 from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT, cluster_map, inline
-from tests.unit.chunks.test_fragments import SEALER, mixed
+from tests.unit.chunks.fragment_samples import SEALER, mixed
 
 SCHEME = Scheme(4, 2)
 SIZE = MIN_STRIPE + 777  # 17 blocks: three fragments of 5, and one of 2

@@ -18,7 +18,7 @@ from dfs.client.session import committer, stall
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError
 from tests.support.plugins.pinned import violates
-from tests.unit.client.session.test_write_lease import delegating, hold, holder
+from tests.unit.client.session.lease_holders import delegating, hold, holder
 from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
 
 SOON = 1.5  # seconds

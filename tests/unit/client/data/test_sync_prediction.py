@@ -5,7 +5,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.sync_prediction import MIN_STREAK, SyncPredictor
-from tests.unit.client.session.test_write_lease import delegating, holder
+from tests.unit.client.session.lease_holders import delegating, holder
 
 
 def interval(predictor, file, writes):

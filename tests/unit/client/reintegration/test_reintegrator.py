@@ -18,7 +18,7 @@ from dfs.errors import FsError
 from dfs.volume import entries, extents
 from dfs.volume.check import check
 from tests.property.fileoracle import Disk
-from tests.unit.client.session.test_write_lease import delegating, holder
+from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, read_file, write_file
 
 LARGE = b"x" * 50_000  # needs a chunk

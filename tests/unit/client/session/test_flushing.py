@@ -15,7 +15,7 @@ from dfs.client.snapshots import clone_volume, create_snapshot, flush_volume
 from dfs.errors import FsError
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import names
-from tests.unit.client.test_snapshots import read
+from tests.unit.client.volume_files import read
 
 
 @contextlib.asynccontextmanager

@@ -13,6 +13,7 @@ from dfs.client.session.session import open_session
 from dfs.errors import FsError, NotFound
 from dfs.volume import items
 from tests.support.plugins.pinned import violates
+from tests.unit.client.session.size_counter import increment, size_of
 from tests.unit.client.support import VOLUME, filesystem, new_home
 
 
@@ -21,26 +22,6 @@ def set_item(n, value=b"v"):
         txn.get(items.xattr_key(9, b"%d" % n))
         txn.put(items.inode_key(1000 + n), items.Inode(8, 0o644, size=n).encode())
         return value
-
-    return op
-
-
-def increment(ino):
-    """Read-modify-write of one item: every pair of these conflicts."""
-
-    def op(txn):
-        old = txn.get(items.inode_key(ino))
-        size = 0 if old is None else items.Inode.decode(old).size
-        txn.put(items.inode_key(ino), items.Inode(8, 0o644, size=size + 1).encode())
-        return size + 1
-
-    return op
-
-
-def size_of(ino):
-    def op(txn):
-        value = txn.get(items.inode_key(ino))
-        return None if value is None else items.Inode.decode(value).size
 
     return op
 

@@ -1,6 +1,5 @@
 """The delegation at its holder: local operations, recall, loss, lease; against the fake home."""
 
-import contextlib
 import errno
 
 import pytest
@@ -13,6 +12,7 @@ from dfs.errors import FsError
 from dfs.volume import effects as fx
 from dfs.volume import entries, items
 from dfs.volume.overlay import Overlay
+from tests.unit.client.session.lease_holders import delegating, holder
 from tests.unit.client.support import (
     VOLUME,
     filesystem,
@@ -22,31 +22,6 @@ from tests.unit.client.support import (
     revoke_and_change,
     write_file,
 )
-
-
-def delegating(**params):
-    home = new_home(**params)
-    home.delegates = True
-    return home
-
-
-@contextlib.asynccontextmanager
-async def holder(home, *, seed=1, **options):
-    """A file system that holds the delegation."""
-    async with filesystem(home, seed=seed, delegate=True, **options) as fs:
-        await hold(fs)
-        yield fs
-
-
-async def hold(fs):
-    with trio.fail_after(30):
-        i = 0
-        while not fs.session.commits_locally:
-            with contextlib.suppress(FsError):
-                await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o755)
-            i += 1
-            await trio.sleep(0.1)
-    await fs.session.commit_pending()
 
 
 def prefix_states(home):

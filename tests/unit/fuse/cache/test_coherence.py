@@ -2,7 +2,7 @@
 
 from dfs.base.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 async def test_a_restarted_mount_remembers_only_changes_of_inodes_that_the_kernel_has():

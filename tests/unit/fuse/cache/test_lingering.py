@@ -10,7 +10,7 @@ import trio
 
 from dfs.fuse.binding import FUSEError
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
 

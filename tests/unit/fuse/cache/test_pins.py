@@ -14,7 +14,7 @@ import trio
 from dfs.fuse.cache import pins, stale_sizes
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 class Root:

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.fuse.cache.prefill import LIMIT
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 class Ctx:

@@ -13,7 +13,7 @@ from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 pytestmark = pytest.mark.realtime
 

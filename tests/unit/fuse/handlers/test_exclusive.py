@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.fuse.program import parse
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 CONTEXT = SimpleNamespace(uid=0, gid=0)
 

@@ -16,7 +16,6 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.filesystem import Caller
 from dfs.errors import ConfigError, FsError, NoQuorum
 from dfs.fuse import protocol as wire
-from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.cache.invalidator import Invalidator
 from dfs.fuse.cache.validity import SHORT
 from dfs.fuse.handlers.operations import Operations
@@ -31,54 +30,7 @@ from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.program import ReadyNotifier, main
 from dfs.system.fuse_support import check_system
 from tests.unit.client.support import filesystem, new_home, write_file
-
-
-class Told:
-    """An `Invalidator` that only notes."""
-
-    can_prune = False
-
-    def __init__(self):
-        self.inodes, self.entries = [], []
-
-    def queue_inode(self, ino):
-        self.inodes.append(ino)
-
-    def queue_entry(self, parent, name):
-        self.entries.append((parent, name))
-
-    def prune(self, inos):
-        pass
-
-    def forget(self, ino):
-        pass
-
-    def expire_attributes(self, ino):
-        self.inodes.append(ino)
-
-    def is_current(self, ino):
-        return True
-
-    async def wait_inode(self, ino):
-        return True
-
-    async def extend(self, ino, size):
-        pass
-
-    async def write_back(self, ino, timeout):
-        return True
-
-    async def wait_current(self, ino, timeout=1.0):
-        return True
-
-    def expire(self, names):
-        self.entries += names
-
-
-def handlers(fs, invalidator, kind=Operations, *, cache=(), **options):
-    """Return handlers without a transport; `cache` has the options of the `KernelCache`."""
-    kernel_cache = KernelCache(fs, invalidator, **dict(cache))
-    return kind(fs, kernel_cache, replies.FORMS, lambda: None, **options)
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 async def answer(error):

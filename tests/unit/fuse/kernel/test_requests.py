@@ -12,7 +12,7 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 CALLER = SimpleNamespace(pid=1, uid=0, gid=0, umask=0)
 

@@ -6,7 +6,7 @@ import trio
 
 from dfs.fuse.pyfuse.transport import LibfuseTransport, devices
 from tests.unit.client.support import filesystem, new_home
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 def test_devices_are_those_of_fuse():

@@ -13,7 +13,7 @@ from dfs.fuse.kernel import replies
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.replay import RequestOutcome, replay_request
 from tests.unit.client.support import filesystem, new_home
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 PARENT, MINE, OTHER = 1, 7, 8
 DONE = RequestOutcome.DONE

@@ -21,7 +21,7 @@ from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.test_operations import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import Told, handlers
 
 
 @pytest.fixture

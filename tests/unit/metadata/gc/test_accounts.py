@@ -18,7 +18,7 @@ from dfs.metadata.gc.accounts import settle
 from dfs.metadata.gc.refcounts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
 from dfs.metadata.gc.refcounts import CHUNK as CHUNK_TABLE
 from dfs.testing.clusters.chunk_cluster import inline
-from tests.unit.metadata.gc.test_cycle import standing
+from tests.unit.metadata.gc.gc_cluster import standing
 
 MIB = 1 << 20
 DISK = 24 * MIB

@@ -1,6 +1,5 @@
 """Rounds of the collector over a whole simulated cluster."""
 
-import contextlib
 from functools import partial
 from itertools import combinations
 from random import Random
@@ -27,71 +26,18 @@ from dfs.client.states import State
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.mark_out import with_out
 from dfs.metadata.gc import cycle as round_module
-from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.history import inherit_writers
-from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.leader import service
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
 from dfs.volume.items import REG
 from dfs.volume.nodecache import NodeCache
-
-SIZE = 100_000
-
-
-class Stand:
-    """A cluster, a volume and a collector that runs when it is told to."""
-
-    def __init__(self, world):
-        self.world = world
-        self.counts = RefCounts(":memory:")
-        self.cluster = world.connect("collector")
-        self.data = {}
-
-    async def round(self, times=1, **options):
-        for _ in range(times):
-            report = await GcCycle(self.cluster, self.counts, **options).run()
-            await trio.sleep(5)
-        return report
-
-    async def write(self, fs, name, size=SIZE):
-        self.data[name] = self.world.random.randbytes(size)
-        _, fh = await fs.create(ROOT_INO, name, 0o644)
-        await fs.write(fh, 0, self.data[name])
-        await fs.fsync(fh)
-        await fs.release(fh)
-
-    async def read(self, fs, name):
-        attr = await fs.lookup(ROOT_INO, name)
-        fh = await fs.open(attr.ino)
-        data = bytes(await fs.read(fh, 0, attr.size))
-        await fs.release(fh)
-        return data
-
-    async def remove(self, fs, *names):
-        for name in names:
-            await fs.unlink(ROOT_INO, name)
-        await fs.session.commit_pending()
-
-    def chunks(self):
-        """Chunks at each server."""
-        return [len(n.store.index) for n in self.world.nodes("chunk")]
-
-    def blobs(self):
-        return [len(n.blobs._stored(b"", 10**6)) for n in self.world.nodes("metadata")]
+from tests.unit.metadata.gc.gc_cluster import SIZE, Stand, standing
 
 
 async def listed(fs):
     return {name async for name, _ in list_directory(fs, ROOT_INO)}
-
-
-@contextlib.asynccontextmanager
-async def standing(seed=1, history="none"):
-    async with make_whole_cluster(Random(seed)) as world:
-        stand = Stand(world)
-        await create_volume(world.connect("operator"), "v", {"history": history})
-        yield stand
 
 
 @pytest.mark.full

@@ -16,7 +16,7 @@ from dfs.metadata.gc.history import HistoryChange, batches
 from dfs.metadata.gc.refcounts import RefCounts
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import entries
-from tests.unit.metadata.gc.test_midround import Interrupted
+from tests.unit.metadata.gc.interruption import Interrupted
 
 
 @contextlib.asynccontextmanager

@@ -12,19 +12,8 @@ from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot, find_snapshot
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from tests.unit.metadata.gc.test_cycle import standing
-
-
-class Interrupted(GcCycle):
-    """A round in which something happens after the newest trees were looked at."""
-
-    def __init__(self, *args, then):
-        super().__init__(*args)
-        self.then = then
-
-    async def _keep_history(self, *args):
-        await self.then()
-        await super()._keep_history(*args)
+from tests.unit.metadata.gc.gc_cluster import standing
+from tests.unit.metadata.gc.interruption import Interrupted
 
 
 @pytest.mark.full

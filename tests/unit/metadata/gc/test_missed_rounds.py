@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.metadata.gc.cycle import GcCycle
-from tests.unit.metadata.gc.test_cycle import standing
+from tests.unit.metadata.gc.gc_cluster import standing
 
 
 @pytest.mark.full

@@ -19,7 +19,7 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.metadata.gc.sizes import Size, measure
 from dfs.volume import items
 from dfs.volume.effects import SET
-from tests.unit.metadata.gc.test_cycle import standing
+from tests.unit.metadata.gc.gc_cluster import standing
 
 KIB = 1 << 10
 QUOTA = 1000 * KIB

@@ -13,7 +13,7 @@ from dfs.metadata.gc import retentionclock
 from dfs.metadata.gc.job import run_cycle
 from dfs.metadata.gc.retentionclock import Reading
 from dfs.testing.clusters.chunk_cluster import SimClock
-from tests.unit.metadata.gc.test_cycle import standing
+from tests.unit.metadata.gc.gc_cluster import standing
 
 MINUTE = 60 * 10**9
 HOUR, DAY = 60 * MINUTE, 1440 * MINUTE

@@ -12,8 +12,8 @@ from dfs.metadata.journal.log import JournalLog
 from dfs.metadata.journal.messages import ACCEPT, PREPARE
 from dfs.metadata.journal.records import BASE, ENDED, PROMISED, replay
 from dfs.testing.simulator.disk import SimDisk
-from tests.unit.metadata.journal.test_host import FIRST, V, cluster
-from tests.unit.metadata.journal.test_log import W, history, running
+from tests.unit.metadata.journal.host_cluster import FIRST, V, cluster
+from tests.unit.metadata.journal.running_log import W, history, running
 
 # ----------------------------------------------------------------------------------------- the log
 

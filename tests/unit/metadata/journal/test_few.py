@@ -9,7 +9,7 @@ from dfs.metadata.journal.thrifty import FEED, PROBES
 from dfs.testing.journal.simulation import operation, run_cores
 from dfs.volume import entries
 from tests.support.plugins.pinned import violates
-from tests.unit.metadata.journal.test_directed import Bench
+from tests.unit.metadata.journal.directed_replicas import Bench
 
 STEP = 0.01  # seconds between entries under load
 ALL = {0, 1, 2}

@@ -11,29 +11,13 @@ from dfs.errors import Corrupt, StoreFailed
 from dfs.metadata.journal import format as journalformat
 from dfs.metadata.journal.format import MARK_SIZE, encode, header, mark, parse
 from dfs.metadata.journal.log import JournalLog
-from dfs.metadata.journal.records import BASE, ENTRY, NO_HASH, PROMISED, chain, replay
+from dfs.metadata.journal.records import BASE, ENTRY, NO_HASH, PROMISED, replay
 from dfs.rpc.message_batch import MessageBatch
-from dfs.testing.journal.simulation import genesis, operation
+from dfs.testing.journal.simulation import operation
 from dfs.testing.simulator.disk import SimDisk
+from tests.unit.metadata.journal.running_log import FIRST, V, W, history, running
 
 GOLDEN = Path(__file__).parents[3] / "data" / "journal-log-1.bin"
-V, W = b"v" * 16, b"w" * 16
-FIRST = genesis((0, 1, 2))
-
-
-def history(count, start=1):
-    """ENTRY records 1..count, the first a genesis, each on top of the one before."""
-    head, records = NO_HASH, []
-    for seq in range(1, count + 1):
-        payload = FIRST if seq == 1 else operation(seq) + b"x" * 20
-        records.append((ENTRY, seq, (seq, 1), head, payload, False))
-        head = chain(head, seq, payload)
-    return records[start - 1 :]
-
-
-async def running(disk, **options):
-    log, states = await JournalLog.open(disk, "journals", **options)
-    return log, states
 
 
 async def written(disk, records, volume=V, **options):

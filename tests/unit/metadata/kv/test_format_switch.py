@@ -7,14 +7,8 @@ from dfs.errors import ConfigError
 from dfs.metadata.kv.replica import row_of
 from dfs.metadata.kv.service import KvService
 from dfs.metadata.kv.versions import MAX_SIBLINGS, MAX_VALUE, decode_context
-from tests.unit.metadata.kv.test_service import running
-
-
-async def restart(world, *nodes):
-    for node in nodes:
-        world.crash(node)
-        await trio.sleep(1)
-        await world.start(world.nursery, node, world.map)
+from tests.unit.metadata.kv.node_restart import restart
+from tests.unit.metadata.kv.service_cluster import running
 
 
 async def written_formats(world):

@@ -11,8 +11,8 @@ from dfs.errors import DiskFull
 from dfs.metadata.store.reserve import Reserve
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock
-from tests.unit.metadata.kv.test_format_switch import restart
-from tests.unit.metadata.kv.test_service import running
+from tests.unit.metadata.kv.node_restart import restart
+from tests.unit.metadata.kv.service_cluster import running
 
 KEYS = [b"%d" % n for n in range(6)]
 

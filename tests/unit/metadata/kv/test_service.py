@@ -1,93 +1,17 @@
 """Registers served by nodes on a simulated network and simulated disks."""
 
-from contextlib import asynccontextmanager
-from random import Random
-
 import pytest
 import trio
 
 from dfs.base import codec
 from dfs.cluster.map import METADATA
-from dfs.env import Env
 from dfs.errors import Busy, DiskFull, InvalidArgument, NoQuorum, NotHome, Unreachable
-from dfs.metadata.digests import PartitionDigests
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.replica import MERGE, RAW, partition_of_row, row_of
-from dfs.metadata.kv.service import KvService
 from dfs.metadata.kv.versions import RESENT_LIMITS
 from dfs.metadata.kv.writer import GATHER, SIBLINGS
-from dfs.metadata.store.engine import Store
-from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.clusters.chunk_cluster import SimClock
-from dfs.testing.simulator.disk import SimDisk
-from dfs.testing.simulator.network import SimNetwork
-from dfs.testing.simulator.processes import SimProcesses
-from tests.support.clusters.smallkv import make_map, member
-
-
-class World:
-    def __init__(self, network, cluster_map):
-        self.network = network
-        self.map = cluster_map
-        self.keepers, self.kvs, self.stores, self.scopes = {}, {}, {}, {}
-        self.disks = {}
-        self.client = network.endpoint("client")
-
-    async def call(self, node, method, *args, timeout=10.0):
-        address = self.map.address(METADATA, node)
-        result, _ = await self.client.call(
-            address, method, args, timeout=timeout, epoch=self.map.epoch
-        )
-        return result
-
-    def homes(self, key):
-        return self.map.read_replicas(METADATA, partition_of_row(row_of(0, key)))
-
-    async def start(self, nursery, number, cluster_map, **given):
-        env = Env(
-            SimClock(),
-            self.disks.setdefault(number, SimDisk(Random(number))),
-            self.network.endpoint(f"n{number}"),
-            SimProcesses(Random(1)),
-            Random(number),
-        )
-        keeper = self.keepers[number] = MapKeeper(
-            cluster_map, rpc=env.rpc, clock=env.clock, random=env.random
-        )
-        self.stores[number] = store = await Store.open(env)
-        digests = PartitionDigests(store)
-        digests.load()
-        kv = self.kvs[number] = KvService(env, number, keeper, store, digests=digests, **given)
-
-        async def life(*, task_status):
-            with trio.CancelScope() as self.scopes[number]:
-                async with trio.open_nursery() as inner:
-                    inner.start_soon(store.run)
-                    await inner.start(kv.run)
-                    handlers = {
-                        **kv.handlers(),
-                        "map.get": lambda c, a, d: ((keeper().encode(),), b""),
-                    }
-                    await env.rpc.serve(
-                        cluster_map.address(METADATA, number), handlers, started=task_status.started
-                    )
-
-        await nursery.start(life)
-
-    def crash(self, number):
-        self.scopes[number].cancel()
-        self.network.endpoint(f"n{number}")
-
-
-@asynccontextmanager
-async def running(count=3, **given):
-    async with SimNetwork(Random(7), SimClock()) as network, trio.open_nursery() as nursery:
-        world = World(network, make_map(count))
-        world.nursery = nursery
-        for node in world.map.nodes:
-            await world.start(nursery, node.number, world.map, **given)
-        yield world
-        nursery.cancel_scope.cancel()
+from tests.support.clusters.smallkv import member
+from tests.unit.metadata.kv.service_cluster import running
 
 
 async def test_put_get_delete_through_any_node():

@@ -10,7 +10,7 @@ from dfs.metadata.leader import checkpointer, throttle
 from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from dfs.volume.items import inode_key
-from tests.unit.metadata.leader.test_routing import VOLUME, cluster, homes, opened, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
 
 
 async def test_a_checkpoint_covers_entries_and_a_take_over_starts_from_it(monkeypatch):

@@ -7,8 +7,8 @@ from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
 from dfs.metadata.leader import service, write_lease
 from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open
-from tests.unit.metadata.leader.test_recall import Client, cluster, homes, txn
-from tests.unit.metadata.leader.test_write_lease import Journal
+from tests.unit.metadata.leader.lease_client import Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_journal import Journal
 
 # ------------------------------------------------------------------------------------- the core
 

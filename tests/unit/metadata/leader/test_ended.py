@@ -8,7 +8,7 @@ import trio
 
 from dfs.errors import Fenced, VolumeDeleted
 from dfs.metadata.leader.requests import Delete
-from tests.unit.metadata.leader.test_recall import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
 
 
 async def ended(c, at):

@@ -9,9 +9,9 @@ from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
-from tests.unit.metadata.leader.test_recall import VOLUME, Client, cluster, homes, txn
-from tests.unit.metadata.leader.test_write_lease import Journal
-from tests.unit.metadata.leader.test_write_lease import txn as core_txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_journal import Journal
+from tests.unit.metadata.leader.lease_journal import txn as core_txn
 
 ALONE = {"rw": ("rwx",), "rwx": ("rw", "rwx"), "ro": ()}
 

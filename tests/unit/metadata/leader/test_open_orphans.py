@@ -6,7 +6,7 @@ from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT, SPARE, OpenOrphanRe
 from dfs.metadata.leader.requests import Open
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.volume import entries, items
-from tests.unit.metadata.leader.test_core import Journal, commit, put, txn
+from tests.unit.metadata.leader.core_journal import Journal, commit, put, txn
 
 NEW, OLD = entries.REPORTS_ORPHANS, entries.REPORTS_GC_CYCLE
 

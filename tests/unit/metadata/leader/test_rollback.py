@@ -11,10 +11,10 @@ from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open, Rollback
 from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
-from tests.unit.metadata.leader.test_core import Journal, commit
-from tests.unit.metadata.leader.test_core import put as put_core
-from tests.unit.metadata.leader.test_core import txn as txn_core
-from tests.unit.metadata.leader.test_routing import VOLUME, cluster, homes, opened, put, txn
+from tests.unit.metadata.leader.core_journal import Journal, commit
+from tests.unit.metadata.leader.core_journal import put as put_core
+from tests.unit.metadata.leader.core_journal import txn as txn_core
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
 
 OLD = b"o" * 32
 

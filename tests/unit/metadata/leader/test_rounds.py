@@ -8,10 +8,10 @@ from dfs.metadata.leader.core import LeaderCore
 from dfs.metadata.leader.requests import Checkpoint, Close, Mark, Open
 from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
 from dfs.volume import entries, items, tree
-from tests.unit.metadata.leader.test_core import Journal, commit, put, txn
-from tests.unit.metadata.leader.test_routing import VOLUME, cluster, homes, opened
-from tests.unit.metadata.leader.test_routing import put as put_raw
-from tests.unit.metadata.leader.test_routing import txn as txn_raw
+from tests.unit.metadata.leader.core_journal import Journal, commit, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened
+from tests.unit.metadata.leader.routed_cluster import put as put_raw
+from tests.unit.metadata.leader.routed_cluster import txn as txn_raw
 
 
 def test_commits_of_rounds_that_are_over_are_refused_for_good():

@@ -14,7 +14,7 @@ from dfs.metadata.leader.session_owners import SESSION_ARGUMENTS, label_for
 from dfs.metadata.leader.sessions import ControlState, SessionRecord, owned_label
 from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
 from dfs.wire.catalogue import PROGRAM, SENDERS
-from tests.unit.metadata.leader.test_routing import VOLUME, cluster, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, put, txn
 
 NONCE = nonce("first")
 

@@ -10,9 +10,9 @@ from dfs.metadata.leader.sessions import REMEMBERED
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
-from tests.unit.metadata.leader.test_recall import VOLUME, Client, cluster, homes, txn
-from tests.unit.metadata.leader.test_write_lease import Journal, put
-from tests.unit.metadata.leader.test_write_lease import txn as core_txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_journal import Journal, put
+from tests.unit.metadata.leader.lease_journal import txn as core_txn
 
 
 def heir(sid, *before, mode="rw"):

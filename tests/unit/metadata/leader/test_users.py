@@ -20,7 +20,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.volume import items
 from dfs.volume.effects import ADD, DELETE, DELETE_RANGE, PATCH, PUT, SET
 from dfs.volume.items import REG
-from tests.unit.metadata.leader.test_routing import VOLUME, cluster, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, put, txn
 
 ALICE = Grants(b"k1", volumes={VOLUME: ("v", True)})
 QUOTA = PUT, items.QUOTA_KEY, items.encode_quota(0, 0)

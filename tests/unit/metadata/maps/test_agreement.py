@@ -1,41 +1,23 @@
 """Agreement on maps by the voters: proposals, races, illegal steps, voters that change."""
 
-import random
 from dataclasses import replace
 
 import pytest
 import trio
 
-from dfs.base.clock import SystemClock
-from dfs.base.hashing import digest, partition_of
 from dfs.base.ids import MAP_JOURNAL
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DfsError, InvalidArgument, NotFound, StaleEpoch
 from dfs.metadata.maps.agreement import MapService, decode_entry, encode_entry, genesis_of
 from dfs.metadata.maps.steps import check_step
 from dfs.rpc.mapkeeper import MapKeeper
-from dfs.testing.clusters.changing_cluster import CLUSTER_ID, MapCluster, first_map, member
-from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.clusters.changing_cluster import CLUSTER_ID, first_map, member
 from dfs.volume import entries
-
-
-async def run_cluster(body, nodes=3):
-    async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
-        cluster = MapCluster(1, network, n, nodes=nodes)
-        await cluster.start()
-        client = network.endpoint("client")
-        await body(cluster, client)
-        n.cancel_scope.cancel()
+from tests.unit.metadata.maps.map_proposals import partition, propose, run_cluster
 
 
 def relabelled(old, rack):
     return old.begin([replace(n, rack=rack) if n.number == 1 else n for n in old.nodes])
-
-
-async def propose(client, machine, new, timeout=30):
-    args = (new.epoch - 1, new.encode(), "why")
-    (epoch,), _ = await client.call(machine.address, "map.propose", args, timeout=timeout)
-    return epoch
 
 
 def test_the_genesis_is_a_function_of_the_first_map():
@@ -167,10 +149,6 @@ async def test_volumes_are_not_born_while_their_homes_move():
             )
 
     await run_cluster(body)
-
-
-def partition(volume):
-    return partition_of(digest(volume))
 
 
 def four():

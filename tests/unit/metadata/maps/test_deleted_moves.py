@@ -10,7 +10,7 @@ from dfs.errors import VolumeDeleted
 from dfs.metadata.maps.deleted_moves import DeletedVolumeMoves
 from dfs.testing.clusters.changing_cluster import member
 from dfs.volume import entries
-from tests.unit.metadata.maps.test_agreement import partition, propose, run_cluster
+from tests.unit.metadata.maps.map_proposals import partition, propose, run_cluster
 
 
 def moving_volumes(old, new):

@@ -1,0 +1,26 @@
+"""Links simulated sites, and writes files at them."""
+
+import contextlib
+from random import Random
+
+from dfs.client.geo import control
+from dfs.testing.geo.site_cluster import make_sites
+from dfs.wire.geo_report import SITE
+
+
+@contextlib.asynccontextmanager
+async def linked(role=SITE, machines=1, **network):
+    async with make_sites(Random(1), {"a": machines, "b": 1}, **network) as (a, b):
+        await a.add(b, role)
+        await sent(a, role)
+        yield a, b
+
+
+async def sent(site, role=SITE, timeout=60):
+    return await site.operate(control.wait_until_sent, role, None, timeout)
+
+
+async def write(site, **files):
+    async with site.mount() as volume:
+        for name, data in files.items():
+            await volume.write_bytes(name, data)

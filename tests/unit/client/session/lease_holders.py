@@ -1,0 +1,37 @@
+"""Simulated clients that hold the write lease."""
+
+import contextlib
+
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.errors import FsError
+from tests.unit.client.support import (
+    filesystem,
+    new_home,
+)
+
+
+def delegating(**params):
+    home = new_home(**params)
+    home.delegates = True
+    return home
+
+
+@contextlib.asynccontextmanager
+async def holder(home, *, seed=1, **options):
+    """A file system that holds the delegation."""
+    async with filesystem(home, seed=seed, delegate=True, **options) as fs:
+        await hold(fs)
+        yield fs
+
+
+async def hold(fs):
+    with trio.fail_after(30):
+        i = 0
+        while not fs.session.commits_locally:
+            with contextlib.suppress(FsError):
+                await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o755)
+            i += 1
+            await trio.sleep(0.1)
+    await fs.session.commit_pending()

@@ -1,0 +1,15 @@
+"""Interrupts a garbage collection cycle at a chosen step."""
+
+from dfs.metadata.gc.cycle import GcCycle
+
+
+class Interrupted(GcCycle):
+    """A round in which something happens after the newest trees were looked at."""
+
+    def __init__(self, *args, then):
+        super().__init__(*args)
+        self.then = then
+
+    async def _keep_history(self, *args):
+        await self.then()
+        await super()._keep_history(*args)
