@@ -67,32 +67,30 @@ install_packages() {
         die "could not install: $*"
 }
 
-# Prints the Debian packages that an interpreter still needs, one per line. It tests whether each
-# feature works, not whether a particular package is installed.
+# The functions missing_for_* print Debian packages, one per line. They test whether each feature
+# works, not whether a particular package is installed.
 missing_for_python() {
-    local python=$1
-    "$python" -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv
-    "$python" -c 'import os, sys, sysconfig
-sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || echo python3-dev
+    "$1" -c 'import ensurepip, venv' 2>/dev/null || echo python3-venv
 }
 
-# Prints all missing Debian packages that are needed to build and run dfs.
-missing_for_dfs() {
-    missing_for_python "$1"
+# pyfuse3 has no wheels, so pip compiles it. Only the tests install it.
+missing_for_pyfuse3() {
+    "$1" -c 'import os, sys, sysconfig
+sys.exit(not os.path.exists(sysconfig.get_path("include") + "/Python.h"))' || echo python3-dev
     command -v gcc >/dev/null || echo gcc
     [ -e /usr/include/stdio.h ] || echo libc6-dev
     command -v pkg-config >/dev/null || echo pkg-config
     pkg-config --exists fuse3 2>/dev/null || echo libfuse3-dev
-    command -v fusermount3 >/dev/null || echo fuse3
 }
 
-# setup EXTRA [COMMAND[:PACKAGE]...]: create ROOT/.venv with dfs (and the extra, if not empty), and install
-# each missing command from its Debian package (by default of the same name). Fast if nothing is missing.
+# setup EXTRAS [COMMAND[:PACKAGE]...]: create ROOT/.venv with dfs and these extras, and install each
+# missing command from its Debian package (by default of the same name). Fast if nothing is missing.
 setup() {
-    local extra=$1 python packages command stamp want version='import sys; print(sys.version)'
+    local extras=$1 python packages command stamp want version='import sys; print(sys.version)'
     shift
     python=$(find_python) || exit 1
-    packages=$(missing_for_dfs "$python")
+    packages=$(missing_for_python "$python")
+    [ "$extras" != test ] || packages="$packages $(missing_for_pyfuse3 "$python")"
     for command in "$@"; do
         command -v "${command%:*}" >/dev/null || packages="$packages ${command#*:}"
     done
@@ -105,30 +103,33 @@ setup() {
         say "waiting for another installation into $VENV"
         flock -w 900 9 || die "another installation into $VENV is still running after 15 minutes: \`fuser $VENV/.lock\` shows its process"
     fi
-    stamp="$VENV/.installed-${extra:-run}"
+    stamp="$VENV/.installed-$extras"
     want=$(cat "$ROOT/pyproject.toml" "$ROOT/requirements.lock" | sha256sum)
     want="$want $ROOT $("$python" -c "$version")"
     if [ ! -x "$VENV/bin/dfs" ] || [ "$(cat "$stamp" 2>/dev/null)" != "$want" ]; then
-        say "installing dfs${extra:+ and its test dependencies} into $VENV"
+        say "installing dfs with the extras $extras into $VENV"
         rm -f "$stamp"
         if [ "$("$VENV/bin/python" -c "$version" 2>&1)" != "$("$python" -c "$version")" ]; then
-            rm -rf "${VENV:?}"/{bin,lib,lib64,include,share,pyvenv.cfg} # created by another Python
+            rm -rf "${VENV:?}"/{bin,lib,lib64,include,share,pyvenv.cfg,.installed-*} # created by another Python
         fi
         "$python" -m venv "$VENV" || die "could not create $VENV"
         "$VENV/bin/python" -m pip install --quiet --disable-pip-version-check \
-            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[${extra:-mount,s3,dashboard}]" </dev/null ||
+            --constraint "$ROOT/requirements.lock" --editable "${ROOT}[$extras]" </dev/null ||
             die "pip could not install dfs, see above"
         printf '%s\n' "$want" >"$stamp"
     fi
     exec 9>&-
 }
 
+NO_FUSE="there is no /dev/fuse: load the module (modprobe fuse), or give the container --device /dev/fuse --cap-add SYS_ADMIN"
+
 # Mounting needs the kernel's FUSE device.
+has_fuse() {
+    [ -e /dev/fuse ] || { [ "$(id -u)" -eq 0 ] && modprobe fuse 2>/dev/null && [ -e /dev/fuse ]; }
+}
+
 require_fuse() {
-    [ -e /dev/fuse ] && return
-    [ "$(id -u)" -eq 0 ] && modprobe fuse 2>/dev/null
-    [ -e /dev/fuse ] ||
-        die "there is no /dev/fuse: load the module (modprobe fuse), or give the container --device /dev/fuse --cap-add SYS_ADMIN"
+    has_fuse || die "$NO_FUSE"
 }
 
 # same_trees ORIGINAL COPY [DIFF_OPTION...]: compares symbolic links by their target text, because a link

@@ -21,6 +21,12 @@ SITES_DIR="$DEMO/sites"
 SMALL=${DFS_DEMO_SMALL:-}
 export DFS_CLUSTER="$DEMO/cluster.json"
 
+install_dfs() {
+    local tools=()
+    ! has_fuse || tools=(fusermount3:fuse3)
+    setup s3,dashboard "${tools[@]}"
+}
+
 # Prints the first of 6 consecutive free loopback ports, which is $1 if possible.
 free_base_port() {
     "$VENV/bin/python" - "$@" <<'PY'
@@ -62,10 +68,12 @@ mounted() {
     grep -qF " ${MNT// /\\040} fuse.dfs " /proc/self/mounts
 }
 
+create_volume() {
+    "$DFS" volume info "$VOLUME" >/dev/null 2>&1 || "$DFS" volume create "$VOLUME"
+}
+
 mount_volume() {
-    if ! "$DFS" volume info "$VOLUME" >/dev/null 2>&1; then
-        "$DFS" volume create "$VOLUME"
-    fi
+    create_volume
     if ! mounted || ! kill -0 "$(cat "$DEMO/run/mount.pid")" 2>/dev/null; then
         ! mounted || umount -c -l "$MNT" # clears a dead mount whose process was killed
         mkdir -p "$MNT"
@@ -81,7 +89,7 @@ copy_library() {
     if [ -n "$SMALL" ]; then
         parts=(json email http xml asyncio)
     fi
-    if [ ! -e "$DEMO/copied" ]; then
+    if [ ! -e "$DEMO/copied" ] || [ ! -d "$MNT/python" ]; then
         say "copying $library to $MNT/python"
         mkdir -p "$MNT/python"
         tar -C "$library" "${excluded[@]}" -cf - "${parts[@]}" | tar -C "$MNT/python" -xf -
@@ -112,26 +120,32 @@ put_and_get() {
 }
 
 up() {
-    setup ""
-    require_fuse
+    local state="is mounted on $MNT" list="ls -l $MNT"
+    install_dfs
     if [ -z "$SMALL" ] && [ ! -e "$DEMO/copied" ]; then
         mkdir -p "$DEMO"
         [ "$(df --output=avail -k "$DEMO" | tail -n 1)" -gt $((6 << 20)) ] ||
             die "$DEMO needs 6 GiB of free space; set DFS_DEMO_SMALL=1 to copy only a few MB"
     fi
     start_cluster 3 7400
-    mount_volume
-    copy_library
+    if has_fuse; then
+        mount_volume
+        copy_library
+    else
+        create_volume
+        say "skipping the mount, because $NO_FUSE"
+        state="is ready, but not mounted" list="dfs ls -l $VOLUME:/"
+    fi
     put_and_get
     touch "$DEMO/copied"
     cat <<TEXT
 
-The cluster is running, and the volume "$VOLUME" is mounted on $MNT. Try:
+The cluster is running, and the volume "$VOLUME" $state. Try:
 
     export PATH=$VENV/bin:\$PATH DFS_CLUSTER=$DFS_CLUSTER
     dfs cluster status
-    ls -l $MNT
-    kill -9 \$(cat $DEMO/run/node2-*.pid)     # kill a node; the mount keeps working
+    $list
+    kill -9 \$(cat $DEMO/run/node2-*.pid)     # kill a node; the volume keeps working
     dfs cluster up node2                     # restart the node; it catches up
 
 To watch the cluster in a browser, run this in a second terminal and open the link that it prints:
@@ -180,8 +194,8 @@ wait_for() {
 
 sites() {
     local site run copies number=1
-    setup ""
     require_fuse
+    install_dfs
     start_sites
     while [ -e "$SITES_DIR/seoul/mnt/run$number" ]; do number=$((number + 1)); done
     run=run$number
@@ -238,7 +252,7 @@ went_wrong() {
 remove_cluster() {
     local marker logs=""
     if [ -e "$DFS_CLUSTER" ]; then
-        [ -x "$DFS" ] || setup ""
+        [ -x "$DFS" ] || install_dfs
         if ! "$DFS" cluster down --dir "$DEMO"; then
             logs=keep
             ! pgrep -f -- "--data $DEMO/" >/dev/null || die "some processes are still running, see above: nothing was removed"

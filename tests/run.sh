@@ -23,7 +23,7 @@ case "$*" in
 esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
-tools=(age git rsync sqlite3 tar attr curl openssl iptables ip:iproute2 fio stress-ng)
+tools=(fusermount3:fuse3 age git rsync sqlite3 tar attr curl openssl iptables ip:iproute2 fio stress-ng)
 tools+=(chromium) # for the tests of the dashboard
 # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
 [ ! -x /usr/sbin/policy-rc.d ] ||
