@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
+# The demo prefers the default ports, which other tests expect to be free.
+OWN_NETWORK = ["unshare", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
 
 
 def quickstart(directory, overrides, *arguments):
@@ -18,7 +20,9 @@ def quickstart(directory, overrides, *arguments):
     (directory / "deploy/lib.sh").write_text(library)
     script = shutil.copy(DEPLOY / "quickstart.sh", directory / "deploy")
     env = os.environ | {"DFS_DEMO_SMALL": "1", "DFS_DEMO_DIR": str(directory / "demo")}
-    done = subprocess.run([script, *arguments], env=env, capture_output=True, text=True)
+    done = subprocess.run(
+        [*OWN_NETWORK, script, *arguments], env=env, capture_output=True, text=True
+    )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
