@@ -127,8 +127,8 @@ def make_transport(name: str) -> FuseTransport:
         from dfs.fuse.pyfuse.transport import LibfuseTransport
     except ImportError as e:
         raise ConfigError(
-            f"--transport pyfuse3 needs pyfuse3 ({e}): `pip install 'dfs[mount]'` installs it,"
-            " after `apt install python3-dev gcc pkg-config libfuse3-dev`"
+            f"--transport pyfuse3 needs pyfuse3 ({e}): install the extra `mount`"
+            " (see docs/install.md#extras)"
         ) from e
     return LibfuseTransport()
 

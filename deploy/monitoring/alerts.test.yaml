@@ -19,7 +19,7 @@ tests:
           - exp_labels: {code: NO_QUORUM, severity: critical}
             exp_annotations:
               summary: "NO_QUORUM is raised. Run `dfs health` for the details and the remedy."
-              runbook: docs/troubleshooting.md#no_quorum
+              runbook: docs/reference/health.md#no_quorum
       - {alertname: DfsHealthError, eval_time: 9m}
       - {alertname: DfsHealthWarning, eval_time: 1m}
       - alertname: DfsHealthWarning
@@ -28,7 +28,7 @@ tests:
           - exp_labels: {code: NODE_DOWN, severity: warning}
             exp_annotations:
               summary: "NODE_DOWN is raised. Run `dfs health` for the details and the remedy."
-              runbook: docs/troubleshooting.md#node_down
+              runbook: docs/reference/health.md#node_down
       - {alertname: DfsHealthWarning, eval_time: 9m}
 
   - name: The dashboard of one of two clusters stops
@@ -106,7 +106,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "Chunks without an intact replica: at least 2. Run `dfs fsck --lost` to list the files."
-              runbook: docs/troubleshooting.md#data_lost
+              runbook: docs/reference/health.md#data_lost
 
   - name: A disk passes through all levels
     interval: 1m
@@ -185,4 +185,4 @@ tests:
           - exp_labels: {instance: late, severity: warning}
             exp_annotations:
               summary: "The chunkserver late has completed no scrub for two scrub periods."
-              runbook: docs/troubleshooting.md#scrub_overdue
+              runbook: docs/reference/health.md#scrub_overdue

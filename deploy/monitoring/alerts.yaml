@@ -10,7 +10,7 @@ groups:
         labels: {severity: critical}
         annotations: &check
           summary: "{{ $labels.code }} is raised. Run `dfs health` for the details and the remedy."
-          runbook: "docs/troubleshooting.md#{{ $labels.code | toLower }}"
+          runbook: "docs/reference/health.md#{{ $labels.code | toLower }}"
       - alert: DfsHealthWarning
         expr: max by (cluster, code) (dfs_health_check{severity="warning", muted="false"})
         for: 2m
@@ -49,7 +49,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Chunks without an intact replica: at least {{ $value }}. Run `dfs fsck --lost` to list the files."
-          runbook: docs/troubleshooting.md#data_lost
+          runbook: docs/reference/health.md#data_lost
       - alert: DfsDiskFull
         expr: max by (cluster, instance) (dfs_disk_level{level="full"}) == 1
         for: 1m
@@ -80,7 +80,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The chunkserver {{ $labels.instance }} has completed no scrub for two scrub periods.
-          runbook: docs/troubleshooting.md#scrub_overdue
+          runbook: docs/reference/health.md#scrub_overdue
       - alert: DfsMountSessionLost
         # A remount resets the counter to 1, which `increase` alone would count.
         expr: increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1

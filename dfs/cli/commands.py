@@ -220,7 +220,7 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
       dfs mount photos /mnt/photos
 
     The exit status is 0 on success, 1 on failure, 2 for a usage error and 130 after an
-    interrupt. `dfs fsck` has its own exit statuses.
+    interrupt. `dfs fsck`, `dfs health` and `dfs doctor` have their own exit statuses.
     """
 
 

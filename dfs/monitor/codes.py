@@ -1,6 +1,6 @@
 """The table of health check codes. Scripts and alert rules rely on them, so none is ever renamed.
 
-The sections in docs/troubleshooting.md are generated from this table.
+The sections in docs/reference/health.md are generated from this table.
 """
 
 from typing import NamedTuple

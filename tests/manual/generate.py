@@ -15,7 +15,9 @@ GENERATORS = {
     "docs/reference/configuration.md": configuration.sections,
     "docs/reference/metrics.md": metrics.sections,
     "docs/reference/python-api.md": python_api.sections,
-    "docs/troubleshooting.md": health_checks.sections,
+    "docs/reference/python-lower-level.md": python_api.lower_level_sections,
+    "docs/reference/health.md": health_checks.sections,
+    "docs/troubleshooting.md": health_checks.links,
 }
 
 

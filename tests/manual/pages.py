@@ -1,4 +1,4 @@
-"""Reads the commands out of the Markdown pages.
+"""Reads the commands and anchors out of the Markdown pages.
 
 A `console` block is a transcript that the tests replay.  A line that starts with `$ ` is a command,
 lines that start with `> ` continue it, and the other lines are the output to expect:
@@ -16,8 +16,10 @@ Kubernetes; only the command names and options of its `dfs` commands are checked
 import re
 import subprocess
 import textwrap
+from collections import Counter
 from dataclasses import dataclass, field
 from pathlib import Path
+from urllib.parse import unquote
 
 ROOT = Path(__file__).resolve().parents[2]
 BLOCK = re.compile(
@@ -97,3 +99,23 @@ def steps_of(text):
         elif block["language"] == "console":
             steps += transcript(textwrap.dedent(block["body"]))
     return steps
+
+
+def anchors(text):
+    """The explicit anchors of a page, and those that GitHub gives to its headings."""
+    yield from re.findall(r'<a id="([^"]+)">', text)
+    seen = Counter()
+    for heading in re.findall(r"^#+ +(.*)$", BLOCK.sub("", text), re.MULTILINE):
+        words = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", heading).strip().lower()
+        slug = re.sub(r"[^\w -]", "", words).replace(" ", "-")
+        yield f"{slug}-{seen[slug]}" if seen[slug] else slug
+        seen[slug] += 1
+
+
+def exists(target, directory, page=None):
+    """Whether the file and the anchor of a link exist."""
+    path, _, anchor = unquote(target).partition("#")
+    file = directory / path if path else page
+    if not file.exists():
+        return False
+    return not anchor or file.suffix != ".md" or anchor in anchors(file.read_text())

@@ -2,32 +2,14 @@
 
 import re
 import subprocess
-from collections import Counter
-from urllib.parse import unquote
 
-from manual.pages import BLOCK, ROOT, all_pages
+from manual.pages import BLOCK, ROOT, all_pages, exists
+
+from dfs.monitor.codes import CODES
 
 LINK = re.compile(r"\]\(([^)\s]+)(?: \"[^\"]*\")?\)|\b(?:src|href)=\"([^\"]+)\"")
 CODE_SPAN = re.compile(r"`[^`\n]*`")
 PAGE_PATH = re.compile(r"(?<![\w/:.*{}$-])(?:[\w.-]+/)*[\w-]+\.md\b(?:#[\w-]+)?")
-
-
-def anchors(text):
-    """The anchors that GitHub gives to the headings of a page."""
-    seen = Counter()
-    for heading in re.findall(r"^#+ +(.*)$", BLOCK.sub("", text), re.MULTILINE):
-        words = re.sub(r"\[(.*?)\]\(.*?\)", r"\1", heading).strip().lower()
-        slug = re.sub(r"[^\w -]", "", words).replace(" ", "-")
-        yield f"{slug}-{seen[slug]}" if seen[slug] else slug
-        seen[slug] += 1
-
-
-def exists(target, directory, page=None):
-    path, _, anchor = unquote(target).partition("#")
-    file = directory / path if path else page
-    if not file.exists():
-        return False
-    return not anchor or file.suffix != ".md" or anchor in anchors(file.read_text())
 
 
 def dead_links(page):
@@ -56,6 +38,12 @@ def test_every_page_that_a_file_mentions_exists():
     names = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     dead = [f"{name}: {path}" for name in names for path in dead_mentions(ROOT / name)]
     assert not dead, "\n".join(dead)
+
+
+def test_the_anchors_in_released_alerts_and_health_checks_exist():
+    targets = [f"troubleshooting.md#{code.lower()}" for code in CODES]
+    targets.append("operations.md#replacing-a-failed-disk")
+    assert [target for target in targets if not exists(target, ROOT / "docs")] == []
 
 
 def test_the_checks_find_dead_targets(tmp_path):

@@ -29,4 +29,4 @@ def test_only_its_own_transport_needs_pyfuse3(sides, tmp_path, monkeypatch):
     assert os.statvfs(where).f_namemax == 255
     sides.cluster.umount(where)
     said = sides.cluster.dfs("mount", "--transport=pyfuse3", "posix", where, check=False).stderr
-    assert "--transport pyfuse3 needs pyfuse3 (none here): `pip install 'dfs[mount]'`" in said
+    assert "--transport pyfuse3 needs pyfuse3 (none here): install the extra `mount`" in said

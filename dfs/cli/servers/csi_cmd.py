@@ -56,8 +56,8 @@ def csi(
     """Run the Container Storage Interface (CSI) driver for Kubernetes.
 
     One process serves all CSI services. The driver asks `dfs mount-service` on the same machine
-    to create mounts, so mounts keep running when the driver stops. It needs the gRPC packages:
-    pip install 'dfs[csi]'.
+    to create mounts, so mounts keep running when the driver stops. It needs the extra `csi`
+    (see docs/install.md#extras).
 
     \b
     Example:
@@ -69,7 +69,9 @@ def csi(
     except ModuleNotFoundError as e:
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
-        raise ConfigError("the driver needs gRPC: pip install 'dfs[csi]'") from e
+        raise ConfigError(
+            "the driver needs gRPC: install the extra `csi` (see docs/install.md#extras)"
+        ) from e
     from dfs.mountservice.client import SOCKET
     from dfs.system.logs import start_logging
 

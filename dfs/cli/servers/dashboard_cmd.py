@@ -60,7 +60,7 @@ def dashboard(
 
     The dashboard shows health checks, load, nodes, volumes and files. The command prints a link
     that logs one browser in as an operator, and runs until it is interrupted. It needs operator
-    access and the web packages: pip install 'dfs[dashboard]'.
+    access and the extra `dashboard` (see docs/install.md#extras).
 
     \b
     Examples:
@@ -71,7 +71,10 @@ def dashboard(
         return
     for package in ("hypercorn", "jinja2", "starlette"):
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"the dashboard needs {package}: pip install 'dfs[dashboard]'")
+            raise ConfigError(
+                f"the dashboard needs {package}: install the extra `dashboard`"
+                " (see docs/install.md#extras)"
+            )
     from dfs.dashboard.server import run
     from dfs.dashboard.settings import DashboardSettings, login_link
     from dfs.system.logs import start_logging

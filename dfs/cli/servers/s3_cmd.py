@@ -73,7 +73,7 @@ def serve(
 
     A bucket is a volume, and a key is a path in it. Clients sign their requests with keys from
     `dfs user key add`. The command runs until it is interrupted, and then lets running requests
-    finish. It needs operator access and an extra: pip install 'dfs[s3]'.
+    finish. It needs operator access and the extra `s3` (see docs/install.md#extras).
 
     \b
     Examples:
@@ -81,7 +81,9 @@ def serve(
       dfs s3 serve --listen 0.0.0.0:9000 --tls-cert cert.pem --tls-key key.pem
     """
     if importlib.util.find_spec("awscrt") is None:
-        raise ConfigError("the S3 gateway needs awscrt: pip install 'dfs[s3]'")
+        raise ConfigError(
+            "the S3 gateway needs awscrt: install the extra `s3` (see docs/install.md#extras)"
+        )
     import trio
 
     from dfs.daemon.metrics import parse_listen

@@ -1,4 +1,4 @@
-"""The object store in an S3 bucket. It needs the extra `dfs[s3]`."""
+"""The object store in an S3 bucket. It needs the extra `s3`."""
 
 import os
 import re
@@ -56,7 +56,8 @@ class BucketStore:
             from obstore.store import S3Store
         except ImportError as e:
             raise ConfigError(
-                f"{self.location} needs the package obstore: install dfs with the extra `dfs[s3]`"
+                f"{self.location} needs obstore: install the extra `s3`"
+                " (see docs/install.md#extras)"
             ) from e
         self._errors = (BaseError, OSError, ValueError)
         try:

@@ -18,7 +18,7 @@ from tests.support.clusters.localcluster import LocalCluster
 ROOT = Path(__file__).resolve().parents[3]
 RELEASES = ("eacc23f", "7bc1a43", "c120a5b")
 
-# Hooks through which the parts of the library called each other.  docs/reference/python-api.md names them.
+# Hooks through which the parts of the library called each other.  docs/reference/python-lower-level.md names them.
 WITHDRAWN = {
     "dfs.client.connect Cluster.silent",
     *(f"dfs.client.session Session.{name}" for name in ("absorb", "end_lease", "heard", "lease")),
@@ -149,7 +149,7 @@ def test_the_check_finds_a_broken_name_or_call(line):
 
 
 def test_the_manual_lists_the_public_modules():
-    page = (ROOT / "docs/reference/python-api.md").read_text()
+    page = "".join(file.read_text() for file in (ROOT / "docs/reference").glob("python-*"))
     assert set(re.findall(r"`(dfs[\w.]*)`", page)) >= released.PUBLIC
 
 

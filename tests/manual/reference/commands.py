@@ -1,17 +1,21 @@
 """docs/reference/cli.md: the help screen of every command."""
 
+import re
+
 import click
-from manual.reference.markdown import fenced
+from manual.reference.markdown import fenced, table
 
 from dfs.cli.commands import cli
 
 WIDTH = 110
+COMMON = ("--cluster", "--json", "--help")
 INTRODUCTION = """
 # Command reference
 
 This page contains the `--help` text of every command. [JSON output and exit codes](json.md) and
 [Configuration](configuration.md) describe the output for scripts, `dfs.toml` and the environment variables.
-
+"""
+CONVENTIONS = """
 ## Conventions
 
 - **Paths.** `VOLUME:/PATH` names a file or directory in a volume.
@@ -38,8 +42,48 @@ def contexts(command=cli, name="dfs", parent=None):
                 yield from contexts(found, child, ctx)
 
 
+def help_record(ctx, flag):
+    """The spelling and the description of an option, or None if the command lacks it."""
+    options = (option for option in ctx.command.get_params(ctx) if flag in option.opts)
+    return next((option.get_help_record(ctx) for option in options), None)
+
+
+def link(ctx):
+    return f"[{ctx.command_path.removeprefix('dfs ')}](#{ctx.command_path.replace(' ', '-')})"
+
+
+def contents(commands):
+    for top in commands:
+        if top.parent.parent is None:
+            below = (ctx for ctx in commands if ctx.parent is top)
+            links = (link(ctx).replace(f"[{top.info_name} ", "[") for ctx in below)
+            yield link(top), ", ".join(links)
+
+
+def common_options(commands, usual):
+    runnable = [ctx for ctx in commands if getattr(ctx.command, "invoke_without_command", True)]
+    for flag, (spelling, text) in usual.items():
+        lacking = (link(ctx) for ctx in runnable if not help_record(ctx, flag))
+        yield f"`{spelling}`", text, ", ".join(lacking)
+
+
+def short_help(ctx, usual):
+    """The help screen without the options that have their usual spelling and description."""
+    screen = ctx.get_help()
+    for record in usual.values():
+        words = r"\s+".join(map(re.escape, " ".join(record).split()))
+        screen = re.sub(rf"\n  {words}(?!.|\n   )", "", screen)
+    return re.sub(r"\n\nOptions:(?!\n )", "", screen)
+
+
 def sections():
-    yield INTRODUCTION
-    for ctx in contexts():
-        yield f"{'##' if ctx.command_path.count(' ') < 2 else '###'} {ctx.command_path}"
-        yield fenced(ctx.get_help())
+    root, *commands = contexts()
+    typical = next(ctx for ctx in commands if ctx.command_path == "dfs cluster status")
+    usual = {flag: help_record(typical, flag) for flag in COMMON}
+    yield from (INTRODUCTION, "## Contents", table(("Command", "Subcommands"), contents(commands)))
+    yield "## Common options\n\nThe sections below show these options only where they differ."
+    yield table(("Option", "Meaning", "Commands without it"), common_options(commands, usual))
+    yield from (CONVENTIONS, "## dfs", fenced(root.get_help()))
+    for ctx in commands:
+        yield f"{'##' if ctx.parent is root else '###'} {ctx.command_path}"
+        yield fenced(short_help(ctx, usual))

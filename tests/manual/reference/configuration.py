@@ -24,7 +24,8 @@ could leave access open.
 
 ## Precedence
 
-1. The command line. Every option has a flag of the same name. A negative flag such as `--no-survive` turns off an option
+1. The command line. Every option except `key-file` and `key-command` has a flag of the same name.
+   A negative flag such as `--no-survive` turns off an option
    of the file, and so does a conflicting flag: `dfs mount --read-only` ignores `exclusive = true`.
 2. The environment.
 3. The specific table: `[metadata]`, `[chunkserver]` or `[volume.NAME]`.

@@ -1,4 +1,4 @@
-"""docs/reference/python-api.md: the public Python names.
+"""docs/reference/python-api.md and docs/reference/python-lower-level.md: the public Python names.
 
 Signatures are read from the source, so that they do not depend on the version of Python.
 """
@@ -21,7 +21,8 @@ INTRODUCTION = """
 
 ## Compatibility
 
-A name is public if one of the modules on this page defines it and it does not begin with an underscore. The same holds for
+A name is public if it does not begin with an underscore, and a module on this page or one of the
+[lower-level modules](python-lower-level.md) defines it. The same holds for
 the methods and attributes of their classes. Later releases keep public names importable and accept the same arguments.
 They may add names, optional arguments and fields. Some members of `Session` and `FileSystem` have clearer names since
 release 0.3; their earlier names still work.
@@ -37,6 +38,12 @@ and arguments can change.
 ## Entry points
 
 The package `dfs` exports two asynchronous context managers for programs that run under trio.
+"""
+LOWER_LEVEL_INTRODUCTION = """
+# Lower-level Python modules
+
+Most programs need only the [Python API](python-api.md). The modules on this page are also public, with the same
+[compatibility](python-api.md#compatibility). `help()` shows their docstrings.
 """
 LOWER_LEVEL = {
     "connect": "`Cluster`, a connection to a cluster.",
@@ -179,8 +186,11 @@ def sections():
     yield from module_section("dfs.blocking")
     yield from ("## `dfs.errors`", ast.get_docstring(parse("dfs.errors")))
     yield table(("Class", "Base", "Code", "errno", "Meaning"), error_rows())
-    yield "## Lower-level modules\n\nMost programs do not need these modules. `help()` shows their docstrings."
+
+
+def lower_level_sections():
+    yield LOWER_LEVEL_INTRODUCTION
     for name, text in LOWER_LEVEL.items():
-        yield from (f"### `dfs.client.{name}`", text)
+        yield from (f"## `dfs.client.{name}`", text)
         yield fenced("\n".join(outline(parse(f"dfs.client.{name}"))), "python")
     yield OLD_PATHS

@@ -50,4 +50,7 @@ def test_a_missing_extra_is_named(tmp_path):
     command = [sys.executable, "-c", program, "dashboard", "--cluster", tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
-    assert done.stderr == "dfs: the dashboard needs starlette: pip install 'dfs[dashboard]'\n"
+    assert (
+        done.stderr
+        == "dfs: the dashboard needs starlette: install the extra `dashboard` (see docs/install.md#extras)\n"
+    )

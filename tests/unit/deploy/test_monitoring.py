@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 import yaml
-from manual.test_links import exists
+from manual.pages import exists
 
 from dfs.daemon.metrics import MetricsPage, render
 from dfs.monitor.codes import CODES

@@ -66,5 +66,5 @@ def test_no_s3_client_exists_without_keys_unless_the_role_is_requested(monkeypat
     BucketStore("s3://bucket")
     client.assert_called_once()
     monkeypatch.setitem(sys.modules, "obstore.store", None)
-    with pytest.raises(ConfigError, match=r"dfs\[s3\]"):
+    with pytest.raises(ConfigError, match="the extra `s3`"):
         BucketStore("s3://bucket")
