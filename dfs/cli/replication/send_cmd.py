@@ -192,6 +192,7 @@ def send(
 )
 @click.option("--token", is_flag=True, help="Only print the token for `dfs send --resume`.")
 @click.option(
+    "-f",
     "--force",
     is_flag=True,
     help="Apply an incremental stream even if the volume is in use. Its mounts reopen the volume.",

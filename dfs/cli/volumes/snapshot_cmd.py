@@ -130,6 +130,7 @@ def list_(cluster_path: str | None, as_json: bool, volume: str) -> None:
 @cluster_option
 @json_option
 @click.option(
+    "-f",
     "--force",
     is_flag=True,
     help="Roll back even if the volume is in use. Its mounts switch to the contents of the "

@@ -465,6 +465,7 @@ def rekey(cluster_path: str | None, new_key_file: Path, name: str) -> JsonObject
 @json_result
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
+    "-f",
     "--force",
     is_flag=True,
     help="Delete the volume even if it is in use or has snapshots. Its mounts fail, and its "
