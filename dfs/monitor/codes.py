@@ -89,7 +89,7 @@ _TYPES = (
         "A write or sync has failed, or the file system has become read-only. A chunkserver keeps"
         " serving reads, and exits to restart once its disk accepts writes again.",
         "Read the kernel log of that machine, and repair or replace the disk.",
-        "operations.md#replacing-a-failed-disk",
+        "disks.md#replacing-a-failed-disk",
     ),
     CheckType(
         "NODE_DOWN",
@@ -179,7 +179,7 @@ _TYPES = (
         " median of the other nodes. Without others to compare with, the limit is 5 s. An idle"
         " disk is not measured.",
         "Check its SMART data and what else uses it. Replace it if it stays slow.",
-        "operations.md#replacing-a-failed-disk",
+        "disks.md#replacing-a-failed-disk",
     ),
     CheckType(
         "DISK_MISPLACED",

@@ -40,6 +40,11 @@ def test_every_page_that_a_file_mentions_exists():
     assert not dead, "\n".join(dead)
 
 
+def test_the_index_lists_every_page_of_the_manual():
+    listed = {f"docs/{link}" for link, _ in LINK.findall((ROOT / "docs/README.md").read_text())}
+    assert {page for page in all_pages() if page.startswith("docs/")} - listed == {"docs/README.md"}
+
+
 def test_the_anchors_in_released_alerts_and_health_checks_exist():
     targets = [f"troubleshooting.md#{code.lower()}" for code in CODES]
     targets.append("operations.md#replacing-a-failed-disk")

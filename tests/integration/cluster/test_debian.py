@@ -28,7 +28,8 @@ def pasted(said):
 
 def change(machine, beginning):
     """Stage a change of members and apply it, with the epoch that the plan shows."""
-    stage, plan, apply = block(beginning).splitlines()
+    stage, *rest = block(beginning).splitlines()
+    plan, apply = rest or block("dfs cluster plan").splitlines()
     machine.sh(stage)
     epoch = json.loads(machine.sh(f"{plan} --json"))["epoch"]
     return re.sub(r"--epoch \d+", f"--epoch {epoch}", apply)

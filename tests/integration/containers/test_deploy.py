@@ -476,7 +476,7 @@ def test_kubernetes(tmp_path, objects):
         # fewer replicas: the pod that goes gives away what it has first, and ends
         manual = MANUAL.read_text()
         remove, plan, apply = re.findall(
-            r"exec metadata-0 -- dfs --cluster \S+ (cluster (?:node remove|plan|apply) ?.*)", manual
+            r"exec metadata-0 -- dfs (cluster (?:node remove|plan|apply) ?.*)", manual
         )
         exec_(*remove.split())
         epoch = re.search(r"--epoch \d+", exec_(*plan.split()).stdout)[0]
