@@ -30,16 +30,16 @@ def dfs(shared_cluster, volume):
     def run(*args, status=0, stdin=None):
         env = {"DFS_CLUSTER": str(shared_cluster.dir)}
         result = CliRunner().invoke(cli, [*map(os.fspath, args)], env=env, input=stdin)
-        told = result.output
+        output = result.output
         if result.exception is not None and not isinstance(result.exception, SystemExit):
             lines = explain(result.exception)
             if lines is None:
                 raise result.exception
             assert len(lines) == 1, lines
             result.exit_code = 1
-            told += lines[0]
-        assert result.exit_code == status, told
-        return result.stdout_bytes if status == 0 else told
+            output += lines[0]
+        assert result.exit_code == status, output
+        return result.stdout_bytes if status == 0 else output
 
     return run
 
@@ -76,15 +76,15 @@ def snapshot(root):
     return found
 
 
-def test_a_tree_goes_in_and_comes_out_the_same(dfs, tmp_path):
+def test_put_and_get_preserve_a_tree(dfs, tmp_path):
     src = make_tree(tmp_path / "src")
-    told = json.loads(dfs("put", "-r", "--json", src, "files:/tree"))
+    output = json.loads(dfs("put", "-r", "--json", src, "files:/tree"))
     size = sum(len(v[1]) for v in snapshot(src).values() if isinstance(v[1], bytes))
-    assert told["files"] == 12
-    assert told["bytes"] == size
+    assert output["files"] == 12
+    assert output["bytes"] == size
     dfs("get", "-r", "files:/tree", tmp_path / "out")
     assert snapshot(tmp_path / "out") == snapshot(src)
-    # into an existing directory: under its own name
+    # A tree that is copied into an existing directory keeps its own name.
     (tmp_path / "in").mkdir()
     dfs("get", "-r", "files:/tree", tmp_path / "in")
     assert snapshot(tmp_path / "in" / "tree") == snapshot(src)
@@ -106,18 +106,18 @@ def test_only_unknown_chunks_are_sent(dfs, tmp_path):
     assert dfs("cat", "files:/a") == data
 
 
-def test_standard_streams(dfs):
+def test_put_get_and_cat_use_standard_streams(dfs):
     dfs("put", "-", "files:/stream", stdin=b"one\ntwo\n")
     assert dfs("get", "files:/stream", "-") == b"one\ntwo\n"
     assert dfs("cat", "files:/stream", "files:/stream") == b"one\ntwo\n" * 2
     assert "directory" in dfs("put", "-", "files:/", stdin=b"x", status=1)
 
 
-def test_nothing_is_replaced_unasked(dfs, tmp_path):
+def test_existing_files_are_replaced_only_with_force(dfs, tmp_path):
     (tmp_path / "new").write_text("new")
     dfs("put", "-", "files:/keep", stdin=b"old")
-    told = dfs("put", tmp_path / "new", "files:/keep", status=1)
-    assert told.strip() == "dfs: files:/keep exists already: -f replaces it"
+    output = dfs("put", tmp_path / "new", "files:/keep", status=1)
+    assert output.strip() == "dfs: files:/keep exists already: -f replaces it"
     assert dfs("cat", "files:/keep") == b"old"
     assert "exists already" in dfs("get", "files:/keep", tmp_path / "new", status=1)
     assert (tmp_path / "new").read_text() == "new"
@@ -127,7 +127,7 @@ def test_nothing_is_replaced_unasked(dfs, tmp_path):
     assert [p.name for p in tmp_path.iterdir()] == ["new"]
 
 
-def test_one_error_keeps_no_other_operand_from_its_turn(dfs, tmp_path):
+def test_an_error_in_one_operand_does_not_skip_the_others(dfs, tmp_path):
     (tmp_path / "a").write_text("a\n")
     (tmp_path / "b").write_text("b\n")
     for args, named in (
@@ -138,14 +138,14 @@ def test_one_error_keeps_no_other_operand_from_its_turn(dfs, tmp_path):
         (("get", "files:/one/nix", "files:/one/two", "files:/one/b", "-f", tmp_path), ["nix", "use -r"]),
         (("rm", "files:/one/a", "files:/one/nix", "files:/one/two", "files:/", "files:/one/b"), ["nix", "use -r", "root"]),
     ):  # fmt: skip
-        told = [line for line in dfs(*args, status=1).splitlines() if line.startswith("dfs: ")]
-        assert len(told) == len(named), told
-        for line, name in zip(told, named, strict=True):
+        output = [line for line in dfs(*args, status=1).splitlines() if line.startswith("dfs: ")]
+        assert len(output) == len(named), output
+        for line, name in zip(output, named, strict=True):
             assert name in line
     assert dfs("ls", "files:/one").split() == [b"two"]
 
 
-def test_a_link_to_nothing_can_be_seen_and_removed(dfs, tmp_path):
+def test_a_dangling_symlink_can_be_listed_and_removed(dfs, tmp_path):
     (tmp_path / "d").mkdir()
     (tmp_path / "d" / "link").symlink_to("nowhere")
     dfs("put", "-r", tmp_path / "d", "files:/links")
@@ -155,14 +155,14 @@ def test_a_link_to_nothing_can_be_seen_and_removed(dfs, tmp_path):
     assert "files:/links/link: No such file" in dfs("ls", "files:/links/link", status=1)
 
 
-def test_sizes_for_people(dfs):
+def test_ls_and_du_print_human_readable_sizes(dfs):
     dfs("put", "-", "files:/sized", stdin=bytes(3 << 19))
     assert b" 1.5 MiB 2" in dfs("ls", "-lh", "files:/sized")
     assert b"1.5 MiB  1 file, 0 directories " in dfs("du", "-h", "files:/sized")
     assert b"Usage:" in dfs("stat", "-h")
 
 
-def test_completion_knows_what_is_there(dfs, shared_cluster, monkeypatch):
+def test_completion_suggests_existing_volumes_and_paths(dfs, shared_cluster, monkeypatch):
     dfs("mkdir", "-p", "files:/completed/one", "files:/completed/other")
     monkeypatch.setenv("DFS_CLUSTER", str(shared_cluster.dir))
     monkeypatch.setattr("dfs.cli.common.completion.COMPLETION_TIMEOUT", 30)
@@ -198,7 +198,7 @@ def test_an_upload_that_fails_leaves_nothing(dfs, tmp_path, monkeypatch):
     assert "No such file" in dfs("stat", "files:/half", status=1)
 
 
-def test_names(dfs):
+def test_mkdir_mv_and_rm_change_the_listing(dfs):
     dfs("mkdir", "-p", "files:/m/a/b")
     dfs("mkdir", "-p", "files:/m/a/b")
     assert "File exists" in dfs("mkdir", "files:/m/a", status=1)
@@ -210,8 +210,8 @@ def test_names(dfs):
     assert long[1].startswith("-rw-r--r--   1     0     0 5 ")
     listed = json.loads(dfs("ls", "--json", "files:/m/a"))
     assert [(e["name"], e["type"], e["size"]) for e in listed][1] == ("g", "file", 5)
-    told = json.loads(dfs("stat", "--json", "files:/m/a/g"))
-    assert (told["size"], told["nlink"], told["mode"]) == (5, 1, 0o644)
+    output = json.loads(dfs("stat", "--json", "files:/m/a/g"))
+    assert (output["size"], output["nlink"], output["mode"]) == (5, 1, 0o644)
     used = json.loads(dfs("du", "--json", "files:/m"))
     assert used == [{"path": "files:/m", "bytes": 5, "files": 1, "directories": 3}]
     assert "is a directory: use -r" in dfs("rm", "files:/m", status=1)
@@ -233,7 +233,7 @@ def test_names(dfs):
         ("put", "-", "-", "files:/a"),
     ],
 )
-def test_wrong_usage(dfs, args):
+def test_wrong_usage_exits_with_status_2(dfs, args):
     dfs(*args, status=2)
 
 
@@ -250,11 +250,11 @@ def test_wrong_usage(dfs, args):
         (("put", "/etc/hostname", "/etc/passwd", "files:/nope"), "not a directory"),
     ],
 )
-def test_errors_name_the_thing(dfs, args, text):
+def test_errors_name_the_volume_or_path(dfs, args, text):
     assert text in dfs(*args, status=1)
 
 
-def test_volumes(dfs):
+def test_volumes_are_created_listed_and_described(dfs):
     dfs("volume", "create", "second", "--no-compress")
     assert "exists" in dfs("volume", "create", "second", status=1)
     assert "not a valid volume name" in dfs("volume", "create", "a/b", status=1)
@@ -276,17 +276,17 @@ def test_snapshots_that_keep_a_file_from_being_purged_are_named(dfs):
     dfs("put", "/etc/hostname", "files:/secret")
     dfs("snapshot", "create", "files", "kept")
     dfs("rm", "files:/secret")
-    told = dfs("history", "purge", "files:/secret", status=1)
+    output = dfs("history", "purge", "files:/secret", status=1)
     assert (
         "files:/secret is still in snapshots: delete them with `dfs snapshot delete files kept`"
-        in told
+        in output
     )
     dfs("snapshot", "delete", "files", "kept")
 
 
 @pytest.fixture
 def past(dfs):
-    """A volume whose snapshot `then` has files that are not there any more."""
+    """A volume whose snapshot `then` contains files that have since been deleted."""
     dfs("volume", "create", "past")
     dfs("mkdir", "-p", "past:/docs/old", "past:/real")
     dfs("put", "/etc/hostname", "past:/docs/old/name")
@@ -297,7 +297,7 @@ def past(dfs):
     dfs("volume", "delete", "--yes", "--force", "past")
 
 
-def test_where_things_are_restored(dfs, past):
+def test_restore_validates_its_destination(dfs, past):
     def refused(text, *args, status=1):
         assert text in dfs("restore", "--at", "then", *args, status=status)
 
@@ -315,33 +315,33 @@ def test_where_things_are_restored(dfs, past):
     dfs("restore", "--at", "then", "past:/docs/old/name")
 
 
-def test_a_volume_goes_back_to_a_time(dfs, past):
+def test_a_volume_is_rolled_back_to_a_point_in_time(dfs, past):
     (then,) = json.loads(dfs("snapshot", "list", "--json", "past"))
     dfs("snapshot", "create", "--sync", "--at", "now", "past", "good", status=2)
-    told = dfs("snapshot", "create", "--at", f"@{then['time'] // 10**9}", "past", "good")
-    assert told.startswith(b"created snapshot good of volume past as of ")
+    output = dfs("snapshot", "create", "--at", f"@{then['time'] // 10**9}", "past", "good")
+    assert output.startswith(b"created snapshot good of volume past as of ")
     dfs("snapshot", "rollback", "past", "good")
     assert dfs("ls", "past:/docs/old") == b"name\n"
 
 
-def test_the_past_of_what_links_lead_to(dfs, past, tmp_path):
+def test_history_commands_follow_symlinks(dfs, past, tmp_path):
     links = tmp_path / "links"
     links.mkdir()
     (links / "link").symlink_to("../links/../real")
     dfs("put", "-r", links, "past:/")
-    told = json.loads(dfs("log", "--json", "past:/links/link/secret"))
-    assert [(v["path"], v["what"]) for v in told] == [
+    output = json.loads(dfs("log", "--json", "past:/links/link/secret"))
+    assert [(v["path"], v["what"]) for v in output] == [
         ("past:/real/secret", ["removed"]),
         ("past:/real/secret", ["oldest"]),
     ]
     assert [v["what"] for v in json.loads(dfs("log", "--json", "past:/links/link"))] == [
         ["created"]
     ]
-    told = dfs("history", "purge", "past:/links/link/secret", status=1)
-    assert "still in snapshots: delete them with `dfs snapshot delete past then`" in told
+    output = dfs("history", "purge", "past:/links/link/secret", status=1)
+    assert "still in snapshots: delete them with `dfs snapshot delete past then`" in output
 
 
-def test_a_restore_names_what_is_lost_and_has_the_rest_back(dfs, past, monkeypatch):
+def test_restore_reports_lost_files_and_restores_the_rest(dfs, past, monkeypatch):
     dfs("mkdir", "past:/both")
     dfs("put", "-", "past:/both/large", stdin=os.urandom(100_000))
     dfs("put", "/etc/hostname", "past:/both/small")

@@ -64,7 +64,7 @@ def add_user(server, name, *options):
     return server.client(server.link(file))
 
 
-def test_a_link_works_once(server):
+def test_a_login_link_works_only_once(server):
     link = server.link()
     assert marked(server.client(link).get("/nodes"), "node") == ["node1"]
     assert server.client().post("/login", data={"token": link}).status_code == 401

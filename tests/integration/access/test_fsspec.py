@@ -143,7 +143,7 @@ def test_blocking_files_work_with_the_standard_library(cluster, fs):
     assert fs.cat("data/lines") == b"3\n4\n5\n"
 
 
-def test_ranges_appends_keys_and_pickles(fs, top):
+def test_ranges_appends_keys_and_pickling_work(fs, top):
     fs.pipe(path := f"{top}/new/f", b"01234")
     key = fs.ukey(path)
     with fs.open(path, "ab") as file:
@@ -280,7 +280,7 @@ def test_a_file_that_is_collected_in_the_background_thread_is_committed(fs, top)
 
 
 @pytest.mark.full
-def test_snapshots_and_read_only_users(cluster, fs, top, tmp_path):
+def test_snapshots_and_read_only_users_cannot_write(cluster, fs, top, tmp_path):
     fs.pipe(path := f"{top}/f", b"old")
     cluster.dfs("snapshot", "create", "data", "first")
     fs.pipe(path, b"new")
@@ -297,7 +297,7 @@ def test_snapshots_and_read_only_users(cluster, fs, top, tmp_path):
 
 
 @pytest.mark.full
-def test_an_encrypted_volume(cluster, fs, tmp_path, monkeypatch):
+def test_an_encrypted_volume_needs_its_key(cluster, fs, tmp_path, monkeypatch):
     (key := tmp_path / "key").touch(0o600)
     key.write_text(random.Random(1).randbytes(32).hex())
     monkeypatch.setitem(cluster.env, "DFS_KEY_FILE", str(key))
@@ -313,7 +313,7 @@ def test_an_encrypted_volume(cluster, fs, tmp_path, monkeypatch):
 
 
 @pytest.mark.full
-def test_a_volume_that_is_rolled_back_or_deleted_and_created_again(cluster, fs):
+def test_a_file_system_stays_usable_after_its_volume_is_rolled_back_or_recreated(cluster, fs):
     cluster.dfs("volume", "create", "brief")
     fs.pipe("brief/f", b"1")
     cluster.dfs("snapshot", "create", "brief", "one")
@@ -403,7 +403,7 @@ def test_pandas_pyarrow_and_dask_read_back_what_they_wrote(cluster, fs, tmp_path
 
 
 @pytest.mark.full
-def test_the_examples_of_the_manual(cluster, tmp_path):
+def test_the_examples_of_the_manual_run(cluster, tmp_path):
     first, *rest = re.findall(
         r"```python\n(.*?)```", (ROOT / "docs/fsspec.md").read_text(), re.DOTALL
     )

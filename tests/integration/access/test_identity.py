@@ -1,4 +1,4 @@
-"""What other users of the machine get from a cluster on loopback: nothing."""
+"""A cluster on loopback refuses the other users of the machine."""
 
 import shutil
 import tempfile
@@ -8,20 +8,20 @@ import pytest
 
 from tests.support.hosts import otheruser
 
-STRANGER = 12345
+OTHER_UID = 12345
 
 
 @pytest.fixture(scope="module")
-def someone(shared_cluster):
-    """`dfs` as another user, who has the cluster file and so knows addresses and id."""
+def run_as_user(shared_cluster):
+    """Run `dfs` as another user who knows the addresses and the ID from the cluster file."""
     shared_cluster.dfs("volume", "create", "payroll")
     shared_cluster.dfs("put", "-", "payroll:/secret", input="words")
-    with tempfile.TemporaryDirectory() as directory:  # pytest's are for root alone
+    with tempfile.TemporaryDirectory() as directory:  # only root can enter pytest's directories
         file = Path(directory, "cluster.json")
         shutil.copy(shared_cluster.dir / "cluster.json", file)
         file.chmod(0o644)
         Path(directory).chmod(0o755)
-        yield lambda *args, uid=STRANGER, **options: otheruser.run(
+        yield lambda *args, uid=OTHER_UID, **options: otheruser.run(
             uid, "dfs", "--cluster", file, *args, **options
         )
 
@@ -36,15 +36,15 @@ def someone(shared_cluster):
         ("cluster", "status"),
     ],
 )
-def test_strangers_are_refused_in_words(shared_cluster, someone, command):
-    done = someone(*command, input="")
+def test_another_user_is_refused_with_a_one_line_error(shared_cluster, run_as_user, command):
+    done = run_as_user(*command, input="")
     assert done.returncode == 1
-    assert f"not the user with uid {STRANGER}" in done.stderr
+    assert f"not the user with uid {OTHER_UID}" in done.stderr
     assert len(done.stderr.splitlines()) == 1
     assert not done.stdout
 
 
-def test_root_notices_nothing(shared_cluster, someone):
+def test_root_is_not_refused(shared_cluster, run_as_user):
     assert shared_cluster.dfs("get", "payroll:/secret", "-").stdout == "words"
-    done = someone("get", "payroll:/secret", "-", uid=0)
+    done = run_as_user("get", "payroll:/secret", "-", uid=0)
     assert (done.returncode, done.stdout) == (0, "words"), done.stderr

@@ -42,7 +42,7 @@ def with_progress(cluster, pattern, *args):
     return output
 
 
-def test_the_life_of_a_cluster(tmp_path):
+def test_cluster_commands_print_the_documented_fields(tmp_path):
     c = LocalCluster(tmp_path, nodes=2)
     try:
         result(c, "cluster init", "--dir", c.dir, "--nodes", 2, "--base-port", free_ports(4))
@@ -71,7 +71,9 @@ def test_the_life_of_a_cluster(tmp_path):
         c.destroy()
 
 
-def test_users_volumes_and_maintenance(seoul, tmp_path, monkeypatch):
+def test_user_volume_and_maintenance_commands_print_the_documented_fields(
+    seoul, tmp_path, monkeypatch
+):
     for name in ("old", "new"):
         (tmp_path / name).write_text(name)
     monkeypatch.setitem(seoul.env, "DFS_KEY_FILE", str(tmp_path / "old"))
@@ -90,7 +92,7 @@ def test_users_volumes_and_maintenance(seoul, tmp_path, monkeypatch):
 
 
 @pytest.mark.mount
-def test_mounts(seoul, tmp_path):
+def test_mount_commands_print_the_documented_fields(seoul, tmp_path):
     seoul.dfs("volume", "create", "mounted")
     seoul.mounts.append(tmp_path)
     pid = result(seoul, "mount", "mounted", tmp_path)["pid"]
@@ -99,7 +101,7 @@ def test_mounts(seoul, tmp_path):
 
 
 @pytest.mark.parametrize("kind", ["mirror", "site"])
-def test_replication(seoul, busan, kind):
+def test_replication_commands_print_the_documented_fields(seoul, busan, kind):
     seoul.dfs("volume", "create", kind)
     result(seoul, f"{kind} add", kind, "busan", "--to", busan.dir)
     assert result(seoul, f"{kind} pause", kind)["paused"]

@@ -36,7 +36,7 @@ def file(cluster):
 
 
 @pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
-def test_examples_run_as_they_are(cluster, page):
+def test_documented_examples_run_unchanged(cluster, page):
     examples = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert examples
     for code in examples:
@@ -53,7 +53,7 @@ def test_examples_run_as_they_are(cluster, page):
             photos.remove(name, recursive=True)
 
 
-async def test_a_volume(file):
+async def test_the_async_api_writes_and_reads_files(file):
     async with dfs.open_volume(file, "photos") as photos:
         await photos.mkdir("2026/12", parents=True)
         await photos.mkdir("2026/12", parents=True)
@@ -102,13 +102,13 @@ async def test_a_volume(file):
         assert await photos.list() == []
 
 
-async def test_keys(file):
+async def test_the_async_api_stores_and_reads_keys(file):
     async with dfs.connect(file) as keys:
         await keys.put(b"colour", b"blue")
         assert (await keys.get(b"colour")).value == b"blue"
 
 
-def test_without_trio(file):
+def test_the_blocking_api_works_without_an_event_loop(file):
     with dfs.blocking.open_volume(file, "photos") as photos:
         photos.write_text("a", "ä")
         with photos.open("a", "ab") as a:
@@ -176,7 +176,7 @@ def test_errors_name_the_cause(file, tmp_path):
 
 
 @pytest.mark.full
-def test_who_is_silent_is_named(cluster, file):
+def test_connection_errors_name_the_unresponsive_nodes(cluster, file):
     for node in cluster.nodes[1:]:
         cluster.kill(node)
     try:

@@ -133,7 +133,7 @@ def bench(request, cluster, gateway, certificate, tmp_path):
     return Workbench(cluster, gateway, certificate, tmp_path, bucket)
 
 
-def test_boto3(bench):
+def test_boto3_works_with_the_gateway(bench):
     s3, where = bench.boto3, {"Bucket": bench.bucket, "Key": "odd/a b+é"}
     for algorithm in ("CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"):
         put = s3.put_object(**where, Body=LARGE[:200_000], ChecksumAlgorithm=algorithm)
@@ -151,7 +151,7 @@ def test_boto3(bench):
     assert bench.fetch("GET", s3.generate_presigned_url("get_object", where)) == b"by URL"
 
 
-def test_rclone(bench):
+def test_rclone_works_with_the_gateway(bench):
     rclone = bench.program("rclone")
     bench.env |= {"RCLONE_RETRIES": "1", "RCLONE_LOW_LEVEL_RETRIES": "1"}
     small = "upload_cutoff=5M copy_cutoff=5M list_chunk=2"
@@ -174,7 +174,7 @@ def test_rclone(bench):
     assert not bench.names_in_volume()
 
 
-def test_restic(bench):
+def test_restic_works_with_the_gateway(bench):
     restic = bench.program("restic")
     bench.env |= {"RESTIC_REPOSITORY": f"s3:{bench.url}/{bench.bucket}/r", "RESTIC_PASSWORD": "x"}
     restic("init")
@@ -189,7 +189,7 @@ def test_restic(bench):
     assert bench.files("back/tree") == TREE
 
 
-def test_pyarrow(bench):
+def test_pyarrow_works_with_the_gateway(bench):
     script = """if True:
         import sys, pyarrow, pyarrow.fs, pyarrow.parquet as parquet
         url, region, root = sys.argv[1:]
@@ -208,7 +208,7 @@ def test_pyarrow(bench):
 
 
 @pytest.mark.slow
-def test_aws_cli(bench):
+def test_the_aws_cli_works_with_the_gateway(bench):
     aws = bench.program("aws")
     bench.env["AWS_CA_BUNDLE"] = bench.certificate
     assert aws("s3 ls").split()[2:] == [bench.bucket]
@@ -223,7 +223,7 @@ def test_aws_cli(bench):
 
 
 @pytest.mark.slow
-def test_duckdb(bench):
+def test_duckdb_works_with_the_gateway(bench):
     scheme, address = bench.url.split("://")
     root = f"s3://{bench.bucket}"
     script = f"""

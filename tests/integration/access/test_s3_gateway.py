@@ -98,7 +98,7 @@ def test_an_object_keeps_its_data_and_headers(s3, at, seoul):
         s3.get_object(**at)
 
 
-def test_ranges_and_conditions(s3, at):
+def test_range_and_conditional_requests_are_honoured(s3, at):
     etag = s3.put_object(**at, Body=b"0123456789")["ETag"]
     modified = s3.head_object(**at)["LastModified"]
     earlier = modified - dt.timedelta(seconds=1)
@@ -193,7 +193,7 @@ def test_unsupported_options_change_nothing(s3, at):
     assert read(s3, **at) == b"old"
 
 
-def test_a_cut_or_damaged_body_leaves_the_old_object(s3, at):
+def test_a_truncated_or_damaged_body_leaves_the_old_object(s3, at):
     s3.put_object(**at, Body=b"old")
     with uploading(s3, at, 3 * MIB) as connection:
         connection.send(bytes(2 * MIB))
@@ -299,7 +299,7 @@ def test_the_directories_of_a_synced_tree_do_not_keep_a_bucket(s3, seoul, bucket
 
 
 @full
-def test_a_volume_is_replaced_by_one_with_a_quota(s3, seoul, bucket, at):
+def test_the_quota_of_a_recreated_volume_is_enforced(s3, seoul, bucket, at):
     s3.put_object(**at)
     seoul.dfs("volume", "delete", "--yes", "--force", bucket)
     with refused(404, "NoSuchBucket"):
@@ -458,7 +458,7 @@ def test_memory_does_not_grow_with_the_object(seoul, admin, at, mebibytes):
         assert peak() - before < 300
 
 
-def test_metrics(s3, gateway):
+def test_the_gateway_exports_metrics(s3, gateway):
     with refused(404, "NoSuchBucket"):
         s3.get_bucket_location(Bucket="missing")
     url = re.search(r"metrics are at (\S+)", gateway.log())[1]

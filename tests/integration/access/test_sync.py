@@ -86,7 +86,7 @@ def test_cp_moves_no_data_within_a_family_of_volumes(dfs, tmp_path, monkeypatch)
     dfs("fsck", "cp-clone")
 
 
-def test_searching_and_patterns(dfs, tmp_path):
+def test_find_and_glob_patterns_select_matching_paths(dfs, tmp_path):
     sizes = {"a.txt": 1, "[a].txt": 2, ".h.txt": 4, "d/a.txt": 8, "d/e/\udce4.txt": 2048, "z": 0}
     (tmp_path / "d/e").mkdir(parents=True)
     for name, size in sizes.items():
