@@ -17,6 +17,7 @@ import trio
 from dfs.cluster.map import CHUNK, ClusterNode
 from dfs.daemon.datadir import DIRECTORIES, MARKER, DirectoryMarker, has_data, read_marker
 from dfs.errors import ConfigError
+from dfs.system.durable import sync_directory
 from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
 
 log = logging.getLogger(__name__)
@@ -121,11 +122,7 @@ def link_disk(member_directory: Path, path: Path) -> None:
     temporary.symlink_to(path)
     temporary.replace(link)
     for directory in (member_directory, member_directory.parent):
-        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+        sync_directory(directory)
 
 
 def unlink_disk(member_directory: Path) -> None:

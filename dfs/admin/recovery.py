@@ -26,6 +26,7 @@ from dfs.daemon.lifecycle import check_not_removed
 from dfs.env import Rpc
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, Unreachable, WrongCluster
 from dfs.metadata.journal.survey import JournalEnd, survey
+from dfs.system.durable import sync_directory
 
 LOST_TIMEOUT = 5.0  # seconds of silence after which a daemon counts as lost
 _POLL = 0.1  # seconds
@@ -151,11 +152,7 @@ def _write_map(data: Path, cluster: ClusterMap) -> None:
         os.chown(staged, owner.st_uid, owner.st_gid)
     replace_file(staged, cluster.encode())
     staged.replace(data / RECOVERED_MAP)
-    directory = os.open(data, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    sync_directory(data)
 
 
 async def _answering(rpc: Rpc, cluster: ClusterMap) -> set[Daemon]:

@@ -46,3 +46,11 @@ def immutable(data: Buffer) -> Buffer:
         return data
     view = byte_view(data)
     return view if isinstance(view.obj, bytes) else view.tobytes()
+
+
+def write_all(write: Callable[[memoryview], int], *buffers: Buffer) -> None:
+    """Write all the buffers to an unbuffered file, which may accept less in one call."""
+    for buffer in buffers:
+        view = memoryview(buffer)
+        while view:
+            view = view[write(view) :]

@@ -8,6 +8,7 @@ from functools import partial
 
 import trio
 
+from dfs.base.buffers import write_all
 from dfs.base.codec import Buffer
 from dfs.base.formatting import printable
 from dfs.cli.common.invocation import STANDARD_OUTPUT, standard_stream
@@ -16,14 +17,6 @@ from dfs.client.filesystem import FileSystem
 PIECE = 4 << 20  # bytes asked for at once
 
 Write = Callable[[memoryview], int]  # may write only a part; returns its size
-
-
-def write_all(write: Write, *buffers: Buffer) -> None:
-    """Write all the buffers to an unbuffered file, which may accept less in one call."""
-    for buffer in buffers:
-        view = memoryview(buffer)
-        while view:
-            view = view[write(view) :]
 
 
 def shown_path(path: bytes | str) -> str:

@@ -113,8 +113,8 @@ def send(
     from dfs.cli.common.client import registry, session_name
     from dfs.cli.display.output import output_stream
     from dfs.cli.display.progress import ProgressMeter
-    from dfs.cli.replication.streams import destination
     from dfs.client.backup.sending import StreamSender
+    from dfs.client.backup.sinks import destination
     from dfs.client.backup.source import source
     from dfs.client.backup.target import chunk_client
     from dfs.client.diagnosis import reached

@@ -13,7 +13,9 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 import trio
 
+from dfs.base.buffers import write_all
 from dfs.errors import DeadlineExceeded, DiskFull, NotFound, StoreFailed
+from dfs.system.durable import make_directory, replacing
 
 T = TypeVar("T")
 PARTIAL = ".partial"  # the suffix of a file that is being written
@@ -72,7 +74,7 @@ class DirectoryStore:
 
     async def create(self) -> None:
         """See `ObjectStore`."""
-        await self._run(_make_directory, "")
+        await self._run(make_directory, "")
 
     async def put(self, name: str, data: bytes) -> None:
         """See `ObjectStore`."""
@@ -105,36 +107,9 @@ class DirectoryStore:
     def _put(self, path: Path, data: bytes) -> None:
         # The root is not created here: if its disk is unmounted, that would fill the wrong disk.
         for folder in reversed(path.relative_to(self._root).parents[:-1]):
-            _make_directory(self._root / folder)
-        partial = path.with_name(path.name + PARTIAL)
-        try:
-            with partial.open("wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(file.fileno())
-                # Verification must read the disk, not the page cache.
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
-        _sync_directory(path.parent)
-
-
-def _make_directory(path: Path) -> None:
-    if not path.is_dir():
-        path.mkdir(0o700, exist_ok=True)
-        _sync_directory(path.parent)
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    except OSError as e:
-        if e.errno not in (errno.EINVAL, errno.ENOTSUP):  # some network file systems cannot
-            raise
-    finally:
-        os.close(descriptor)
+            make_directory(self._root / folder)
+        with replacing(path, path.name + PARTIAL) as file:
+            write_all(file.write, data)
 
 
 def _list(path: Path) -> StoreListing:

@@ -11,8 +11,9 @@ import pytest
 from click.testing import CliRunner
 
 from dfs.cli.commands import cli
-from dfs.cli.replication.streams import BackupInput, destination, part_path, stored
+from dfs.cli.replication.streams import BackupInput
 from dfs.client.backup.format import Cut, PartEnd, StreamWriter
+from dfs.client.backup.sinks import destination, part_path, stored
 from dfs.client.backup.source import ResumeToken
 from dfs.errors import Corrupt, InvalidArgument
 from tests.unit.client.backup.stream_samples import CHUNK_ID, ENCODED, FIRST, GOLDEN, HEAD, SECOND
@@ -121,7 +122,7 @@ async def test_a_full_disk_names_the_file(tmp_path, monkeypatch, name):
     def full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr("dfs.cli.replication.streams.write_all", full)
+    monkeypatch.setattr("dfs.client.backup.sinks.write_all", full)
     with pytest.raises(OSError, match="No space left on device") as caught:
         await write(f"{tmp_path}/{name}", 1, until=1)
     assert caught.value.filename.startswith(f"{tmp_path}/{name}")
@@ -180,3 +181,18 @@ def test_a_stream_is_checked_without_a_cluster(tmp_path):
     assert "500 B of file data, as changes since snapshot monday" in check().output
     (tmp_path / "stream").write_bytes(GOLDEN.read_bytes()[:-1])
     assert isinstance(check().exception, Cut)
+
+
+@pytest.mark.parametrize("name", ["stream", "parts/"])
+async def test_every_file_and_name_of_a_sent_stream_is_synced(tmp_path, monkeypatch, name):
+    inodes, names = set(), set()
+
+    def fsync(descriptor):
+        inodes.add(os.fstat(descriptor).st_ino)
+        if os.path.isdir(descriptor):
+            names.update(os.listdir(descriptor))
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    await write(f"{tmp_path}/{name}", 1)
+    assert names == {path.name for path in tmp_path.rglob("*")}
+    assert inodes >= {path.stat().st_ino for path in tmp_path.rglob("*")}

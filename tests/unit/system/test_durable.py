@@ -1,0 +1,40 @@
+"""Replacing a local file never opens it to more users."""
+
+import os
+import struct
+from unittest import mock
+
+import pytest
+
+from dfs.system.durable import replacing
+
+
+@pytest.fixture
+def path(tmp_path):
+    path = tmp_path / "file"
+    path.write_bytes(b"old")
+    path.chmod(0o640)
+    return path
+
+
+def test_replacement_keeps_the_mode_and_inherits_no_acl(path):
+    entries = (1, 7, -1), (2, 7, 1234), (4, 5, -1), (16, 7, -1), (32, 5, -1)
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(path.parent, "system.posix_acl_default", acl)
+    path.with_name("staged").write_bytes(b"left by a crash")
+    with replacing(path, "staged") as file:
+        assert os.fstat(file.fileno()).st_mode & 0o777 == 0o600
+        file.write(b"new")
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"new", 0o640)
+    assert "system.posix_acl_access" not in os.listxattr(path)
+
+
+def test_file_whose_owner_cannot_be_kept_becomes_private_unless_it_is_shared(path, monkeypatch):
+    os.chown(path, 1234, 1234)
+    monkeypatch.setattr(os, "chown", mock.Mock(side_effect=PermissionError(1, "refused")))
+    with pytest.raises(PermissionError), replacing(path, "staged", shared=True) as file:
+        file.write(b"new")
+    assert [each.read_bytes() for each in path.parent.iterdir()] == [b"old"]
+    with replacing(path, "staged") as file:
+        file.write(b"new")
+    assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"new", 0o600)
