@@ -12,6 +12,8 @@ from typing import Any
 import click
 
 from dfs.cli.common.invocation import Interrupted, echo_json, json_option
+from dfs.cli.common.spellings import CommandGroup
+from dfs.cli.common.units import SecondsType
 
 SECTIONS = {
     # heading in --help: {name: (module in dfs.cli, one line for --help)}
@@ -96,7 +98,7 @@ SECTIONS = {
             "Check this machine and the cluster, and suggest remedies.",
         ),
         "bench": ("monitoring.bench_cmd", "Measure throughput and latency from this machine."),
-        "fsck": ("volumes.check_cmd", "Check the consistency of a volume, or repair it."),
+        "fsck": ("volumes.fsck_cmd", "Check the consistency of a volume, or repair it."),
         "gc": ("cluster.gc_cmd", "Inspect and control garbage collection."),
         "hints": ("keys.hints_cmd", "List or drop the writes stored for unreachable nodes."),
     },
@@ -109,7 +111,7 @@ SECTIONS = {
         "kubernetes-setup": ("servers.kubernetes_setup_cmd", "Set a cluster up inside Kubernetes."),
     },
     "Other commands": {
-        "sim": ("volumes.check_cmd", "Run the deterministic simulator of the protocols."),
+        "sim": ("monitoring.sim_cmd", "Run the deterministic simulator of the protocols."),
         "version": ("commands", "Show the release number and the commit."),
     },
 }
@@ -125,7 +127,7 @@ def _without_click() -> Iterator[None]:
         raise Interrupted(2) from e
 
 
-class LazyGroup(click.Group):
+class LazyGroup(CommandGroup):
     """A group whose commands are imported when they are called, not when they are listed."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -199,10 +201,9 @@ def _version_option(ctx: click.Context, _option: click.Parameter, given: bool) -
 )
 @click.option(
     "--timeout",
-    type=click.FloatRange(0.1),
+    type=SecondsType(click.FloatRange(0.1)),
     envvar="DFS_TIMEOUT",
-    metavar="SECONDS",
-    help="How long a command waits for a quorum. [default: 20; env: DFS_TIMEOUT]",
+    help="How long a command waits for a quorum. [default: 20s; env: DFS_TIMEOUT]",
 )
 def cli(cluster_path: str | None, timeout: float | None) -> None:
     """Use and operate dfs, a distributed file system.
@@ -212,6 +213,9 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
     /etc/dfs/cluster.json, in that order. A path in a volume is written VOLUME:/PATH.
     `dfs COMMAND --help` describes a command.
 
+    A DURATION is written as 90s, 15m or 1h30m, and a bare number means seconds. In a group such as
+    `dfs volume`, `delete`, `remove` and `rm` mean the same, and so do `list` and `ls`.
+
     \b
     To get started:
       dfs cluster init && dfs cluster up
@@ -219,8 +223,9 @@ def cli(cluster_path: str | None, timeout: float | None) -> None:
       dfs put -r ~/Pictures photos:/
       dfs mount photos /mnt/photos
 
-    The exit status is 0 on success, 1 on failure, 2 for a usage error and 130 after an
-    interrupt. `dfs fsck`, `dfs health` and `dfs doctor` have their own exit statuses.
+    The exit status is 0 on success, 1 on failure, 2 for a usage error, 130 after Ctrl-C, 141
+    if the output pipe was closed, and 143 after SIGTERM. `dfs fsck`, `dfs health` and `dfs doctor`
+    have their own exit statuses.
     """
 
 

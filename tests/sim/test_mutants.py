@@ -5,7 +5,7 @@
 
 import pytest
 
-from dfs.cli.volumes.check_cmd import scenarios
+from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.kv.directed import SCHEDULES
 from tests.sim.lease_stories import STORIES
 from tests.support.plugins.pinned import expect_violation

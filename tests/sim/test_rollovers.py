@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli.commands import cli
-from dfs.cli.volumes import check_cmd
+from dfs.cli.monitoring import sim_cmd
 from dfs.client.data import dirty, writeback
 from dfs.client.registry import open_registry
 from dfs.client.session.session import open_session
@@ -40,7 +40,7 @@ def test_every_limit_exists_and_is_restored():
     with shrunk(dict.fromkeys(LIMITS, 2)):
         assert observed() == (2, 2, 2, 2)
     assert observed() == before
-    assert set(limits.SCENARIOS) <= set(check_cmd.scenarios())
+    assert set(limits.SCENARIOS) <= set(sim_cmd.scenarios())
     with pytest.raises(LookupError, match="does not exist"), shrunk({"base.ids:GONE": 1}):
         pass
 
@@ -58,7 +58,7 @@ def test_the_command_shrinks_limits_and_reports_a_crash_with_its_seed(monkeypatc
         "even": SimpleNamespace(run=lambda _seed, mutant: [f"limit {dirty.MAX_DIRTY}"]),
         "odd": SimpleNamespace(run=lambda seed, mutant: seed // 0),
     }
-    monkeypatch.setattr(check_cmd, "scenarios", lambda: toys)
+    monkeypatch.setattr(sim_cmd, "scenarios", lambda: toys)
     monkeypatch.setattr(limits, "SCENARIOS", tuple(toys))
     monkeypatch.setattr(limits, "choose_limits", lambda seed: {"client.data.dirty:MAX_DIRTY": seed})
     result = CliRunner().invoke(cli, "sim --shrink-limits --seeds 2..3")

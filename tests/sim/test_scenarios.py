@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from dfs.cli.volumes.check_cmd import scenarios
+from dfs.cli.monitoring.sim_cmd import scenarios
 from dfs.testing.maps import scenario_joint
 from tests.support.plugins.pinned import expect_violation
 

@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 
 if TYPE_CHECKING:
     from dfs.admin.access_keys import AccessKeyStore
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def key() -> None:
     """Manage access keys for the S3 gateway.
 

@@ -14,6 +14,7 @@ from dfs.cli.common.invocation import (
     say,
     warn,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.system import contexts
 
@@ -22,7 +23,7 @@ def _names(_ctx: click.Context, _param: click.Parameter, start: str) -> list[str
     return [name for name in contexts.list_contexts() if name.startswith(start)]
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def context() -> None:
     """Name the clusters that you use, and select the default one.
 

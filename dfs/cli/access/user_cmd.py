@@ -22,6 +22,7 @@ from dfs.cli.common.invocation import (
     run_async,
     warn,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.units import duration
 from dfs.errors import DfsError
 
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from dfs.auth.grants import Grants
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def user() -> None:
     """Manage users, their credentials and their access rights.
 
@@ -294,6 +295,24 @@ def revoke(
       dfs user revoke alice music
       dfs user revoke alice
     """
+    return _revoke(cluster_path, name, volumes, keys)
+
+
+@user.command()
+@cluster_option
+@json_result
+@_NAME
+def delete(cluster_path: str | None, name: str) -> JsonObject:
+    """Delete a user and revoke all of the user's access.
+
+    This is the same as `dfs user revoke NAME`.
+    """
+    return _revoke(cluster_path, name, (), ())
+
+
+def _revoke(
+    cluster_path: str | None, name: str, volumes: tuple[str, ...], keys: tuple[str, ...]
+) -> JsonObject:
     _admin(cluster_path, "revoke", name, volumes, keys)
     what = count(len(volumes) + len(keys), "grant") if volumes or keys else "everything"
     click.echo(f"revoked {what} from {name}")

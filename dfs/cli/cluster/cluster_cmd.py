@@ -27,7 +27,8 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
-from dfs.cli.common.units import duration
+from dfs.cli.common.spellings import AliasedOption, CommandGroup
+from dfs.cli.common.units import SecondsType, duration
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import ConfigError
 
@@ -41,7 +42,7 @@ DEFAULT_DIR = ".demo"
 LONGEST = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def cluster() -> None:
     """Create, start, stop, inspect and change a cluster."""
 
@@ -357,7 +358,10 @@ def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) 
 @cluster_option
 @json_option
 @click.option(
+    "--expires",
     "--valid",
+    "valid",
+    cls=AliasedOption,
     type=duration,
     callback=_check_lifetime,
     default="1h",
@@ -388,7 +392,11 @@ def invite(cluster_path: str | None, as_json: bool, valid: float, name: str) -> 
 @cluster_option
 @json_result
 @click.option(
-    "--timeout", default=60.0, show_default=True, help="Seconds to wait for the daemons to answer."
+    "--timeout",
+    type=SecondsType(),
+    default="60s",
+    show_default=True,
+    help="How long to wait for the daemons to answer.",
 )
 @click.argument("nodes", nargs=-1, metavar="[NODE]...", shell_complete=node_names)
 def up(
@@ -438,9 +446,10 @@ def down(directory: Path | None, cluster_path: str | None, nodes: tuple[str, ...
 @click.option(
     "--wait",
     "timeout",
-    default=60.0,
+    type=SecondsType(),
+    default="60s",
     show_default=True,
-    help="Seconds to wait for the daemons to answer.",
+    help="How long to wait for the daemons to answer.",
 )
 def bootstrap(cluster_path: str | None, timeout: float) -> JsonObject:
     """Create the system volume of a new cluster.
@@ -534,14 +543,14 @@ def plan(
 @click.option("--epoch", required=True, type=int, help="The epoch that `dfs cluster plan` printed.")
 @click.option(
     "--wait",
+    type=SecondsType(),
     default=0.0,
-    metavar="SECONDS",
     help="Wait up to this long for the change to complete. [default: do not wait]",
 )
 @click.option(
     "--start-timeout",
-    type=float,
-    help="Seconds to wait for new nodes to start. [default: 30; 600 if they are on other machines]",
+    type=SecondsType(),
+    help="How long to wait for new nodes to start. [default: 30s; 10m on other machines]",
 )
 def apply(
     cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None
@@ -575,7 +584,13 @@ def apply(
 @cluster.command("wait")
 @cluster_option
 @json_result
-@click.option("--timeout", default=600.0, show_default=True, help="Seconds to wait before failing.")
+@click.option(
+    "--timeout",
+    type=SecondsType(),
+    default="10m",
+    show_default=True,
+    help="How long to wait before failing.",
+)
 def wait_(cluster_path: str | None, timeout: float) -> JsonObject:
     """Wait until the current membership change is complete."""
     from dfs.admin.changes import wait_for_change

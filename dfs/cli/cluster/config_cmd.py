@@ -6,10 +6,11 @@ from pathlib import Path
 import click
 
 from dfs.cli.common.invocation import cluster_file, cluster_option, echo_json, json_option
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def config() -> None:
     """Check the configuration file dfs.toml, or print a template.
 

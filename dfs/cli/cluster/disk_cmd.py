@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ allow_directory_option = click.option(
 )
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def disk() -> None:
     """Add, replace or remove the disks of this machine.
 

@@ -21,6 +21,7 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.location import LOCATION, VolumeLocation, is_location
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import InvalidArgument, NotFound
 
 MAX_EXPLAINED = 50  # chunks of a file that are explained
@@ -44,7 +45,7 @@ class _Rate(click.ParamType):  # type: ignore[type-arg]  # no generic in click 8
         return found
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def gc() -> None:
     """Inspect and control garbage collection (GC).
 

@@ -12,10 +12,12 @@ from dfs.cli.common.invocation import (
     JsonObject,
     cluster_file,
     cluster_option,
+    json_option,
     json_result,
     quorum_timeout,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -23,7 +25,7 @@ if TYPE_CHECKING:
     from dfs.cluster.map import ClusterMap, ClusterNode
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def node() -> None:
     """Stage changes to the members of the cluster.
 
@@ -36,6 +38,19 @@ def node() -> None:
       dfs cluster plan
       dfs cluster apply --epoch 2
     """
+
+
+@node.command("list")
+@cluster_option
+@json_option
+def list_nodes(cluster_path: str | None, as_json: bool) -> None:
+    """List the members of the cluster and their addresses.
+
+    `dfs cluster status` shows which of them are up.
+    """
+    from dfs.cli.cluster.membership_output import show_nodes
+
+    run_async(show_nodes, cluster_file(cluster_path), as_json)
 
 
 _MACHINE = click.option(

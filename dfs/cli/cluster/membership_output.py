@@ -15,10 +15,12 @@ from dfs.admin.sharedfile import replace_file
 from dfs.base.formatting import human_size, local_time
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import JsonObject, echo_json, quorum_timeout
+from dfs.cli.display.tables import print_table
 from dfs.cluster.change_plan import ChangePlan
 from dfs.cluster.edits import Edit, describe
 from dfs.cluster.forks import GUIDE
 from dfs.cluster.map import ROLES, ClusterMap
+from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, NoQuorum
 
 
@@ -86,16 +88,10 @@ async def show_change(file: Path, *, as_json: bool) -> None:
 
 
 def _print_role(found: ChangePlan, role: str) -> None:
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(title=f"{role} role", title_justify="left", box=None, pad_edge=False)
-    table.add_column("node")
-    for column in ("weight", "partitions", "after", "to receive", "bytes to move", "from ideal"):
-        table.add_column(column, justify="right")
+    rows = [["node", "weight", "partitions", "after", "to receive", "bytes to move", "from ideal"]]
     for share in found.shares:
         if share.role == role:
-            table.add_row(
+            row = [
                 share.name,
                 f"{share.weight:g}",
                 str(share.before),
@@ -103,9 +99,10 @@ def _print_role(found: ChangePlan, role: str) -> None:
                 str(share.receive),
                 human_size(share.move_bytes),
                 f"{share.deviation:+.1%}" if share.weight else "-",
-            )
-    click.echo()
-    Console().print(table)
+            ]
+            rows.append(row)
+    click.echo(f"\n{role} role")
+    print_table(rows, right=range(1, 7))
     spread = next(s for s in found.spreads if s.role == role)
     click.echo(
         f"  moves {spread.moved:.1%} of the copies (the new shares alone need {spread.ideal:.1%})"
@@ -177,6 +174,20 @@ async def show_map(file: Path, output: Path | None, *, history: bool, as_json: b
             _print_history(await ask_history(cluster, newest), as_json=as_json)
             return
     _print_map(newest, as_json=as_json)
+
+
+async def show_nodes(file: Path, as_json: bool) -> None:
+    """Print the members of the cluster."""
+    async with membership(file, quorum_timeout()) as (_, members):
+        found = await members.newest()
+    if as_json:
+        echo_json(map_as_json(found)["nodes"])
+        return
+    rows = [
+        [node.name, node.zone, node.host, *(node.address(role) or "-" for role in PROGRAMS)]
+        for node in found.nodes
+    ]
+    print_table([["node", "zone", "host", *PROGRAMS.values()], *rows])
 
 
 def _is_special(path: Path) -> bool:

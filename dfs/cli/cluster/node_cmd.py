@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from dfs.cli.cluster.disk_cmd import DISK_PATH, allow_directory_option, disk
+from dfs.cli.cluster.membership_cmd import list_nodes
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
     JsonObject,
@@ -17,6 +18,7 @@ from dfs.cli.common.invocation import (
     print_result,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError
@@ -25,7 +27,7 @@ from dfs.version import VERSION
 ROLE_OF = {program: role for role, program in PROGRAMS.items()}
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def node() -> None:
     """Set up a node on this machine, and inspect running nodes.
 
@@ -34,6 +36,7 @@ def node() -> None:
 
 
 node.add_command(disk)
+node.add_command(list_nodes)
 
 
 @node.command("format")

@@ -7,6 +7,7 @@ import click
 from dfs.base.formatting import count
 from dfs.base.hashing import PARTITIONS
 from dfs.cli.common.invocation import echo_json
+from dfs.cli.display.tables import print_table
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterNode, ReplicationParams
 from dfs.cluster.placement import Balance, balance
 from dfs.cluster.tables import candidates as as_candidates
@@ -79,16 +80,9 @@ def words(members: list[ClusterNode], found: Balance, params: ReplicationParams)
 
 
 def _table(role: str, members: list[ClusterNode], found: Balance) -> None:
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(title=f"{role} role", title_justify="left", box=None, pad_edge=False)
-    for column in ("node", "zone", "rack", "host"):
-        table.add_column(column)
-    for column in ("weight", "partitions", "against ideal"):
-        table.add_column(column, justify="right")
+    rows = [["node", "zone", "rack", "host", "weight", "partitions", "against ideal"]]
     for i, node in enumerate(members):
-        table.add_row(
+        row = [
             node.name,
             node.zone,
             node.rack or "-",
@@ -96,9 +90,10 @@ def _table(role: str, members: list[ClusterNode], found: Balance) -> None:
             f"{node.weight(role):g}",
             str(found.partitions[i]),
             f"{found.deviation[i]:+.1%}",
-        )
-    click.echo()
-    Console().print(table)
+        ]
+        rows.append(row)
+    click.echo(f"\n{role} role")
+    print_table(rows, right=range(4, 7))
 
 
 def _as_json(

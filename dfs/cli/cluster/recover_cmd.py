@@ -16,6 +16,7 @@ from dfs.cli.common.invocation import (
     run_async,
 )
 from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.display.tables import print_table
 from dfs.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -123,7 +124,6 @@ def _as_json(plan: "RecoveryPlan") -> JsonObject:
 def _report(plan: "RecoveryPlan") -> None:
     from dfs.base.hashing import PARTITIONS
     from dfs.base.ids import SYSTEM_VOLUME
-    from dfs.cli.monitoring.status import print_table
     from dfs.cluster.map import CHUNK, METADATA
 
     name = plan.node.name

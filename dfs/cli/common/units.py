@@ -1,7 +1,8 @@
 """The parsers of sizes and durations as types of click options."""
 
+import math
 from collections.abc import Callable
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import click
 
@@ -39,3 +40,34 @@ def duration(text: str) -> float:
     if not 0 < seconds <= LONGEST:
         raise click.BadParameter(f"{text!r} must be more than 0 and at most 200y, or never")
     return float(seconds)
+
+
+class SecondsType(click.ParamType):
+    """A duration in seconds. A bare number may have any form that `float` accepts."""
+
+    name = "duration"
+
+    def __init__(self, allowed: click.FloatRange | None = None) -> None:
+        self._allowed = allowed or click.FLOAT
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See `click.ParamType`."""
+        try:
+            seconds = float(value)
+        except ValueError:
+            seconds = parse_value(durations.parse, value).total()
+        if math.isnan(seconds):
+            self.fail(f"{value!r} is not a duration such as {durations.EXAMPLES}")
+        return self._allowed.convert(seconds, param, ctx)
+
+
+class MebibytesType(click.IntRange):
+    """A size that is rounded down to MiB. A bare number means MiB."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """See `click.ParamType`."""
+        if str(value)[-1:].isalpha():
+            text, value = value, limit_of_bytes(value) >> 20
+            if value < (self.min or 0):
+                self.fail(f"{text!r} is too small: write a size of at least {self.min}M")
+        return super().convert(value, param, ctx)

@@ -17,12 +17,14 @@ from dfs.cli.common.invocation import (
     metadata_addresses,
     run_async,
 )
+from dfs.cli.common.spellings import AliasedOption, CommandGroup
+from dfs.cli.display.tables import print_table
 from dfs.errors import DfsError, InvalidArgument, NotFound
 
 TIMEOUT = 5.0  # seconds for a node to respond
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def hints() -> None:
     """List or drop hints (hinted handoff).
 
@@ -65,7 +67,13 @@ def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str
 @json_result
 @click.argument("target", metavar="NODE-OR-TARGET", shell_complete=node_names)
 @click.option(
-    "--at", "holder", metavar="NODE", help="Drop only the hints that are stored on this node."
+    "--node",
+    "--at",
+    "holder",
+    cls=AliasedOption,
+    shell_complete=node_names,
+    metavar="NODE",
+    help="Drop only the hints that are stored on this node.",
 )
 def drop(cluster_path: str | None, target: str, holder: str | None) -> JsonObject:
     """Drop the hints that are addressed to a node.
@@ -76,7 +84,7 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> JsonObjec
     \b
     Examples:
       dfs hints drop node3
-      dfs hints drop 17 --at node1
+      dfs hints drop 17 --node node1
     """
     dropped = run_async(_drop, cluster_file(cluster_path), target, holder or "")
     total = sum(dropped.values())
@@ -144,7 +152,6 @@ def _name(names: dict[int, str], number: int) -> str:
 
 
 def _print(names: dict[int, str], found: list[tuple[str, Any]]) -> None:
-    from dfs.cli.monitoring.status import print_table
 
     rows = [["kept at", "for", "hints", "size", "oldest", "stored", "delivered", "dropped", ""]]
     errors = []

@@ -22,6 +22,7 @@ from dfs.cli.common.invocation import (
     standard_stream,
     writing_stdout,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import InvalidArgument, NotFound
 
 if TYPE_CHECKING:
@@ -87,7 +88,7 @@ def _chosen(options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def kv() -> None:
     """Read and write the cluster's key-value store.
 

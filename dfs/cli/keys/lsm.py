@@ -7,6 +7,7 @@ import click
 
 from dfs.base.formatting import count, human_size
 from dfs.cli.common.invocation import echo_json, metadata_addresses, run_async
+from dfs.cli.display.tables import print_table
 from dfs.client.diagnosis import reached
 from dfs.errors import DfsError
 from dfs.rpc.hedging import all_answers
@@ -46,16 +47,10 @@ def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
 
 
 def _print(node: str, state: dict[str, Any]) -> None:
-    from rich.console import Console
-    from rich.table import Table
-
-    table = Table(title=node, title_justify="left", box=None, pad_edge=False)
-    for column in ("level", "runs", "tables", "size", "entries", "deleted", "bits/key"):
-        table.add_column(column, justify="right")
-    for column in ("filter passed", "stopped", "false positives"):
-        table.add_column(column, justify="right")
+    filters = "filter passed", "stopped", "false positives"
+    rows = [["level", "runs", "tables", "size", "entries", "deleted", "bits/key", *filters]]
     for level in state["levels"]:
-        table.add_row(
+        row = [
             str(level["level"]),
             str(level["runs"]),
             str(level["tables"]),
@@ -66,8 +61,10 @@ def _print(node: str, state: dict[str, Any]) -> None:
             str(level["filter_hits"]),
             str(level["filter_negatives"]),
             str(level["filter_false_positives"]),
-        )
-    Console().print(table)
+        ]
+        rows.append(row)
+    click.echo(node)
+    print_table(rows, right=range(10))
     memory, log, reserve = state["memory"], state["log"], state["reserve"]
     click.echo(
         f"  amplification  write {state['write_amplification']:.2f}, "

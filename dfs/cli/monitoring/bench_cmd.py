@@ -18,6 +18,7 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.units import limit_of_bytes
 from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.display.tables import print_table
 
 if TYPE_CHECKING:
     from dfs.diagnostics.benchmark import BenchResult
@@ -64,7 +65,6 @@ def bench(cluster_path: str | None, as_json: bool, size: int, files: int, jobs: 
     Example:
       dfs bench --size 4GiB --files 10000
     """
-    from dfs.cli.monitoring.status import print_table
     from dfs.client.diagnosis import reached
     from dfs.diagnostics.benchmark import run_benchmark
     from dfs.diagnostics.workloads import BenchSize

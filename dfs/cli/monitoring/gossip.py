@@ -8,7 +8,7 @@ import click
 from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.base.formatting import human_size
 from dfs.cli.common.invocation import echo_json, metadata_addresses, run_async
-from dfs.cli.monitoring.status import print_table
+from dfs.cli.display.tables import print_table
 from dfs.client.diagnosis import grouped, reason
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.datadir import PROGRAMS

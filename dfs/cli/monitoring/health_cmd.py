@@ -15,6 +15,7 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.common.spellings import AliasedOption, CommandGroup
 from dfs.cli.common.units import duration
 from dfs.errors import DfsError
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from dfs.monitor.report import ClusterReport
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=CommandGroup, invoke_without_command=True)
 @cluster_option
 @json_option
 @click.pass_context
@@ -92,7 +93,9 @@ def explain(code: str | None, as_json: bool) -> None:
 @click.argument("subjects", nargs=-1, metavar="[SUBJECT]...")
 @click.option(
     "--for",
+    "--expires",
     "seconds",
+    cls=AliasedOption,
     type=duration,
     default="1h",
     show_default=True,

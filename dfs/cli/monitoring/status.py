@@ -15,6 +15,7 @@ from dfs.admin.status import by_owner, name_volumes, version_of
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.invocation import echo_json, run_async
 from dfs.cli.display.screen import refreshed_screen
+from dfs.cli.display.tables import table_lines
 from dfs.cli.monitoring.health_output import check_lines, colored, movement_lines, verdict_line
 from dfs.cli.volumes.volumelist import copies_in_words
 from dfs.daemon.datadir import PROGRAMS
@@ -201,22 +202,6 @@ def _volume_lines(report: dict[str, Any]) -> Iterator[str]:
             ]
         )
     yield from table_lines(rows)
-
-
-def print_table(rows: list[list[str]]) -> None:
-    """Print `table_lines`."""
-    click.echo("\n".join(table_lines(rows)))
-
-
-def table_lines(rows: list[list[str]]) -> Iterator[str]:
-    """Align columns.  Nothing is truncated; a narrow terminal wraps the lines."""
-    widths = [max(len(click.unstyle(row[i])) for row in rows) for i in range(len(rows[0]))]
-    for row in rows:
-        cells = (
-            cell + " " * (width - len(click.unstyle(cell)))
-            for cell, width in zip(row, widths, strict=True)
-        )
-        yield "  ".join(cells).rstrip()
 
 
 def _error_lines(errors: list[dict[str, Any]]) -> Iterator[str]:

@@ -5,16 +5,16 @@ import sys
 import click
 
 from dfs.cli.common.invocation import cluster_file, cluster_option, run_async
+from dfs.cli.common.units import SecondsType
 
 
 @click.command()
 @click.option(
     "--interval",
-    type=click.FloatRange(0.5, 3600),
-    default=2.0,
+    type=SecondsType(click.FloatRange(0.5, 3600)),
+    default="2s",
     show_default=True,
-    metavar="SECONDS",
-    help="The time between two readings.",
+    help="The time between two readings, from 0.5s to 1h.",
 )
 @click.option(
     "-n",

@@ -11,8 +11,8 @@ import trio
 
 from dfs.base.formatting import human_size, printable
 from dfs.cli.display.screen import refreshed_screen
+from dfs.cli.display.tables import table_lines
 from dfs.cli.monitoring.health_output import movement_lines, verdict_line
-from dfs.cli.monitoring.status import table_lines
 from dfs.client.diagnosis import reached
 from dfs.monitor.clients import ClientLoad, ClientMeter, VolumeLoad, volume_loads
 from dfs.monitor.load import DaemonLoad, LoadMeter

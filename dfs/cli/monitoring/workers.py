@@ -9,7 +9,7 @@ import trio
 from dfs.admin.nodes import PING_TIMEOUT, reach
 from dfs.base.formatting import human_size, printable
 from dfs.cli.common.invocation import JsonObject, echo_json, run_async
-from dfs.cli.monitoring.status import print_table
+from dfs.cli.display.tables import print_table
 from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
 from dfs.env import Rpc

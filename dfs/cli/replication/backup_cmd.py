@@ -19,6 +19,7 @@ from dfs.cli.common.invocation import (
     run_async,
     warn,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.cli.common.units import duration
 from dfs.cli.replication import backup_output as output
@@ -105,7 +106,7 @@ async def _store(cluster_path: str | None, target: str | None, name: str) -> "Ob
     return open_store(normalize_target(target), name)
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def backup() -> None:
     """Schedule snapshots and backups, and restore volumes from backups.
 

@@ -9,7 +9,7 @@ import click
 from dfs.base.durations import format_duration
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.invocation import echo_json, warn
-from dfs.cli.replication.geo import aligned
+from dfs.cli.display.tables import table_lines
 
 if TYPE_CHECKING:
     from dfs.admin.backups.catalog import StoredBackup
@@ -72,7 +72,7 @@ def print_policies(found: "list[PolicyStatus]", *, as_json: bool) -> None:
         if (policy := status.policy)
     ]
     errors = [printable(f"{status.name}: {status.error}") for status in found if status.error]
-    click.echo("\n".join([*aligned(rows), *errors]))
+    click.echo("\n".join([*table_lines(rows), *errors]))
 
 
 def _state(status: "PolicyStatus", now: int) -> str:
@@ -121,7 +121,7 @@ def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json
         for backup in backups
     ]
     problems = [printable(f"{b['name']}: {b['problem']}") for b in backups if b["problem"]]
-    click.echo("\n".join([*aligned(rows), *problems]))
+    click.echo("\n".join([*table_lines(rows), *problems]))
 
 
 def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:

@@ -14,6 +14,7 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.display.tables import table_lines
 from dfs.cli.replication import geo
 from dfs.errors import Busy, InvalidArgument, NotFound
 
@@ -96,7 +97,7 @@ def _lines(conflict: "FileConflict") -> list[str]:
         size = "directory" if version.is_dir else human_size(version.size)
         name = printable(os.fsdecode(version.name))
         rows.append(["", version.site, local_time(version.mtime), size, name])
-    return geo.aligned(rows)
+    return table_lines(rows)
 
 
 def _as_dict(conflict: "FileConflict") -> dict[str, Any]:

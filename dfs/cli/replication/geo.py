@@ -1,6 +1,6 @@
 """What `dfs site` and `dfs mirror` share: options, connections and the status table."""
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from math import inf
 from pathlib import Path
@@ -15,6 +15,7 @@ from dfs.cli.common.registry import with_registry
 from dfs.cli.common.suggestions import files
 from dfs.cli.common.units import duration
 from dfs.cli.display.progress_line import ProgressLine
+from dfs.cli.display.tables import table_lines
 from dfs.cli.volumes.oldcopies import warn_if_too_small
 from dfs.errors import ConfigError, Forbidden
 
@@ -183,7 +184,10 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
         ]
         for peer in status["peers"]
     ]
-    return [f"volume {status['volume']}: {', '.join(facts)}", *(aligned(rows) if rows[1:] else ())]
+    return [
+        f"volume {status['volume']}: {', '.join(facts)}",
+        *(table_lines(rows) if rows[1:] else ()),
+    ]
 
 
 def _age(seconds: float | None) -> str:
@@ -193,9 +197,3 @@ def _age(seconds: float | None) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
     return f"{seconds:.0f} s"
-
-
-def aligned(rows: Sequence[Sequence[str]]) -> list[str]:
-    """The lines of a table with left-aligned columns."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]

@@ -7,6 +7,7 @@ import click
 from dfs.base.formatting import local_time
 from dfs.cli.common.invocation import JsonObject, cluster_option, json_option, json_result
 from dfs.cli.common.registry import with_registry
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.replication import geo
 
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from dfs.client.registry import Registry
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def mirror() -> None:
     """Keep a read-only copy of a volume in another cluster.
 

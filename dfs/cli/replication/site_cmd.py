@@ -12,6 +12,7 @@ from dfs.cli.common.invocation import (
     json_result,
 )
 from dfs.cli.common.registry import with_registry
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.replication import geo
 
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from dfs.client.registry import Registry
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def site() -> None:
     """Let several clusters read and write one volume.
 

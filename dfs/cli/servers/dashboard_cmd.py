@@ -15,13 +15,14 @@ from dfs.cli.common.invocation import (
     json_option,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 DEFAULT_ADDRESS = "127.0.0.1:8480"
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=CommandGroup, invoke_without_command=True)
 @cluster_option
 @click.option(
     "--listen",

@@ -8,6 +8,7 @@ import click
 
 from dfs.admin.mount_options import to_arguments
 from dfs.cli.common.invocation import cluster_file, cluster_option
+from dfs.cli.common.units import MebibytesType
 from dfs.cli.volumes.mount_cmd import disk_cache_options
 from dfs.errors import ConfigError
 
@@ -44,10 +45,10 @@ _PATH = click.Path(path_type=Path)
 )
 @click.option(
     "--memory",
-    type=click.IntRange(256, 1 << 24),
+    type=MebibytesType(256, 1 << 24),
     metavar="MIB",
-    help="Memory for the service and all its mounts, in MiB.  [default: the limit of the "
-    "service's cgroup, or else half of the machine's memory]",
+    help="Memory for the service and all its mounts, in MiB or with a unit.  [default: the "
+    "limit of the service's cgroup, or else half of the machine's memory]",
 )
 @disk_cache_options
 @click.option(

@@ -15,12 +15,13 @@ from dfs.cli.common.invocation import (
     quorum_timeout,
     run_async,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def s3() -> None:
     """Serve volumes as S3 buckets."""
 

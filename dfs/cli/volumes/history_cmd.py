@@ -15,6 +15,7 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.location import LOCATION, VolumeLocation
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import DfsError
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
     from dfs.client.states import State
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def history() -> None:
     """List or purge the automatic restore points of a volume.
 

@@ -31,6 +31,7 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.location import LOCATION, is_location
 from dfs.cli.common.suggestions import directories
+from dfs.cli.common.units import MebibytesType
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.volumes.mount_config import ConfiguredCommand, implies_encryption
 from dfs.errors import ConfigError, Forbidden
@@ -55,10 +56,13 @@ def _click_option(option: MountOptionSpec) -> Callable[[F], F]:
     if option.is_switch:  # the negative flag overrides `dfs.toml`
         flags = f"--{option.name}/--{option.negative or f'no-{option.name}'}"
         return click.option(flags, help=text, envvar=option.variable)
+    number = click.IntRange
+    if option.metavar == "MIB":
+        number, text = MebibytesType, text.replace("in MiB", "in MiB or with a unit")
     kind: Any = click.Choice(option.choices) if option.choices else None
     return click.option(
         f"--{option.name}",
-        type=click.IntRange(*option.bounds) if option.bounds else kind,
+        type=number(*option.bounds) if option.bounds else kind,
         metavar=option.metavar or None,
         multiple=option.multiple,
         callback=partial(_check, option),

@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
     warn,
 )
 from dfs.cli.common.registry import with_registry
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.cli.volumes.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.errors import InUse, NotFound
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from dfs.client.states import State
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def snapshot() -> None:
     """Create, list, roll back to and delete snapshots.
 

@@ -25,6 +25,7 @@ from dfs.cli.common.invocation import (
     run_async,
     warn,
 )
+from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.volumes.oldcopies import copies_in_state, warn_of_old_copies
 from dfs.cli.volumes.volumelist import (
     copies_in_words,
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
     from dfs.client.usage import VolumeUsage
 
 
-@click.group()
+@click.group(cls=CommandGroup)
 def volume() -> None:
     """Create, clone, configure, list and delete volumes.
 

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, Any
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.base.ids import scheme_in
+from dfs.cli.display.tables import table_lines
 from dfs.csi.names import own_record
 
 if TYPE_CHECKING:
@@ -28,11 +29,11 @@ def quota_in_words(size: int | None, files: int | None) -> str:
 
 def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
     """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
-    width = max(len("name"), *(len(entry.name) for entry, _ in found))
-    head = f"{'size':>10} {'quota':>10} {'inodes':>8} {'quota':>8}"
-    claim_head, *claims = _claim_column([claim_of(entry) for entry, _ in found])
-    lines = [f"{'name':{width}} copies {head}  {claim_head}made"]
-    for (entry, used), claim in zip(found, claims, strict=True):
+    has_claims = any(claim_of(entry) for entry, _ in found)
+    # The padding of the headings gives the numbers a minimum width.
+    head = f"{'size':>10}", f"{'quota':>10}", f"{'inodes':>8}", f"{'quota':>8}"
+    rows = [["name", "copies", *head, *[" claim"] * has_claims, " made"]]
+    for entry, used in found:
         numbers = ["?"] * 4
         if used is not None:
             numbers = [
@@ -41,23 +42,13 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
                 str(used.inodes),
                 str(used.quota_inodes or "-"),
             ]
-        size, quota, inodes, files = numbers
         state = "" if entry.state == "created" else f"  ({entry.state})"
         made = local_time(entry.params["created"]) if "created" in entry.params else "-"
         redundancy = copies_of(entry, used)
         copies = str(scheme_in(redundancy) or redundancy)
-        lines.append(
-            f"{entry.name:{width}} {copies:>6} {size:>10} {quota:>10} {inodes:>8}"
-            f" {files:>8}  {claim}{made}{state}"
-        )
-    return lines
-
-
-def _claim_column(claims: list[str | None]) -> list[str]:
-    """Return the padded heading and cells, which are all empty if no volume has a claim."""
-    cells = ["claim", *(printable(claim or "-") for claim in claims)]
-    width = max(map(len, cells)) + 2
-    return [cell.ljust(width) for cell in cells] if any(claims) else [""] * len(cells)
+        claim = [f" {printable(claim_of(entry) or '-')}"] * has_claims
+        rows.append([entry.name, copies, *numbers, *claim, f" {made}{state}"])
+    return table_lines(rows, right=range(1, 6), gap=" ")
 
 
 def claim_of(entry: "VolumeInfo") -> str | None:

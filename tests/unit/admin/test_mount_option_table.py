@@ -163,7 +163,7 @@ def test_a_flag_overrides_a_conflicting_option_in_the_file(keys, started, tmp_pa
 
 def test_the_cache_has_a_default_and_a_minimum(started):
     assert received([])["cache"] == 64
-    assert (dfs_mount("--cache=0").exit_code, dfs_mount("--cache=1G").exit_code) == (2, 2)
+    assert (dfs_mount("--cache=0").exit_code, dfs_mount("--cache=1X").exit_code) == (2, 2)
 
 
 @pytest.mark.parametrize(

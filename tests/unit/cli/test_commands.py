@@ -19,9 +19,10 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cli.cluster.plan import words
 from dfs.cli.commands import COMMANDS, cli
 from dfs.cli.common import invocation
+from dfs.cli.monitoring import sim_cmd
 from dfs.cli.monitoring.status import _version_lines as version_lines
 from dfs.cli.runner import run as run_to_end
-from dfs.cli.volumes import check_cmd
+from dfs.cli.volumes import fsck_cmd
 from dfs.client import opening
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap, ReplicationParams
 from dfs.cluster.placement import TOLERANCE, Placer, balance
@@ -144,7 +145,7 @@ def test_a_defect_is_shown_with_its_traceback(monkeypatch):
 
 def test_fsck_shows_names_that_cannot_play_with_a_terminal(monkeypatch):
     report = types.SimpleNamespace(lines=lambda: ["  lost: /a\x1b[2J"], status=4)
-    monkeypatch.setattr(check_cmd, "run_async", lambda _: report)
+    monkeypatch.setattr(fsck_cmd, "run_async", lambda _: report)
     result = run("fsck", "v")
     assert (result.exit_code, result.output) == (4, "  lost: /a\\x1b[2J\n")
 
@@ -309,7 +310,7 @@ def scenario(monkeypatch):
     module = types.SimpleNamespace(
         __doc__="A toy.\nMore.", NAME="toy", MUTANTS={"odd": "odd seeds fail"}, run=simulate
     )
-    monkeypatch.setattr(check_cmd, "scenarios", lambda: {"toy": module})
+    monkeypatch.setattr(sim_cmd, "scenarios", lambda: {"toy": module})
 
 
 @pytest.mark.usefixtures("scenario")

@@ -2,7 +2,7 @@
 
 import json
 
-from dfs.cli.volumes.check_cmd import _find_mutants
+from dfs.cli.monitoring.sim_cmd import _find_mutants
 
 
 class Scenario:

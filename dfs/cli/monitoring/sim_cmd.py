@@ -1,4 +1,4 @@
-"""`dfs sim` and `dfs fsck`, which search for violations and report them in their exit status."""
+"""`dfs sim`, which runs the scenarios of the deterministic simulator."""
 
 import importlib
 import pkgutil
@@ -6,25 +6,17 @@ import re
 from collections.abc import Callable, Mapping
 from functools import partial
 from math import inf
-from pathlib import Path
 from time import perf_counter
 from typing import Any, Protocol
 
 import click
 
-from dfs.base.formatting import printable
-from dfs.cli.common.completion import volume_names
 from dfs.cli.common.invocation import (
-    cluster_file,
-    cluster_option,
     echo_json,
-    explain,
     json_option,
-    run_async,
-    warn,
 )
-from dfs.cli.display.progress_line import ProgressLine
-from dfs.errors import DfsError, leaves
+from dfs.cli.common.units import SecondsType
+from dfs.errors import leaves
 
 
 class ScenarioModule(Protocol):
@@ -66,7 +58,7 @@ class ScenarioModule(Protocol):
 )
 @click.option(
     "--seconds",
-    type=click.FloatRange(0, min_open=True),
+    type=SecondsType(click.FloatRange(0, min_open=True)),
     help="Start no further seed of --seeds after this time.",
 )
 @click.option("--list", "list_all", is_flag=True, help="List the scenarios and their mutants.")
@@ -242,138 +234,3 @@ def _mutants(scenario: Any) -> dict[str, str]:
 
 def _about(scenario: Any) -> str:
     return str(scenario.__doc__ or "").strip().splitlines()[0]
-
-
-@click.command()
-@cluster_option
-@json_option
-@click.option(
-    "--all-copies",
-    is_flag=True,
-    help="Require all replicas of every chunk, not only a write quorum.",
-)
-@click.option(
-    "--repair", is_flag=True, help="Repair what can be repaired. Needs exclusive write access."
-)
-@click.option("--lost", is_flag=True, help="Only list the files with data that no chunkserver has.")
-@click.argument("volume", required=False, shell_complete=volume_names)
-@click.pass_context
-def fsck(
-    ctx: click.Context,
-    cluster_path: str | None,
-    as_json: bool,
-    all_copies: bool,
-    repair: bool,
-    lost: bool,
-    volume: str | None,
-) -> None:
-    """Check the consistency of VOLUME, and optionally repair it.
-
-    The command checks the metadata tree, link counts and usage, and that every chunk is present
-    and intact. Without --repair it only reads, and mounts may keep writing.
-
-    --repair corrects link counts, parents, directory sizes and usage. It removes dangling
-    names, completes interrupted deletions, links orphaned files into /lost+found, and waits for
-    missing replicas to be recreated. If parts of the metadata tree are lost, it takes them from
-    the newest restore point that has them, and lists the files that went back in time. It
-    prints every repair. Lost data is never replaced by a guess: it is listed with its file,
-    byte range and the next step. Unreferenced chunks are left to garbage collection.
-
-    --lost is fast, because it only asks the chunkservers which chunks they have. Without VOLUME
-    it checks all volumes. Run it after disks or nodes are lost.
-
-    \b
-    Exit status, as in fsck(8):
-      0  no problems were found
-      1  problems were found, and all were corrected
-      4  problems remain, or data is lost
-      8  the check could not run; standard error gives the cause
-
-    \b
-    Examples:
-      dfs fsck photos
-      dfs fsck --repair photos
-      dfs fsck --lost
-    """
-    from dfs.cli.common.client import registry
-    from dfs.client import fsck as checker
-    from dfs.client.diagnosis import known_forks, reached
-
-    if lost:
-        if repair or all_copies:
-            raise click.UsageError("--lost cannot be used with --repair or --all-copies")
-        ctx.exit(_lost(cluster_file(cluster_path), volume, as_json=as_json))
-    if volume is None:
-        raise click.UsageError("Missing argument 'VOLUME'.")
-
-    async def check() -> Any:
-        async with reached(cluster_file(cluster_path)) as cluster:
-            try:
-                async with registry(cluster, mode="ro") as volumes:
-                    await volumes.find(volume)
-                with ProgressLine(f"checking {volume}") as line:
-                    return await checker.fsck(
-                        cluster, volume, all_copies=all_copies, repair=repair, progress=line.update
-                    )
-            except DfsError:  # a fork may be the cause: its sides form no quorum together
-                for fork in await known_forks(cluster):
-                    click.echo(f"dfs: {fork.describe(cluster.get_map())}", err=True)
-                raise
-
-    try:
-        report = run_async(check)
-    except (DfsError, OSError) as e:
-        for line in explain(e) or [str(e)]:
-            click.echo(f"dfs: {line}", err=True)
-        ctx.exit(8)
-    if as_json:
-        echo_json(report.as_dict())
-    else:
-        for line in report.lines():
-            click.echo(printable(line))  # file names may have control characters
-    ctx.exit(report.status)
-
-
-def _lost(file: Path, volume: str | None, *, as_json: bool) -> int:
-    """Name the files whose data no server has; returns the exit status of fsck(8)."""
-    from dfs.cli.common.client import registry
-    from dfs.client.diagnosis import reached
-    from dfs.client.losses import DamagedFile, lost_files
-    from dfs.client.registry import CREATED
-
-    failed = 0
-
-    def fail(error: Exception, what: str = "") -> None:
-        nonlocal failed
-        failed += 1
-        for line in explain(error) or [str(error)]:
-            warn(f"{what}{line}")
-
-    async def look() -> list[DamagedFile]:
-        found: list[DamagedFile] = []
-        async with reached(file) as cluster:
-            async with registry(cluster, mode="ro") as volumes:
-                known = [x.name for x in await volumes.list() if x.state == CREATED]
-                names = known if volume is None else [(await volumes.find(volume)).name]
-            with ProgressLine("looking for lost data") as line:
-                for done, name in enumerate(names):
-                    line.update("volumes", done, len(names))
-                    try:
-                        found += await lost_files(cluster, name)
-                    except DfsError as e:  # continue with the other volumes
-                        fail(e, f"volume {name}: ")
-        return found
-
-    found: list[DamagedFile] = []
-    try:
-        found = run_async(look)
-    except (DfsError, OSError) as e:
-        fail(e)
-    if as_json:
-        echo_json([entry.as_dict() for entry in found])
-    else:
-        for entry in found:
-            click.echo(printable(str(entry)))
-        if not found and not failed:
-            click.echo("nothing is lost")
-    return 8 if failed else 4 if found else 0
