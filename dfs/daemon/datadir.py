@@ -24,7 +24,7 @@ AMNESIA = (
 )
 _EMPTY_CHUNKSERVER = (
     "If the disk is lost, the chunkserver can start empty and fetch its replicas again: follow"
-    ' "Replacing a failed disk" in docs/operations.md'
+    ' "Replacing a failed disk" in docs/disks.md'
 )
 FORMAT = 1
 DIRECTORIES = {METADATA: "metadata", CHUNK: "chunks"}  # role -> name in a node's directory
