@@ -1,4 +1,4 @@
-"""The command line where it needs no cluster: usage, errors, plans, reports."""
+"""Commands that need no cluster: usage, errors, plans and reports."""
 
 import json
 import os
@@ -122,7 +122,7 @@ def test_wrong_usage_names_what_is_wrong(capsys, typed, text):
 
 
 def test_a_group_alone_shows_its_help_once(capsys):
-    assert run_to_end(["gc"]) in (0, 2)  # as the version of click has it
+    assert run_to_end(["gc"]) in (0, 2)  # depends on the version of click
     told = "".join(capsys.readouterr())
     assert told.startswith("Usage: dfs gc [OPTIONS] COMMAND")
     assert told.count("Usage: ") == 1
@@ -143,7 +143,7 @@ def test_a_defect_is_shown_with_its_traceback(monkeypatch):
         run_to_end([])
 
 
-def test_fsck_shows_names_that_cannot_play_with_a_terminal(monkeypatch):
+def test_fsck_escapes_control_characters_in_names(monkeypatch):
     report = types.SimpleNamespace(lines=lambda: ["  lost: /a\x1b[2J"], status=4)
     monkeypatch.setattr(fsck_cmd, "run_async", lambda _: report)
     result = run("fsck", "v")
@@ -189,7 +189,7 @@ def test_init_and_format_from_a_spec(tmp_path):
     result = run("cluster", "init", "--dir", tmp_path / "c", "--spec", spec)
     assert "dfs node format" in result.output
     assert not (tmp_path / "c" / "a").exists()
-    # --new: it never served, so nobody is asked whether it did
+    # --The node is new, so the cluster is not asked whether it has served before.
     format_ = ["node", "format", "--new", "--cluster-map", tmp_path / "c" / "map", "--data"]
     made = [*format_, tmp_path / "d"]
     assert "made" in run(*made, "--name", "a").output
@@ -199,7 +199,7 @@ def test_init_and_format_from_a_spec(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-def test_root_is_told_that_another_user_cannot_read_what_it_made(tmp_path):
+def test_root_is_warned_if_another_user_cannot_read_the_new_files(tmp_path):
     known = tmp_path / "map"
     known.write_bytes(CLUSTER.encode())
     (tmp_path / "lib").mkdir()
@@ -304,7 +304,7 @@ def test_the_system_genesis_is_a_function_of_the_map():
 @pytest.fixture
 def scenario(monkeypatch):
     def simulate(seed, mutant=None):
-        """One run."""
+        """Run one simulation."""
         return [f"bad {mutant}"] if mutant and seed % 2 else []
 
     module = types.SimpleNamespace(
@@ -348,7 +348,7 @@ def test_human_size():
 
 
 def test_commands_outlast_a_client_that_was_killed():
-    """It holds a volume until it was silent for so long."""
+    """The killed client keeps its lease on the volume until the lease expires."""
     assert min(invocation.DEFAULT_TIMEOUT, opening.TIMEOUT) > SESSION_TIMEOUT + 3
 
 

@@ -13,7 +13,7 @@ VOLUMES = ["photos", "plans"]
 
 @pytest.fixture
 def complete(monkeypatch, tmp_path):
-    """What bash is told for a typed line, in a folder with a file, a directory and a pipe's name."""
+    """Return the completions of a typed line, in a folder with sample entries."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plain.txt").touch()
     (tmp_path / "pictures").mkdir()
@@ -55,7 +55,7 @@ def complete(monkeypatch, tmp_path):
         ("dfs user add --grant photos:r", ["plain,ro", "plain,rw"]),
     ],
 )  # fmt: skip
-def test_what_is_suggested(complete, monkeypatch, line, told):
+def test_completion_suggests_the_expected_words(complete, monkeypatch, line, told):
     monkeypatch.setattr(
         completion, "_volumes", lambda _, begin: [v for v in VOLUMES if v.startswith(begin)]
     )
@@ -78,13 +78,13 @@ def test_what_is_suggested(complete, monkeypatch, line, told):
 
 
 @pytest.mark.parametrize("line", ["dfs ls ", "dfs ls v:/a", "dfs cluster up ", "dfs fsck "])
-def test_without_a_cluster_nothing_is_said(complete, monkeypatch, capfd, line):
+def test_completion_without_a_cluster_prints_nothing(complete, monkeypatch, capfd, line):
     monkeypatch.setenv("DFS_CLUSTER", "/no/such/file")
     assert complete(line) == []
     assert capfd.readouterr() == ("", "")
 
 
-def test_bash_takes_the_script():
+def test_bash_accepts_the_completion_script():
     script = BashLineComplete(cli, {}, "dfs", "_DFS_COMPLETE").source()
     test = f"""{script}
     dfs() {{ printf 'plain,/a\\\\ b/\\n'; }}

@@ -1,4 +1,4 @@
-"""`dfs kv` against registers of a dict: every command, what it prints, what it refuses."""
+"""The output and errors of every `dfs kv` command, against an in-memory store."""
 
 import json
 
@@ -49,7 +49,7 @@ def test_a_missing_key_is_one_line_and_status_one(cluster, capsys):
     assert capsys.readouterr().err == "dfs: the key nothing\\n has no value\n"
 
 
-def test_hints_are_told(cluster):
+def test_hinted_writes_are_reported(cluster):
     cluster.answers["kv.put"] = (b"c", 1, {"acked": (1, 2), "hinted": (3,)})
     assert run("kv", "put", "k", "v").stdout == "ok: durable on 2 nodes, a hint for 1 node\n"
     told = json.loads(run("kv", "put", "k", "v", "--json").stdout)
@@ -202,7 +202,7 @@ def test_lsm_shows_every_node_or_one(cluster):
     )
 
 
-def test_lsm_tells_damage_full_disks_and_silence(cluster):
+def test_lsm_reports_damage_full_disks_and_unresponsive_nodes(cluster):
     bad = {
         **LSM, "quarantined": ("7.sst",), "lost": ((b"a", b"b", "7.sst"),),
         "reserve": {"missing": 5},

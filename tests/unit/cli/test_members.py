@@ -66,7 +66,7 @@ def local(cluster, monkeypatch, tmp_path):
 
 
 def run(*args, fails=None):
-    """What a command prints; with `fails`, the words of the error of that class it ends with."""
+    """Return a command's output or, with `fails`, the message of the expected error."""
     result = CliRunner().invoke(cli, [*map(str, args)])
     if fails is None:
         assert result.exit_code == 0, (result.output, result.exception)
@@ -109,7 +109,7 @@ def test_edits_are_staged_shown_and_dropped(cluster):
     assert f"--epoch {cluster.map.epoch + 1}\n" in node("staged")
 
 
-def test_edits_that_cannot_be_staged_are_refused_in_words(cluster):
+def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
     nodes = "its nodes are node1, node2, node3, node4"
     for command in (("drain", "x"), ("undrain", "x"), ("remove", "x"),
                     ("weight", "--role", "chunk", "x", 1), ("replace", "x", "y", *FAR)):  # fmt: skip
@@ -161,7 +161,7 @@ def test_a_node_of_another_machine_is_described_by_options(cluster):
     assert (new.metadata_addr, new.chunk_addr) == ("", FAR[3])
 
 
-def test_a_replacement_stands_where_the_old_one_stood(cluster):
+def test_a_replacement_inherits_the_location_of_the_old_node(cluster):
     cluster.map = cluster.map.successor(
         [replace(n, zone="zone1", rack="rack7") if n.number == 1 else n for n in cluster.map.nodes]
     )
@@ -177,7 +177,7 @@ def test_a_replacement_stands_where_the_old_one_stood(cluster):
 
 
 @pytest.mark.full
-def test_a_replacement_has_the_capacity_of_the_old_one_unless_told(cluster):
+def test_a_replacement_has_the_capacity_of_the_old_one_by_default(cluster):
     cluster.map = cluster.map.successor(
         [
             replace(n, metadata_weight=2.0, chunk_weight=4.0) if n.number == 1 else n
@@ -227,7 +227,7 @@ def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypat
     assert told == "no free loopback ports above those of the cluster: give --metadata, --chunk"
 
 
-def test_what_another_version_staged_can_be_dropped(cluster):
+def test_edits_staged_by_another_version_can_be_dropped(cluster):
     cluster.registers[REGISTER] = (codec.pack((2, "?")),)
     for command in (("node", "staged"), ("node", "drain", "node1"), ("plan",),
                     ("apply", "--epoch", "2")):  # fmt: skip
@@ -252,7 +252,7 @@ def test_a_plan_without_edits_says_how_to_stage_some(cluster):
 
 def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     quiet = cluster.map.node(2).metadata_addr
-    cluster.down.add(quiet)  # whose use is not known: an estimate without it
+    cluster.down.add(quiet)  # its usage is unknown, so the estimate leaves it out
     cluster.answers["node.status"] = ({"used": 256 << 20},)
     node("remove", "node1")
     text = run("cluster", "plan")
@@ -262,7 +262,7 @@ def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     rows = [line.split() for line in text.splitlines() if line.startswith("node1 ")]
     before = str(sum(1 in row for row in cluster.map.tables[0]))
     assert [row[:5] for row in rows] == [["node1", "0", before, "0", "0"]] * 2
-    assert all(row[-1] == "-" for row in rows), "no ideal for who has no weight"
+    assert all(row[-1] == "-" for row in rows), "a node without weight has no ideal share"
     assert "moves " in text
     assert "every partition's copies are in different zones and on different hosts" in text
     assert text.endswith("\n\napply: dfs cluster apply --epoch 2\n")
@@ -372,7 +372,7 @@ def test_a_node_does_not_join_while_its_directory_holds_an_earlier_node(cluster,
     assert local.started == [("node5",)]
 
 
-def test_a_node_of_weight_0_joins_and_that_is_all(cluster):
+def test_a_node_of_weight_0_joins_without_taking_a_share(cluster):
     node("add", "far", *FAR, "--weight", 0)
     text = run("cluster", "apply", "--epoch", 2)
     assert text.endswith("\ndone: the new nodes receive no data while their weight is 0\n")
@@ -390,7 +390,7 @@ def test_a_new_node_of_this_machine_is_formatted_and_started(cluster, local):
     known = json.loads(local.file.read_text())
     assert new.metadata_addr in known["seeds"]
     assert local.load_map().epoch == 3, "the map in which the change began"
-    # one that is for another machine is not started here
+    # A node for another machine is not started here.
     node("add", "far", *FAR)
     text = run("cluster", "apply", "--epoch", cluster.map.epoch + 1)
     assert "start far now, on its machine" in text
@@ -448,7 +448,7 @@ def test_wait_says_what_the_driver_waits_for(cluster):
         "after 0.02 s the change is still under way (epoch 2): node4 has 7 partitions to get. "
         + end
     )
-    cluster.down.add(driver)  # then another voter is better than nobody
+    cluster.down.add(driver)  # falls back to another voter
     assert "(epoch 2): zzz: what a mere voter says. " in told()
 
 
@@ -492,7 +492,7 @@ def test_the_map_is_shown(cluster, tmp_path):
     assert isinstance(result.exception, FileNotFoundError)
 
 
-def test_the_map_tells_what_is_under_way_and_who_is_gone(cluster):
+def test_the_map_shows_the_change_in_progress_and_removed_nodes(cluster):
     cluster.moves = False
     node("remove", "node4")
     run("cluster", "apply", "--epoch", 2)
@@ -515,7 +515,7 @@ def test_the_map_tells_what_is_under_way_and_who_is_gone(cluster):
     assert json.loads(run("cluster", "map", "--json"))["banned"] == [4]
 
 
-def test_the_history_is_told_by_any_voter(cluster):
+def test_any_voter_can_serve_the_map_history(cluster):
     node("weight", "--role", "chunk", "node1", 2)
     run("cluster", "apply", "--epoch", 2)
     cluster.proposed.append(("", cluster.map))
@@ -564,14 +564,14 @@ def test_members_as_a_node_sees_them(cluster):
     assert found[0] == ["node2", "metadata", "alive", "12", "s", "3", "1", "9", "1", "0.5",
                         "1.0", "GiB"]  # fmt: skip
     assert found[1] == ["node3", "chunkserver", "dead", "12", "s", "3", "1", "-", "-", "-", "-"]
-    assert found[2][0] == "(77)", "whom the map does not name"
+    assert found[2][0] == "(77)", "a member that is not in the map"
     told = json.loads(run("node", "members", "node3", "--json"))
     assert told["witness"] == "node3"
     assert [m["node"] for m in told["members"]] == ["node2", "node3", "?"]
     assert told["members"][0]["load"] == 0.5
 
 
-def test_members_are_asked_of_the_first_that_answers(cluster):
+def test_members_are_listed_by_the_first_node_that_answers(cluster):
     cluster.answers["node.members"] = lambda _address, _args: ((),)
     cluster.down |= {cluster.address("node1"), cluster.address("node2")}
     assert run("node", "members").startswith("as node3 sees it:\n")
@@ -614,7 +614,7 @@ def test_apply_leaves_the_files_of_a_machine_readable(cluster, installed):
     ("code", "more"),
     [(errno.EACCES, "dfs cluster map --update"), (errno.EROFS, "no action is needed")],
 )
-def test_a_change_that_began_is_no_failure_because_a_file_cannot_be_written(
+def test_a_started_change_succeeds_even_if_a_local_file_cannot_be_written(
     cluster, installed, monkeypatch, code, more
 ):
     def refuse(path, _data):
@@ -640,8 +640,8 @@ def test_the_files_of_a_machine_can_be_brought_up_to_date(cluster, installed):
     assert installed.load_map() == cluster.map
 
 
-def test_status_shows_the_cluster_of_today(cluster, installed, monkeypatch):
-    """And not that of the day on which the map beside the cluster file was copied."""
+def test_status_uses_the_current_map(cluster, installed, monkeypatch):
+    """The copy of the map beside the cluster file may be outdated."""
     cluster.answers["node.status"] = lambda _address, _args: ({"map_epoch": cluster.map.epoch},)
     old = cluster.map
     cluster.map = old.successor([replace(n, name=f"new-{n.name}") for n in old.nodes])

@@ -1,4 +1,4 @@
-"""`mount.dfs`: what mount(8) says becomes the arguments of `dfs mount`, and back an exit status."""
+"""`mount.dfs` translates the arguments of mount(8) for `dfs mount`, and returns its exit status."""
 
 import pytest
 
@@ -64,7 +64,7 @@ def test_read_only_and_the_usual_cluster(called, monkeypatch):
         (["/root/v", "/m"], "write it as VOLUME:"),
     ],
 )
-def test_what_makes_no_sense_is_said(called, capsys, argv, said):
+def test_invalid_arguments_are_reported(called, capsys, argv, said):
     assert ends(mount_main, *argv) == USAGE
     assert said in capsys.readouterr().err
     assert not called

@@ -16,7 +16,7 @@ from dfs.cli.volumes.mount_cmd import mount
         (["--root-squash", "--exclusive"], "cannot be used together"),
     ],
 )
-def test_what_makes_no_sense_is_said(options, said, tmp_path):
+def test_invalid_options_are_reported(options, said, tmp_path):
     done = CliRunner().invoke(mount, [*options, "photos", str(tmp_path)])
     assert done.exit_code == 2
     assert said in done.output

@@ -19,7 +19,7 @@ class Terminal(io.TextIOWrapper):
         return self.buffer.getvalue().decode()
 
 
-async def test_what_is_told_meanwhile_has_a_line_of_its_own(monkeypatch):
+async def test_a_message_during_a_transfer_gets_its_own_line(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr("sys.stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")

@@ -1,4 +1,4 @@
-"""What `dfs cluster init --secure` and `dfs cluster invite` say."""
+"""The output of `dfs cluster init --secure` and `dfs cluster invite`."""
 
 import json
 
@@ -15,7 +15,7 @@ def run(*args):
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_the_first_machine_is_told_each_step(tmp_path, secure):
+def test_secure_init_prints_each_next_step(tmp_path, secure):
     nodes = [
         {"name": f"n{i}"}
         | {f"{role}_addr": f"tcp://10.0.0.{i}:{port}" for role, port in PORTS.items()}
@@ -32,7 +32,7 @@ def test_the_first_machine_is_told_each_step(tmp_path, secure):
 
 
 @pytest.mark.parametrize("valid", ["never", "8d"])
-def test_an_invitation_ends(valid):
+def test_an_invitation_expires(valid):
     done = run("invite", "node2", "--valid", valid)
     assert done.exit_code == 2
     assert "at most 7d" in done.stderr

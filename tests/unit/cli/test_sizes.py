@@ -19,12 +19,12 @@ from dfs.cli.common.units import limit_of_bytes, limit_of_files
         ("none", 0),
     ],
 )
-def test_sizes(text, value):
+def test_valid_sizes_are_parsed(text, value):
     assert limit_of_bytes(text) == value
 
 
 @pytest.mark.parametrize("text", ["", "-1", "0", "x", "10Q", "1e3", "9E", "9223372036854775808"])
-def test_no_sizes(text):
+def test_invalid_sizes_are_refused(text):
     with pytest.raises(click.BadParameter):
         limit_of_bytes(text)
 

@@ -1,4 +1,4 @@
-"""Where streams of `dfs send` lie: files that are complete or absent, and directories of parts."""
+"""Targets of `dfs send`: files that are complete or absent, and directories of parts."""
 
 import errno
 import os
@@ -26,7 +26,7 @@ async def write(name, part_size, *, until=3):
     async with destination(name, part_size) as where:
         try:
             await write_into(where, until)
-        finally:  # whether there is something to go on with: complete parts
+        finally:  # whether there are complete parts to resume from
             assert where.lasting == (where.path.is_dir() and until > 1)
 
 
@@ -70,7 +70,7 @@ async def test_a_file_has_its_name_once_it_is_complete(tmp_path):
     assert await kinds(path) == WHOLE
 
 
-async def test_what_a_link_leads_to_is_written(tmp_path):
+async def test_a_stream_is_written_to_the_target_of_a_symlink(tmp_path):
     (tmp_path / "there").mkdir()
     link = tmp_path / "link"
     link.symlink_to("there/stream")
@@ -102,7 +102,7 @@ async def test_a_directory_is_continued_after_its_last_complete_part(tmp_path):
         await write(name, 1)
 
 
-async def test_two_do_not_write_into_one_directory(tmp_path):
+async def test_two_senders_cannot_write_into_one_directory(tmp_path):
     name = f"{tmp_path}/parts/"
     async with destination(name, 1):
         with pytest.raises(InvalidArgument, match="another `dfs send` writes into"):
@@ -111,7 +111,7 @@ async def test_two_do_not_write_into_one_directory(tmp_path):
     assert await kinds(tmp_path / "parts") == WHOLE
 
 
-async def test_a_place_where_nothing_can_be_made_is_named(tmp_path):
+async def test_an_unwritable_target_is_named_in_the_error(tmp_path):
     for name in (f"{tmp_path}/missing/stream", f"{tmp_path}/missing/parts/"):
         with pytest.raises(InvalidArgument, match="missing is not a directory: create it first"):
             await write(name, 1)
@@ -143,7 +143,7 @@ async def test_a_part_that_is_missing_is_named(tmp_path):
         await kinds(tmp_path)
 
 
-async def test_a_file_of_something_else_is_named(tmp_path):
+async def test_a_file_that_is_not_a_stream_is_named_in_the_error(tmp_path):
     (tmp_path / "photo").write_bytes(b"JFIF" * 10)
     with pytest.raises(Corrupt, match="photo is not a `dfs send` stream"):
         await kinds(tmp_path / "photo")

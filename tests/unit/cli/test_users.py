@@ -1,4 +1,4 @@
-"""`dfs user` against registers of a dict."""
+"""`dfs user` against an in-memory key-value store."""
 
 import json
 import os
@@ -47,7 +47,7 @@ def record(cluster, who=ALICE):
     return Grants.decode(value)
 
 
-def test_each_command_says_what_holds_now_and_what_comes_next(cluster):
+def test_each_command_prints_the_new_state_and_the_next_step(cluster):
     said = run("add", "alice", "--grant", "v:rw", "--grant", "w:ro")
     assert "dfs --cluster alice.dfs mount v DIR" in said
     assert "mount --read-only w DIR" in run("add", "bob", "--grant", "w:ro")
@@ -62,7 +62,7 @@ def test_each_command_says_what_holds_now_and_what_comes_next(cluster):
     assert record(cluster, (CLUSTER_SPACE, b"user/dora")).keys == (b"\xff",)
 
 
-def test_a_right_that_ends_can_be_given_for_longer(cluster):
+def test_an_expiring_grant_can_be_extended(cluster):
     run("add", "alice", "--grant", "v:rw", "--expires", "1s")
     first = record(cluster)
     cluster.registers[ALICE] = (Grants(first.credential, until=1, volumes=first.volumes).encode(),)
@@ -96,7 +96,7 @@ class Other:
         return answer
 
 
-def test_what_two_operators_grant_at_the_same_time_is_granted(cluster):
+def test_concurrent_grants_of_two_operators_both_apply(cluster):
     run("add", "alice", "--keys", "a/")
     Other(cluster, Grants(record(cluster).credential, keys=(b"a/", b"b/")))
     run("grant", "alice", "--keys", "c/")
@@ -106,7 +106,7 @@ def test_what_two_operators_grant_at_the_same_time_is_granted(cluster):
     assert not cluster.registers[ALICE]
 
 
-def test_two_new_credentials_at_the_same_time_leave_a_user_that_can_be_mended(cluster):
+def test_a_user_with_two_concurrent_credentials_can_be_repaired(cluster):
     run("add", "alice", "--keys", "a/")
     Other(cluster, Grants(b"another!", keys=(b"a/",)))
     run("rotate", "alice")

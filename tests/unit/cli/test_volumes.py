@@ -1,4 +1,4 @@
-"""Volumes on the command line: what the list shows, and refusing what a full cluster cannot keep."""
+"""Volumes on the command line: the list, and refused writes to a full cluster."""
 
 from types import SimpleNamespace
 
@@ -20,7 +20,7 @@ def entry(name, state="created"):
     return VolumeInfo(name, bytes(16), state, {"n": 3, "created": 10**18})
 
 
-def test_the_list_shows_what_is_used_and_what_may_be():
+def test_the_list_shows_usage_and_quota():
     lines = table(
         [
             (entry("limited"), VolumeUsage(1536, 12, 10 << 30, 1000)),
@@ -64,7 +64,7 @@ def test_what_programs_get():
 
 
 class Refusing:
-    """The part of a `FileSystem` that hears of full disks."""
+    """The part of a `FileSystem` that is notified of full disks."""
 
     session = SimpleNamespace(volume=b"v" * 16)
 
@@ -130,7 +130,7 @@ def write_back_error():
         ),
     ],
 )
-def test_no_space_is_told_once_with_its_cause(error, told):
+def test_lack_of_space_is_reported_once_with_its_cause(error, told):
     with pytest.raises(FsError) as raised, prefix_errors("v:/x"):
         raise error
     assert str(raised.value).startswith(told)

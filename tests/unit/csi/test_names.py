@@ -1,4 +1,4 @@
-"""Names and ids: any of an orchestrator's is one of ours, and leads back to one volume only."""
+"""Every name from an orchestrator maps to a valid name and ID of exactly one volume."""
 
 import pytest
 from hypothesis import given
@@ -13,16 +13,16 @@ ID = "0123456789abcdef" * 2
 
 @pytest.mark.full
 @given(st.text(min_size=1, max_size=128))
-def test_any_name_will_do(name):
+def test_any_requested_name_gives_a_valid_volume_name(name):
     check_name(dfs_name(name))
     assert dfs_name(name) == dfs_name(name)
 
 
-def test_people_find_their_volumes_again():
+def test_volume_names_stay_recognizable():
     assert dfs_name("pvc-12-ab") == "pvc-12-ab"
 
 
-def test_names_of_our_own_making_cannot_be_asked_for():
+def test_generated_names_cannot_be_requested():
     hashed = dfs_name("größe")
     assert dfs_name(hashed) != hashed
     assert dfs_name(DELETED_PREFIX + ID) != DELETED_PREFIX + ID
@@ -37,4 +37,4 @@ def test_ids():
             VolumeId.parse(text)
     assert SnapshotId.parse(f"monday@{ID}") == SnapshotId("monday", ID)
     assert SnapshotId.parse("monday") is None
-    assert len(f"{dfs_name('x' * 63)}@{ID}") <= 128  # which is all that an id may have
+    assert len(f"{dfs_name('x' * 63)}@{ID}") <= 128  # the maximum length of an ID

@@ -1,4 +1,4 @@
-"""What the driver tells of its node."""
+"""The node information that the driver reports."""
 
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
@@ -38,7 +38,7 @@ async def test_a_cluster_that_starts_together_with_the_driver_is_waited_for(monk
     }
 
 
-async def test_one_that_does_not_start_is_told_while_kubelet_listens(monkeypatch):
+async def test_an_unreachable_cluster_is_reported_before_kubelet_times_out(monkeypatch):
     refused = starting(monkeypatch, after=1000)
     with trio.fail_after(KUBELET), pytest.raises(Unreachable):
         await refused.node_get_info(None)

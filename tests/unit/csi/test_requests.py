@@ -1,4 +1,4 @@
-"""What calls ask for: what is taken, and what is refused with which code."""
+"""Validation of CSI requests, and the status codes of refusals."""
 
 import pytest
 
@@ -38,7 +38,7 @@ def test_the_messages_are_those_of_the_specification():
     assert CLASSES["CreateVolumeRequest"].FromString(sent) == made
 
 
-def test_how_a_volume_is_used():
+def test_capabilities_determine_how_a_volume_is_mounted():
     assert VolumeAccess.of(capability()) == VolumeAccess(exclusive=True, read_only=False)
     assert VolumeAccess.of(capability("SINGLE_NODE_SINGLE_WRITER")).single
     assert VolumeAccess.of(capability("MULTI_NODE_READER_ONLY")).read_only
@@ -69,7 +69,7 @@ def test_a_read_only_mount_option_makes_a_reader(flags):
         capability(volume_mount_group=str(2**32)),
     ],
 )
-def test_what_volumes_cannot_do(given):
+def test_unsupported_capabilities_are_refused(given):
     with refused("INVALID_ARGUMENT"):
         VolumeAccess.of(given)
 
@@ -125,7 +125,7 @@ def test_parameters():
         parameters({"copies": "2"}, mutable=True)
 
 
-def test_what_is_missing_is_named():
+def test_a_missing_field_is_named():
     request = CLASSES["NodePublishVolumeRequest"](volume_id="v", volume_capability={})
     require_fields(request, "volume_id", "volume_capability")
     with pytest.raises(Refused, match="target_path"):
@@ -135,7 +135,7 @@ def test_what_is_missing_is_named():
         require_fields(request, "volume_capability")
 
 
-def test_pages_go_on_where_the_last_one_ended_whatever_has_gone():
+def test_pagination_continues_correctly_after_deletions():
     def ask(items, **given):
         return page([(i, i) for i in items], CLASSES["ListVolumesRequest"](**given))
 

@@ -1,4 +1,7 @@
-"""What the Dockerfile does, without Docker: a wheel of what it copies, in an environment of its own."""
+"""The steps of the Dockerfile, without Docker.
+
+A wheel of the copied files is installed in a new environment.
+"""
 
 import os
 import re
@@ -30,7 +33,7 @@ def run(*words, cwd="/"):
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
-    """The environment that the build stage makes, by its own COPY and RUN lines."""
+    """The environment that the build stage makes, by the Dockerfile's COPY and RUN lines."""
     base = tmp_path_factory.mktemp("image")
     source, target = base / "src", base / "opt"
     source.mkdir()
@@ -94,7 +97,7 @@ def test_every_module_is_in_the_wheel(image):
 
 
 @pytest.mark.full
-def test_site_packages_has_one_package_of_ours_and_leaves_names_to_others(image):
+def test_the_wheel_installs_only_one_top_level_package(image):
     for name in ("metadata", "chunkserver", "fuse"):
         said = run(
             image / "python",
@@ -110,7 +113,7 @@ def test_site_packages_has_one_package_of_ours_and_leaves_names_to_others(image)
 
 
 @pytest.mark.full
-def test_modules_of_others_with_our_names_stay_theirs_and_units_start_ours(image):
+def test_foreign_modules_with_our_names_are_not_shadowed_and_units_start_ours(image):
     find = "import sys; print(next(p for p in sys.path if p.endswith('site-packages')))"
     installed = Path(run(image / "python", "-c", find).strip())
     theirs = [installed / f"{name}.py" for name in ("metadata", "fuse")]
@@ -127,12 +130,12 @@ def test_modules_of_others_with_our_names_stay_theirs_and_units_start_ours(image
 
 
 @pytest.mark.full
-def test_a_cluster_can_be_made_with_it(image, tmp_path):
+def test_the_image_can_create_a_cluster(image, tmp_path):
     said = run(image / "dfs", "cluster", "init", "--dir", tmp_path / "c", "--nodes", "3")
     assert "made cluster" in said
 
 
-def test_the_context_holds_what_is_copied():
+def test_the_build_context_contains_the_copied_files():
     ignore = (ROOT / "deploy/docker/Dockerfile.dockerignore").read_text().splitlines()
     allowed = {line[1:] for line in ignore if line.startswith("!")}
     copied = [line.split()[:-1] for line in instructions("COPY") if not line.startswith("--from")]

@@ -11,7 +11,7 @@ LIB = Path(__file__).resolve().parents[3] / "deploy" / "lib.sh"
 
 @pytest.fixture
 def pythons(tmp_path, monkeypatch):
-    """Makes interpreters that judge themselves as they are told, in a PATH of their own."""
+    """Create fake interpreters with given properties, in a separate PATH."""
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     monkeypatch.delenv("DFS_PYTHON", raising=False)
 
@@ -25,7 +25,7 @@ def pythons(tmp_path, monkeypatch):
 
 
 def find(**more):
-    """What `find_python` says where packages can be installed."""
+    """Run `find_python` as on a machine where packages can be installed."""
     text = f"ROOT=/nowhere; . '{LIB}'; can_install() {{ true; }}; find_python"
     done = subprocess.run(
         ["bash", "-c", text],
@@ -41,7 +41,7 @@ def test_an_optimised_python_is_preferred(pythons):
     plain = pythons("python3.11", "plain")
     quick = pythons("python3", "optimised")
     assert find() == quick
-    assert find(DFS_PYTHON=plain) == plain, "who names one gets it"
+    assert find(DFS_PYTHON=plain) == plain, "an explicitly named interpreter is used"
     pythons("python3.11", "optimised")
     assert find() == plain
 
@@ -52,7 +52,7 @@ def test_a_python_that_was_asked_for_and_cannot_be_used_is_named(pythons):
     assert find(DFS_PYTHON=old).endswith(f"DFS_PYTHON={old} is not Python 3.11 or newer")
 
 
-def test_a_copy_is_compared_by_what_its_links_say(tmp_path):
+def test_copies_are_compared_by_the_text_of_their_symlinks(tmp_path):
     for name in ("a", "b/c"):
         (tmp_path / name).mkdir(parents=True)
         (tmp_path / name / "link").symlink_to("../there")

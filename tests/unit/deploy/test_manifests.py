@@ -1,4 +1,4 @@
-"""Kubernetes, Compose and systemd files: valid against schemas, and true to each other."""
+"""Kubernetes, Compose and systemd files: valid against schemas, and consistent with each other."""
 
 import shutil
 import subprocess
@@ -20,7 +20,7 @@ MANIFESTS = sorted(
     # templates of Helm, see test_chart.py; and a kind that Kubernetes has no schema of
     if p.relative_to(DEPLOY / "k8s").parts[0] not in ("chart", "snapshots")
 )
-PRIVILEGED = {  # FUSE and bind mounts with Bidirectional propagation take that
+PRIVILEGED = {  # FUSE and bind mounts with Bidirectional propagation need this
     ("mount-default", "mount"),
     ("mounts", "mounts"),
     ("csi-node", "driver"),
@@ -113,7 +113,7 @@ def test_pods_have_no_more_rights_than_they_need(name, spec):
         assert context["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_the_driver_is_called_what_it_says():
+def test_the_manifests_use_the_name_of_the_driver():
     found = {(d["kind"], d["metadata"]["name"]): d for d in everything()}
     assert ("CSIDriver", NAME) in found
     for name in ("dfs", "dfs-db"):
@@ -127,7 +127,7 @@ def test_the_driver_is_called_what_it_says():
     assert f"--kubelet-registration-path={where}/csi.sock" in registrar["args"]
 
 
-def test_only_who_asks_kubernetes_may_and_of_two_controllers_one_works():
+def test_only_pods_that_need_the_api_have_access_and_controllers_elect_a_leader():
     found = {(d["kind"], d["metadata"]["name"]): d for d in everything()}
     controller = found["Deployment", "csi-controller"]["spec"]
     assert controller["replicas"] == 2

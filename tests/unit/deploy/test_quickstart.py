@@ -1,4 +1,4 @@
-"""`deploy/quickstart.sh down` over what is left in a directory, without a cluster that runs."""
+"""`deploy/quickstart.sh down` cleans up a directory whose cluster is not running."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ SCRIPT = Path(__file__).resolve().parents[3] / "deploy" / "quickstart.sh"
 
 @pytest.fixture
 def demo(tmp_path):
-    """A demonstration to which a node was added, and a file of somebody else."""
+    """A demo directory with an added node and an unrelated file."""
     made = tmp_path / "demo"
     for name in ("node1/metadata", "node4/metadata", "far/chunks"):
         (made / name).mkdir(parents=True)
@@ -33,7 +33,7 @@ def down(demo):
     return done.stdout, sorted(os.listdir(demo)) if demo.exists() else []
 
 
-def test_down_removes_added_nodes_and_nothing_of_others(demo):
+def test_down_removes_added_nodes_and_keeps_unrelated_files(demo):
     assert down(demo) == (f"== left other files in {demo}\n== stopped and removed\n", ["mine"])
 
 

@@ -40,7 +40,7 @@ def test_daemons_find_the_directories_that_format_makes(role):
     unit = read(DEPLOY / f"systemd/dfs-{PROGRAMS[role]}@.service")
     start = unit["Service"]["ExecStart"].split()
     assert start[start.index("-m") : start.index("--data")] == [*LAUNCH, "-m", PROGRAMS[role]]
-    # it starts as long as it takes, and is active once it serves
+    # The start has no timeout, and the unit is active once the daemon serves.
     assert (unit["Service"]["Type"], unit["Service"]["TimeoutStartSec"]) == ("notify", "infinity")
     node = unit["Service"]["ReadWritePaths"]
     assert start[start.index("--data") + 1] == f"{node}/{DIRECTORIES[role]}"

@@ -28,7 +28,7 @@ class FakeMachine:
     """Mounts that are entries of a dictionary."""
 
     def __init__(self):
-        self.there = {}  # target -> what is wrong with the mount, "" nothing
+        self.there = {}  # target -> the mount's problem, or "" if it is healthy
         self.processes = {}
         self.started = []
         self.refuse = []  # errors of the next starts
@@ -84,7 +84,7 @@ class FakeMachine:
 
 @asynccontextmanager
 async def keeping(path, machine, boot="boot"):
-    """A service, until it is killed."""
+    """Run a service, and kill it on exit."""
     keeper = MountManager(machine, MountList(path, boot), SystemClock())
     async with trio.open_nursery() as nursery:
         await nursery.start(keeper.run)

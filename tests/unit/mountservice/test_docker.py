@@ -1,4 +1,4 @@
-"""Docker's calls, on a machine that is played."""
+"""Docker's plugin calls, on a fake machine."""
 
 import json
 from contextlib import asynccontextmanager
@@ -33,12 +33,12 @@ class Engine:
 
 
 class Machine(FakeMachine):
-    """With a cluster, and containers."""
+    """A fake machine with a cluster and containers."""
 
     def __init__(self):
         super().__init__()
         self.volumes = set()
-        self.containers = set()  # targets that they see
+        self.containers = set()  # the targets that containers use
 
     async def create(self, wanted):
         await trio.lowlevel.checkpoint()
@@ -133,7 +133,7 @@ async def test_containers_wait_for_the_cluster_as_long_as_the_engine_does(servin
         assert machine.there == {where: ""}
 
 
-async def test_what_an_engine_forgot_is_unmounted_when_it_starts(serving, machine):
+async def test_mounts_that_the_engine_forgot_are_unmounted_when_it_starts(serving, machine):
     async with serving() as engine:
         where = {}
         for name in ("dead", "alive", "new"):
@@ -151,7 +151,7 @@ async def test_what_an_engine_forgot_is_unmounted_when_it_starts(serving, machin
         assert machine.there == {}
 
 
-async def test_what_is_busy_is_unmounted_later(serving, machine):
+async def test_a_busy_volume_is_unmounted_later(serving, machine):
     async with serving() as engine:
         await engine.call("Create", Name="photos")
         await engine.call("Mount", Name="photos", ID="a")
@@ -162,7 +162,7 @@ async def test_what_is_busy_is_unmounted_later(serving, machine):
         assert machine.there == {}
 
 
-async def test_what_was_never_said_to_be_over_does_not_keep_a_volume(serving, machine):
+async def test_a_mount_that_was_never_released_does_not_block_volume_removal(serving, machine):
     async with serving() as engine:
         await engine.call("Create", Name="photos")
         await engine.call("Mount", Name="photos", ID="a")
@@ -178,7 +178,7 @@ async def test_a_mount_that_fails_leaves_no_id(serving, machine):
         await engine.call("Remove", Name="photos")
 
 
-async def test_volumes_outlive_the_machine_and_mounts_do_not(serving, machine):
+async def test_volumes_survive_a_reboot_and_mounts_do_not(serving, machine):
     async with serving() as engine:
         await engine.call("Create", Name="photos")
         await engine.call("Mount", Name="photos", ID="a")
@@ -250,12 +250,12 @@ def test_options():
         ),
     ],
 )
-def test_what_makes_no_sense_is_told(name, options, said):
+def test_invalid_input_is_reported(name, options, said):
     with pytest.raises(InvalidArgument, match=said):
         parse(name, options)
 
 
-def test_an_unreadable_list_of_volumes_is_not_begun_anew(tmp_path):
+def test_an_unreadable_list_of_volumes_is_not_overwritten(tmp_path):
     (tmp_path / "docker.json").write_text("{")
     with pytest.raises(ConfigError, match="create them again"):
         DockerVolumeList(tmp_path / "docker.json")

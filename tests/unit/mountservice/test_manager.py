@@ -1,4 +1,4 @@
-"""Which mounts there are to be, on a machine that is played."""
+"""The mount manager maintains the requested mounts, on a fake machine."""
 
 import json
 
@@ -36,7 +36,7 @@ def book(tmp_path):
 MOUNT = MountRequest("photos", "/m/photos", options=["noexec"])
 
 
-async def test_many_ask_for_the_same_and_one_mount_is_made(book, machine):
+async def test_concurrent_equal_requests_create_one_mount(book, machine):
     async with keeping(book, machine) as keeper:
         async with trio.open_nursery() as nursery:
             for _ in range(9):
@@ -76,7 +76,7 @@ async def test_who_has_the_volume_is_waited_for_and_others_are_not(book, machine
         assert json.loads(book.read_text())["mounts"] == {}
 
 
-async def test_what_dies_is_mounted_again_as_soon_as_that_is_possible(book, machine):
+async def test_a_dead_mount_is_restarted_as_soon_as_possible(book, machine):
     async with keeping(book, machine) as keeper:
         await keeper.attach(MOUNT, 30)
         await trio.sleep(100)
@@ -105,7 +105,7 @@ async def test_a_target_has_one_watcher_however_often_it_is_used(book, machine):
         assert len(keeper._nursery.child_tasks) == 1
 
 
-async def test_a_busy_mount_stays_and_a_lost_one_is_told_of_once(book, machine):
+async def test_a_busy_mount_stays_and_a_lost_one_is_reported_once(book, machine):
     async with keeping(book, machine) as keeper:
         await keeper.attach(MOUNT, 30)
         machine.busy = [InUse("a shell is in it")]
@@ -121,7 +121,7 @@ async def test_a_busy_mount_stays_and_a_lost_one_is_told_of_once(book, machine):
         await keeper.detach(MOUNT.target, 30)
 
 
-async def test_the_next_service_goes_on(book, machine):
+async def test_a_restarted_service_takes_over_the_mounts(book, machine):
     other = MountRequest("music", "/m/music")
     async with keeping(book, machine) as keeper:
         await keeper.attach(MOUNT, 30)
@@ -162,7 +162,7 @@ async def test_credentials_are_kept_apart(book, machine):
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"format": 1}', '{"format": 2, "boot": "x"}'])
-def test_an_unreadable_book_is_not_begun_anew(book, text):
+def test_an_unreadable_state_file_is_not_overwritten(book, text):
     book.write_text(text)
     with pytest.raises(ConfigError, match=r"unreadable|upgrade dfs"):
         MountList(book, "boot")

@@ -1,4 +1,4 @@
-"""What travels between the mount service and its clients."""
+"""The messages between the mount service and its clients."""
 
 import json
 
@@ -10,7 +10,7 @@ from dfs.mountservice.mount import MountRequest, MountStatus
 SECRET = b"-----BEGIN PRIVATE KEY-----\nabc\n"
 
 
-def test_a_mount_survives_its_journey():
+def test_a_mount_survives_encoding_and_decoding():
     mount = MountRequest(
         "photos:/a b", "/mnt/é", exclusive=True, options=["noexec"], credential=SECRET, group=7
     )
@@ -44,12 +44,12 @@ def test_a_credential_is_in_no_log():
         ([], "JSON object"),
     ],
 )
-def test_what_is_no_mount_is_told(value, said):
+def test_an_invalid_mount_description_is_refused(value, said):
     with pytest.raises(InvalidArgument, match=said):
         MountRequest.from_json(value)
 
 
-def test_newer_services_may_say_more():
+def test_unknown_fields_from_newer_services_are_ignored():
     mounted = MountStatus("photos", "/mnt", ("ro",), "gone", 1.5)
     assert MountStatus.from_json({**mounted.to_json(), "colour": "red"}) == mounted
     assert not mounted.healthy

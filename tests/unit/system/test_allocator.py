@@ -1,4 +1,4 @@
-"""The allocator takes its settings, and gives back what lies free between what is in use."""
+"""The allocator applies its settings and releases free memory between live allocations."""
 
 import gc
 import subprocess
@@ -52,12 +52,12 @@ def test_free_memory_between_used_memory_is_given_back():
     done = subprocess.run([sys.executable, "-c", HOLES], capture_output=True, text=True, check=True)
     given, full, kept, after = done.stdout.split()
     assert given == "True"
-    assert int(kept) > int(full) - 20  # what this is about
+    assert int(kept) > int(full) - 20  # the fragmentation under test
     assert int(after) < int(full) - 80
 
 
 class Cycle:
-    """What refers to itself, as the traceback of a task does."""
+    """An object that refers to itself, as the traceback of a task does."""
 
     def __init__(self):
         self.me = self

@@ -1,4 +1,4 @@
-"""`dfs.toml`: what it may hold, what wins over it, and what is said when something is wrong."""
+"""`dfs.toml`: its options, their precedence and its error messages."""
 
 import argparse
 import os
@@ -42,7 +42,7 @@ def daemon(tmp_path, *options, role="metadata"):
 def test_the_example_and_the_page_have_every_option(write, tmp_path, monkeypatch):
     monkeypatch.setattr("dfs.auth.local_trust.pwd.getpwnam", lambda _: os.stat("/"))
     text = re.sub(r"^#(?=[a-z\[])", "", template(FILE), flags=re.MULTILINE)
-    monkeypatch.setitem(OPTIONS, "local-users", str)  # its users are not here
+    monkeypatch.setitem(OPTIONS, "local-users", str)  # its users do not exist on this machine
     write(text)
     assert check(tmp_path).output == f"{tmp_path / FILE} is good\n"
     mounts = {*mount_config.options_of(mount), *mount_config.ENVIRONMENT}
@@ -53,7 +53,7 @@ def test_the_example_and_the_page_have_every_option(write, tmp_path, monkeypatch
     assert check(tmp_path).exit_code == 0
 
 
-def test_every_option_of_a_daemon_may_stand_there(monkeypatch):
+def test_the_file_accepts_every_daemon_option(monkeypatch):
     found = []
     add = argparse.ArgumentParser.add_argument
     monkeypatch.setattr(
@@ -67,7 +67,7 @@ def test_every_option_of_a_daemon_may_stand_there(monkeypatch):
     assert set(mount_config.ENVIRONMENT.values()) == {encryption.FILE, encryption.COMMAND}
 
 
-def test_a_flag_wins_over_the_environment_and_that_over_the_file(write, tmp_path, monkeypatch):
+def test_flags_override_the_environment_which_overrides_the_file(write, tmp_path, monkeypatch):
     assert daemon(tmp_path).metrics is None
     write("[daemon]\nmetrics = 1\naudit-opens = true\nlocal-users = ['root', '@0']\n"
           "[metadata]\nmetrics = '0.0.0.0:2'\n")  # fmt: skip
@@ -78,7 +78,7 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(write, tmp_path
     assert not daemon(tmp_path, "--no-audit-opens").audit_opens
     assert daemon(tmp_path).local_users == "root,@0"
     monkeypatch.setenv(arguments.VARIABLE, "any")
-    assert daemon(tmp_path).local_users is None, "whoever uses it asks the environment then"
+    assert daemon(tmp_path).local_users is None, "the consumer then reads the environment"
     assert daemon(tmp_path, "--config=").metrics is None
     monkeypatch.setenv("DFS_CONFIG", str(tmp_path / "gone"))
     with pytest.raises(ConfigError, match=r"cannot read .*/gone: No such file"):
@@ -108,7 +108,7 @@ def test_a_flag_wins_over_the_environment_and_that_over_the_file(write, tmp_path
         ("[mount\n\n", r"cannot be parsed: .*at line 1"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_said_with_its_place(write, tmp_path, text, said):
+def test_an_error_is_reported_with_its_location(write, tmp_path, text, said):
     write(text)
     done = check(tmp_path)
     assert done.exit_code == 1
@@ -118,7 +118,7 @@ def test_what_is_wrong_is_said_with_its_place(write, tmp_path, text, said):
     assert str(errors[0]).startswith(str(tmp_path / FILE))
 
 
-def test_all_that_is_wrong_is_said_at_once(write, tmp_path):
+def test_all_errors_are_reported_at_once(write, tmp_path):
     write("[daemon]\na = 1\n[metadata]\nb = 2\n[mount]\nc = 3\n[volume.v]\nd = 4\n")
     assert len(check(tmp_path).exception.exceptions) == 4
 
@@ -141,7 +141,7 @@ def mounted(tmp_path, monkeypatch):
     return call
 
 
-def test_mounts_have_the_options_of_their_volume_then_of_all(write, mounted, monkeypatch):
+def test_volume_options_override_general_mount_options(write, mounted, monkeypatch):
     assert mounted() == set()
     write("[mount]\nrelatime = true\nroot-squash = true\nmap-uid = ['1:2']\n"
           "[volume.pg]\nexclusive = true\nkey-file = '/k'\n")  # fmt: skip
@@ -159,7 +159,7 @@ def test_mounts_have_the_options_of_their_volume_then_of_all(write, mounted, mon
     assert mounted("--no-relatime", "--no-exclusive") == {"root_squash", "1:2"}
 
 
-def test_a_unit_may_have_mounts_survive_if_nobody_says_otherwise(write, mounted, monkeypatch):
+def test_a_unit_can_make_survive_the_default(write, mounted, monkeypatch):
     monkeypatch.setenv("DFS_SURVIVE", "1")
     assert mounted() == {"survive"}
     assert mounted("--no-survive") == set()

@@ -1,11 +1,11 @@
-"""Log lines that come by the thousand."""
+"""Rate limiting of repeated log messages."""
 
 import logging
 
 from dfs.system.log_limiter import LINES, LogLimiter
 
 
-def test_a_message_is_logged_so_often_in_a_minute():
+def test_repeats_of_a_message_are_limited_per_minute():
     repeats = LogLimiter()
     written = []
 

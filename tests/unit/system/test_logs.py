@@ -10,7 +10,7 @@ import pytest
 from dfs.system.logs import LOG_VARIABLE, MAX_LOG
 
 
-def test_stamps_are_those_of_utc_wherever_it_runs(tmp_path):
+def test_timestamps_are_utc_in_every_time_zone(tmp_path):
     path = tmp_path / "log"
     program = (
         "import logging; from dfs.system.logs import start_logging; start_logging('info', r'%s');"

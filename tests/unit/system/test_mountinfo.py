@@ -1,4 +1,4 @@
-"""What is mounted, as the kernel tells it."""
+"""Parsing of the kernel's mount table."""
 
 import os
 from pathlib import Path
@@ -20,7 +20,7 @@ TEXT = (
 )
 
 
-def test_lines_of_every_form():
+def test_every_form_of_line_is_parsed():
     found = mountinfo.parse(TEXT)
     assert [m.point for m in found] == [
         "/",
@@ -37,12 +37,12 @@ def test_lines_of_every_form():
     assert (found[2].number, found[2].parent) == (52, 50)
 
 
-def test_of_this_machine():
+def test_the_mount_table_of_this_machine_is_read():
     assert [str(m) for m in mountinfo.mounts_at("/proc")][-1:] == ["proc (proc)"]
     assert mountinfo.mounts_at(Path("/proc/self")) == []
 
 
-def test_links_are_followed_up_to_what_is_mounted(tmp_path, monkeypatch):
+def test_symlinks_are_resolved_up_to_the_mount_point(tmp_path, monkeypatch):
     (tmp_path / "real" / "m").mkdir(parents=True)
     (tmp_path / "link").symlink_to("real")
     (tmp_path / "to_m").symlink_to("link/m")

@@ -1,4 +1,4 @@
-"""Whoever leads serves the others without the scheduler, and keeps nobody waiting."""
+"""The leading reader serves the other readers without the scheduler, and starves no task."""
 
 import socket
 import time
@@ -35,7 +35,7 @@ async def enabled():
 
 
 class Passes:
-    """Counts those of the scheduler."""
+    """Counts the passes of the scheduler."""
 
     count = 0
 
@@ -44,7 +44,7 @@ class Passes:
 
 
 async def rally(poller, ends, strokes):
-    """Two readers send a byte to and fro; how many passes of the scheduler that took."""
+    """Bounce a byte between two readers, and return the number of scheduler passes."""
 
     async def player(end):
         left = iter(range(strokes - 1, -1, -1))
@@ -73,7 +73,7 @@ async def test_more_readers_than_are_watched_are_all_served(pair):
     assert not poller._watched
 
 
-async def test_a_trio_that_is_made_otherwise_is_only_slower(pair, monkeypatch, caplog):
+async def test_the_poller_still_works_with_different_trio_internals(pair, monkeypatch, caplog):
     monkeypatch.setattr("dfs.system.poller.current_task", object)
     assert await rally(await enabled(), pair(), 10) >= 20
     assert "RPC latency is higher with trio" in caplog.text
@@ -94,7 +94,7 @@ async def others_of_the_same_pass():
     ],
     ids=["task", "deadline", "thread"],
 )
-async def test_a_leader_makes_way(pair, wait, busy):
+async def test_the_leader_yields_to_other_tasks(pair, wait, busy):
     poller = await enabled()
     for _ in range(10):  # the order of a pass is left to chance
         ours, theirs = pair()
@@ -132,7 +132,7 @@ async def test_a_busy_reader_does_not_starve_a_socket_that_trio_watches(pair):
         assert reads <= 10 + STREAK + 1
 
 
-async def test_an_error_is_the_readers_whoever_has_met_it(pair):
+async def test_an_error_is_raised_in_the_reader_that_it_belongs_to(pair):
     poller, (ours, theirs), (idle, _) = await enabled(), pair(), pair()
     called_in = []
 
@@ -152,7 +152,7 @@ async def test_an_error_is_the_readers_whoever_has_met_it(pair):
     assert called_in == ["leader"]
 
 
-async def test_who_is_cancelled_reads_no_more(pair):
+async def test_a_cancelled_reader_stops_reading(pair):
     poller, (ours, theirs) = await enabled(), pair()
     reads = []
 

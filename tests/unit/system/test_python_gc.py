@@ -13,7 +13,7 @@ main(["ls", "--cluster", "nowhere", "v:/"])
 """
 
 
-def test_modules_are_loaded_and_left_without_being_looked_through():
+def test_no_collection_scans_the_modules_at_import_or_exit():
     done = subprocess.run(
         [sys.executable, "-c", COMMAND], capture_output=True, text=True, check=False
     )

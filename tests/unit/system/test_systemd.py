@@ -1,4 +1,4 @@
-"""What systemd is told: sd_notify(3) to a socket of ours."""
+"""sd_notify(3) messages, received on a test socket."""
 
 import os
 import socket
@@ -9,7 +9,7 @@ from dfs.system.systemd import ALIVE, READY, notify, status, watchdog
 
 
 @pytest.mark.parametrize("abstract", [False, True])
-def test_who_listens_is_told(tmp_path, monkeypatch, abstract):
+def test_a_listening_socket_receives_notifications(tmp_path, monkeypatch, abstract):
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         name = f"@dfs-test-{os.getpid()}" if abstract else str(tmp_path / "notify")
         systemd.bind(name.replace("@", "\0") if abstract else name)
@@ -19,14 +19,14 @@ def test_who_listens_is_told(tmp_path, monkeypatch, abstract):
         assert systemd.recv(4096) == b"READY=1\nSTATUS=serving tcp://127.0.0.1:7401"
 
 
-def test_nobody_has_to_listen(tmp_path, monkeypatch):
+def test_notifying_without_a_listener_is_harmless(tmp_path, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "gone"))
     notify(ALIVE)
     monkeypatch.delenv("NOTIFY_SOCKET")
     notify(ALIVE)
 
 
-def test_the_watchdog_is_for_whom_it_was_set(monkeypatch):
+def test_the_watchdog_applies_only_to_its_configured_process(monkeypatch):
     monkeypatch.delenv("WATCHDOG_USEC", raising=False)
     assert watchdog() == 0
     monkeypatch.setenv("WATCHDOG_USEC", "120000000")

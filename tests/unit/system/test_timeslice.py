@@ -1,4 +1,4 @@
-"""Whoever answers asks for short turns at the processor, and whoever computes for it does not."""
+"""Serving processes request short CPU time slices, and their worker processes do not."""
 
 import os
 import subprocess
@@ -17,15 +17,16 @@ pytestmark = pytest.mark.skipif(
 
 
 def of(program):
-    """What a new process prints."""
+    """Return the output of a new process."""
     program = f"from dfs.system import timeslice as t; {program}"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     return done.stdout.split()
 
 
 @pytest.mark.realtime
-async def test_a_worker_process_does_not_have_the_wish_of_its_daemon():
-    timeslice.set_timeslice(timeslice.DEFAULT)  # tests of mounts that ran here had another
+async def test_a_worker_process_does_not_inherit_the_time_slice_of_its_daemon():
+    # earlier mount tests may have changed the time slice
+    timeslice.set_timeslice(timeslice.DEFAULT)
     usual = timeslice.get_timeslice()
     assert timeslice.set_timeslice(timeslice.SHORT)
     try:
@@ -39,7 +40,7 @@ async def test_a_worker_process_does_not_have_the_wish_of_its_daemon():
         timeslice.set_timeslice(timeslice.DEFAULT)
 
 
-def test_a_wish_holds_for_threads_and_children_until_it_is_taken_back():
+def test_a_time_slice_applies_to_threads_and_children_until_it_is_reset():
     shown = (
         "import threading; x = threading.Thread(target=lambda: print(t.get_timeslice())); x.start()"
     )
