@@ -19,7 +19,7 @@ from pathlib import Path
 
 sys.path[:0] = [str(Path(__file__).resolve().parents[2]), str(Path(__file__).resolve().parents[1])]
 
-from tests.mount import test_full
+from tests.support.clusters.smalldisks import SmallDisks
 
 MIB = 1 << 20
 EVERY = 10.0  # seconds between lines
@@ -152,9 +152,8 @@ def main():
     parser.add_argument("--disk", type=int, default=2048, metavar="MIB")
     parser.add_argument("--live", type=int, default=400, metavar="MIB")
     args = parser.parse_args()
-    test_full.DISK = args.disk * MIB
     with tempfile.TemporaryDirectory() as base:
-        small = test_full.SmallDisks(base)
+        small = SmallDisks(base, args.disk * MIB)
         try:
             small.up()
             run(small, args.seconds, args.live * MIB)

@@ -8,14 +8,13 @@ import errno
 import os
 import random
 import re
-import shutil
-import subprocess
 import time
 
 import pytest
 
 from tests.mount.differential import content, errno_of
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import wait_until
+from tests.support.clusters.smalldisks import SmallDisks
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("slow, and about disks of servers")]
 MIB = 1 << 20
@@ -23,60 +22,9 @@ DISK = 400 * MIB
 FLOOR = 256 * MIB  # what servers keep free of a small disk
 
 
-class SmallDisks:
-    """A cluster whose nodes have a tmpfs for their chunks and one for their metadata."""
-
-    def __init__(self, base):
-        self.cluster = LocalCluster(base)
-        self.disks = {}
-
-    def up(self):
-        self.cluster.init()
-        for node in self.cluster.nodes:
-            for role in ("chunks", "metadata"):
-                where = self.cluster.dir / node / role
-                kept = where.with_suffix(".kept")
-                where.rename(kept)
-                where.mkdir()
-                options = f"size={DISK},mode=0700"
-                subprocess.run(
-                    ["mount", "-t", "tmpfs", "-o", options, "dfs-test", where], check=True
-                )
-                self.disks[node, role] = where
-                shutil.copytree(kept, where, dirs_exist_ok=True)
-        self.cluster.up()
-
-    def fill(self, role, room, nodes=None):
-        """Leave so many bytes free on the disks of a role."""
-        for (node, which), where in self.disks.items():
-            if which == role and node in (nodes or self.cluster.nodes):
-                self._fill(where, room)
-
-    def _fill(self, where, room):
-        """Grow the ballast in small steps, because the node may take space at the same time."""
-        with open(where / "ballast", "ab") as ballast:
-            fd = ballast.fileno()
-            while (excess := (s := os.statvfs(where)).f_bavail * s.f_frsize - room) > 0:
-                try:
-                    os.posix_fallocate(fd, os.fstat(fd).st_size, min(excess, 4 * MIB))
-                except OSError as e:
-                    if e.errno != errno.ENOSPC:
-                        raise
-
-    def leave(self):
-        """Take what was filled away."""
-        for where in self.disks.values():
-            (where / "ballast").unlink(missing_ok=True)
-
-    def close(self):
-        self.cluster.destroy()
-        for where in self.disks.values():
-            subprocess.run(["umount", "-l", where], check=False)
-
-
 @pytest.fixture(scope="module")
 def small(tmp_path_factory):
-    s = SmallDisks(tmp_path_factory.mktemp("full"))
+    s = SmallDisks(tmp_path_factory.mktemp("full"), DISK)
     try:
         s.up()
         yield s
@@ -91,7 +39,7 @@ def mounted(small, tmp_path, request):
     small.cluster.dfs("volume", "create", name)
     where = small.cluster.mount(name, tmp_path / "m")
     yield name, where
-    small.leave()
+    small.remove_ballast()
     if os.path.ismount(where):
         small.cluster.umount(where)
     small.cluster.mounts.remove(where)
@@ -189,7 +137,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     assert intact(accepted)
     assert content(where / "small") == b"needs no chunkserver"
     assert not any(path.exists() for path in gone)
-    small.leave()
+    small.remove_ballast()
     works_again(where)
     assert intact(accepted)
     assert small.cluster.dfs("fsck", name).returncode == 0
@@ -271,7 +219,7 @@ def test_metadata_disks_reach_their_limit(small, mounted):
     wait_until(
         lambda: errno_of(os.mkdir, where / "d") == errno.ENOSPC or os.rmdir(where / "d"), 10, ""
     )
-    small.leave()
+    small.remove_ballast()
     works_again(where)
     assert intact(accepted)
     assert small.cluster.dfs("fsck", name).returncode == 0
@@ -305,7 +253,7 @@ def test_metadata_disks_with_not_a_byte_left(small, mounted):
     for command in (("ls", f"{name}:/"), ("volume", "list")):  # no session can be opened
         assert "their disks are full: node" in small.cluster.refused(*command)
     assert time.monotonic() - began < 45
-    small.leave()
+    small.remove_ballast()
     wait_until(lambda: synced(where) == 0, 15, "the same is synced when there is room")
     works_again(where)
     remount(small, name, where)
