@@ -18,7 +18,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from kubernetes import daemons, images
-from kubernetes.hosts import Host, until
+from kubernetes.hosts import Host
+
+from tests.support.waiting import wait_until
 
 PROGRAMS = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet"),
@@ -58,7 +60,9 @@ class Kubernetes:
             self.load(images.busybox(daemons.PAUSE, "sleep", "inf"))
             self.load(images.busybox("busybox:1.36", "sh"), *images.sidecars())
             self.add_nodes(*range(1, nodes + 1))
-            until(lambda: self.get("serviceaccounts"), "the controller manager")
+            wait_until(
+                lambda: self.get("serviceaccounts"), 300, "the controller manager", interval=1
+            )
             yield self
         finally:
             self.down()
@@ -71,7 +75,12 @@ class Kubernetes:
             "link set switch up",
         )
         daemons.start_api_server(self.control)
-        until(lambda: self.succeeds("kubectl", "get", "--raw=/readyz"), "the API server")
+        wait_until(
+            lambda: self.succeeds("kubectl", "get", "--raw=/readyz"),
+            300,
+            "the API server",
+            interval=1,
+        )
         daemons.start_controllers(self.control)
 
     def down(self):
@@ -101,7 +110,7 @@ class Kubernetes:
         with ThreadPoolExecutor() as pool:
             list(pool.map(self._start_node, numbers))
         ready = ["kubectl", "wait", "--for=condition=Ready", *(f"node/node{n}" for n in numbers)]
-        until(lambda: self.succeeds(*ready), "the nodes")
+        wait_until(lambda: self.succeeds(*ready), 300, "the nodes", interval=1)
 
     def _start_node(self, number):
         node, address = self.node(number), daemons.node_address(number)
@@ -118,7 +127,9 @@ class Kubernetes:
             f"route add default via {daemons.CONTROL}",
         )
         daemons.start_containerd(node, number)
-        until(lambda: self.succeeds(*node.enter(), *CTR, "version"), "containerd")
+        wait_until(
+            lambda: self.succeeds(*node.enter(), *CTR, "version"), 300, "containerd", interval=1
+        )
         for file in (self.directory / "images").iterdir():
             self._import(node, images.Image(**json.loads(file.read_text())))
         daemons.start_kubelet(node, number, self.control)

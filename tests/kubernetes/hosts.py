@@ -6,21 +6,12 @@ import select
 import shlex
 import signal
 import subprocess
-import time
 from pathlib import Path
 
 from tests.support.hosts.namespaces import forgets
+from tests.support.waiting import wait_until
 
 NAMESPACES = ("--mount", "--net", "--pid", "--uts", "--ipc", "--cgroup")
-
-
-def until(condition, what, timeout=300, pause=1):
-    """Wait until `condition()` is true, and return its value."""
-    end = time.monotonic() + timeout
-    while not (value := condition()):
-        assert time.monotonic() < end, f"waited {timeout} seconds for {what}"
-        time.sleep(pause)
-    return value
 
 
 class Host:
@@ -115,7 +106,9 @@ class Host:
         for group in self._read().get("cgroups", ()):
             for directory, _, _ in os.walk(group, topdown=False):
                 tasks = Path(directory, "tasks")
-                until(lambda tasks=tasks: not tasks.read_text(), f"{tasks} to be empty", 60, 0.1)
+                wait_until(
+                    lambda tasks=tasks: not tasks.read_text(), 60, f"{tasks} is empty", interval=0.1
+                )
                 os.rmdir(directory)
 
     def _read(self):

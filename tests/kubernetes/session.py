@@ -6,8 +6,9 @@ import shlex
 import textwrap
 import time
 
-from kubernetes.hosts import until
 from kubernetes.images import REPO
+
+from tests.support.waiting import wait_until
 
 
 class Session:
@@ -36,7 +37,7 @@ class Session:
 
     def wait(self, what, condition):
         with self.step(f"wait for {what}"):
-            until(condition, what, timeout=600, pause=4)
+            wait_until(condition, 600, what, interval=4)
 
     def rollout(self, *workloads, namespace="dfs"):
         self.run(f"kubectl -n {namespace} rollout status --timeout=10m {' '.join(workloads)}")

@@ -14,6 +14,7 @@ import pytest
 
 from tests.mount.differential import WHITEOUT, call, content, create, errno_of, renameat2
 from tests.mount.kernelcaches import drop_caches
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 NAMES = {
@@ -157,7 +158,7 @@ def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
 @pytest.mark.full
 def test_inotify_sees_only_this_mount(sides, mnt):
     other = sides.mount(which=1) / mnt.name
-    assert wait_for(other)
+    wait_until(other.exists, 5, interval=0.05)
     created, moved = 0x100, 0xC0
     watch = call("inotify_init1", os.O_NONBLOCK)
     call("inotify_add_watch", watch, str(mnt), created | moved)
@@ -165,7 +166,7 @@ def test_inotify_sees_only_this_mount(sides, mnt):
     assert b"here" in os.read(watch, 4096)
     create(other / "there")
     os.rename(other / "there", other / "elsewhere")
-    assert wait_for(mnt / "elsewhere")
+    wait_until((mnt / "elsewhere").exists, 5, interval=0.05)
     with pytest.raises(BlockingIOError):
         os.read(watch, 4096)
     os.close(watch)
@@ -216,21 +217,12 @@ def test_locks_of_pyfuse3_work_between_processes_of_one_mount_and_not_between_mo
         ).stdout.split()
 
     assert tried(mnt / "f") == ["busy", "busy"]
-    assert wait_for(other / "f")
+    wait_until((other / "f").exists, 5, interval=0.05)
     assert tried(other / "f") == ["got", "got"]
     documented("`flock` and `fcntl` locks with pyfuse3", "this mount only")
     os.close(here)
     sides.umount("posix", PYFUSE3, which=1)
     sides.umount("posix", PYFUSE3)
-
-
-def wait_for(path, timeout=5):
-    deadline = time.monotonic() + timeout
-    while not path.exists():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.05)
-    return True
 
 
 def test_leases_see_only_this_mount(mnt):

@@ -9,11 +9,13 @@ import stat
 import subprocess
 import threading
 import time
+from functools import partial
 
 import pytest
 
 from dfs.fuse import transport
 from tests.mount.differential import EXCHANGE, NOREPLACE, content, create, errno_of, put, renameat2
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 ALICE = 4001
@@ -39,13 +41,7 @@ def pair(both, request):
     return one, two
 
 
-def until(true, seconds=5):
-    """Wait for it; returns how long that took."""
-    began = time.monotonic()
-    while not true():
-        assert time.monotonic() - began < seconds
-        time.sleep(0.005)
-    return time.monotonic() - began
+until = partial(wait_until, timeout=5, interval=0.005)
 
 
 def race(pair, *attempts, uids=(0, 0)):

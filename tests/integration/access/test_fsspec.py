@@ -9,7 +9,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 
@@ -25,6 +24,7 @@ from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, Unreachabl
 from dfs.fsspec import file as fsspec_file
 from dfs.fsspec import pool
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
 
 numbers = itertools.count()
 
@@ -59,13 +59,6 @@ def run_program(cluster, tmp_path, code):
     )
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.mark.full
@@ -264,7 +257,7 @@ def test_an_open_file_keeps_an_idle_volume_open(fs, top, monkeypatch):
     with fs.open(f"{top}/f", "wb") as file:
         assert fs.exists(file.path)
         file.write(b"data")
-    wait_until(lambda: not pool.pool_thread().value._entries)
+    wait_until(lambda: not pool.pool_thread().value._entries, 60, interval=0.05)
     assert fs.cat(file.path) == b"data"
 
 
@@ -276,7 +269,7 @@ def test_a_file_that_is_collected_in_the_background_thread_is_committed(fs, top)
         files.clear()
 
     pool.pool_thread().run(drop)
-    wait_until(lambda: fs.cat(f"{top}/f") == b"text")
+    wait_until(lambda: fs.cat(f"{top}/f") == b"text", 60, interval=0.05)
 
 
 @pytest.mark.full

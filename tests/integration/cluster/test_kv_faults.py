@@ -73,14 +73,9 @@ def missing(cluster):
     return "; ".join(said)
 
 
-def wait_whole(cluster, seconds=WHOLE):
-    """Until all nodes answer, nothing is lost, no partition waits; returns the seconds it took."""
-    began = time.monotonic()
-    while said := missing(cluster):
-        if time.monotonic() > began + seconds:
-            raise AssertionError(f"the cluster is not whole after {seconds:.0f} s: {said}")
-        time.sleep(0.2)
-    return time.monotonic() - began
+def wait_whole(cluster):
+    """Wait until all nodes answer and no repair is pending.  Returns the elapsed seconds."""
+    return wait_until(lambda: not missing(cluster), WHOLE, lambda: missing(cluster), interval=0.2)
 
 
 def converged(cluster, load):

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tracemalloc
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 
 import pytest
 import trio
@@ -31,6 +32,7 @@ from dfs.rpc import client as client_module
 from dfs.rpc import server as server_module
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.wire import frame
+from tests.support.waiting import wait_until_async
 
 pytestmark = pytest.mark.realtime
 CLUSTER = b"c" * 16
@@ -77,10 +79,7 @@ def hello(cluster=CLUSTER):
     return frame.encode(frame.HELLO, 0, pack((1, cluster, "raw", b"")))
 
 
-async def until(condition):
-    with trio.fail_after(5):
-        while not condition():  # noqa: ASYNC110 - conditions of code that knows no event of ours
-            await trio.sleep(0.01)
+until = partial(wait_until_async, timeout=5, interval=0.01)
 
 
 # --------------------------------------------------------------------------- broken and alien peers

@@ -31,6 +31,7 @@ from dfs.metadata.kv.replica import GET, PREFIX, partition_of_row, row_of
 from dfs.metadata.store.engine import Store
 from dfs.system import linux
 from tests.support.plugins import forkserver
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[3]
 ROLES = ("metadata", "chunkserver")
@@ -354,24 +355,3 @@ def wait_gone(pid, timeout=10):
     finally:
         os.close(process)
     assert ended, f"process {pid} does not die"
-
-
-def wait_until(condition, timeout=30, what="condition"):
-    """`what` is a text, or a function that has one when time is up.
-
-    A condition that runs a command would use most of a core, so an expensive one is polled less
-    often.  It is always polled once more after the timeout.
-    """
-    end = time.monotonic() + timeout
-    while True:
-        began = time.monotonic()
-        if condition():
-            return
-        if began > end:
-            raise AssertionError(f"timeout: {what() if callable(what) else what}")
-        pause_after_poll(began)
-
-
-def pause_after_poll(began):
-    """Sleep in proportion to the duration of a poll that started at `began`."""
-    time.sleep(min(max(0.1, 3 * (time.monotonic() - began)), 2))

@@ -16,8 +16,8 @@ import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.support.clusters.localcluster import pause_after_poll
 from tests.support.hosts.namespaces import forgets
+from tests.support.waiting import wait_until
 
 REPO = Path(__file__).resolve().parents[3]
 UID = 7400
@@ -213,15 +213,17 @@ class Machine:
 
     def until(self, condition, what, timeout=120):
         """Wait for a condition; no container may end meanwhile."""
-        began = time.monotonic()
-        end = began + timeout
-        while not condition():
+
+        def holds():
+            if condition():
+                return True
             ended = {n: p.returncode for n, p in self.processes.items() if p.poll() is not None}
-            if ended or time.monotonic() > end:
-                said = "".join(self._said(name, 40) for name in ended)
-                raise AssertionError(f"{what}: ended {ended}, or time is up\n{said}{self.words()}")
-            pause_after_poll(began)
-            began = time.monotonic()
+            if ended:
+                logs = "".join(self._said(name, 40) for name in ended)
+                raise AssertionError(f"{what}: containers exited: {ended}\n{logs}{self.words()}")
+            return False
+
+        wait_until(holds, timeout, lambda: f"{what}\n{self.words()}")
 
     def words(self, lines=8):
         """The ends of all logs."""
