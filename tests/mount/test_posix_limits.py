@@ -7,6 +7,7 @@ import mmap
 import os
 import struct
 import subprocess
+import termios
 import time
 from pathlib import Path
 
@@ -75,7 +76,9 @@ def test_reflink_ioctls(fd, mnt):
 def test_ioctls(fd):
     answer = refuses(errno.ENOTTY, fcntl.ioctl, fd, 0x80086601, bytes(8))  # FS_IOC_GETFLAGS
     documented("`ioctl`, including `chattr`", answer)
-    assert struct.unpack("i", fcntl.ioctl(fd, 0x541B, bytes(4)))[0] >= 0  # FIONREAD is the kernel's
+    # The kernel answers FIONREAD itself, with the number of bytes after the file position.
+    os.lseek(fd, 30_000, os.SEEK_SET)
+    assert struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4))) == (70_000,)
 
 
 def test_whiteouts(mnt):

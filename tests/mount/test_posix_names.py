@@ -1,6 +1,6 @@
 """Names: hard links, renames, symbolic links, special files, link counts, errors; against tmpfs."""
 
-import ctypes
+import errno
 import os
 import socket
 import stat
@@ -12,7 +12,6 @@ from tests.mount.differential import (
     EXCHANGE,
     NOREPLACE,
     WHITEOUT,
-    call,
     content,
     create,
     renameat2,
@@ -540,6 +539,6 @@ def test_renameat2_whiteout_and_unknown_flags_are_refused(mnt):
     for flags in (WHITEOUT, 8):
         with pytest.raises(OSError) as caught:  # noqa: PT011 - the errno is compared
             renameat2(str(mnt / "f"), str(mnt / "g"), flags)
-        assert caught.value.errno == 22
-    assert ctypes.get_errno() >= 0
-    assert call("access", str(mnt / "f"), os.F_OK) == 0
+        assert caught.value.errno == errno.EINVAL
+        assert os.listdir(mnt) == ["f"]
+        assert (mnt / "f").is_file()

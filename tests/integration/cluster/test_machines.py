@@ -66,6 +66,11 @@ def machines(tmp_path_factory):
         network.remove()
 
 
+def volume_names(machine, *options):
+    listed = json.loads(machine.dfs(*options, "volume", "list", "--json").stdout)
+    return [volume["name"] for volume in listed]
+
+
 def join(first, line, machine):
     """Paste a line that the first machine has printed."""
     words = line.split()
@@ -153,7 +158,7 @@ def test_who_has_no_credential_is_told_how_to_get_one(machines):
     assert "credential.pem" in told
     assert "dfs cluster invite" in told
     shutil.copy(first.dir / "credential.pem", laptop.dir)
-    assert "v" in laptop.dfs("volume", "list").stdout
+    assert "v" in volume_names(laptop)
     where = laptop.mount("v", laptop.dir.parent / "m")
     assert os.listdir(where) == ["a file with a name"]
     laptop.umount(where)
@@ -241,7 +246,7 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
 def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     made, _ = machines
     first, second, laptop = made["node1"], made["node2"], made["laptop"]
-    assert "v" in laptop.dfs("volume", "list").stdout  # with a copy, which is lost now
+    assert "v" in volume_names(laptop)  # with a copy, which is lost now
     where = first.mount("v", first.dir.parent / "m")
     writer = Writer(where)
     writer.start()
@@ -255,7 +260,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
             90,
             lambda: f"the writer continues: {len(writer.written) - before} files, {writer.errors}",
         )
-        assert "v" in first.dfs("volume", "list").stdout
+        assert "v" in volume_names(first)
     finally:
         writer.over = True
         writer.join()
@@ -268,13 +273,13 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     second.dfs("cluster", "credential", "rotate", "--output", new)
     assert new.stat().st_mode & 0o77 == 0
     wait_until(lambda: "was replaced" in first.refused("volume", "list"), 10, "it is void")
-    assert "v" in laptop.dfs("--cluster", new, "volume", "list").stdout
+    assert "v" in volume_names(laptop, "--cluster", new)
     laptop.dfs(
         "--cluster", new, "cluster", "credential", "rotate"
     )  # a file of its own goes on, too
-    assert "v" in laptop.dfs("--cluster", new, "volume", "list").stdout
+    assert "v" in volume_names(laptop, "--cluster", new)
     shutil.copy(new, first.dir / "credential.pem")
-    assert "v" in first.dfs("volume", "list").stdout
+    assert "v" in volume_names(first)
 
 
 @pytest.mark.full
@@ -301,4 +306,4 @@ def test_a_node_that_is_removed_is_not_let_in_any_more(machines):
     first.apply("remove", "node4", wait=120)
     wait_until(lambda: "was removed from the cluster" in fourth.logs(), 30, "node4 knows")
     assert "was removed from the cluster" in fourth.refused("volume", "list")
-    assert "v" in first.dfs("volume", "list").stdout
+    assert "v" in volume_names(first)

@@ -124,7 +124,8 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
     assert after == before
     status = cluster.dfs("fsck", "--repair", "v", check=False)  # not while it is mounted
     assert status.returncode == 8
-    assert "v" in status.stderr
+    assert "volume v cannot be opened exclusively" in status.stderr
+    assert str(m) in status.stderr
     assert len(status.stderr.splitlines()) == 1
     assert fsck(cluster, "v")[0] == 0  # a check goes on beside it
     cluster.umount(m)
