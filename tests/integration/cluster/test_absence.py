@@ -1,4 +1,4 @@
-"""A node is killed and nobody types anything: all data has all its copies again, and it is undone."""
+"""After a node is killed, its data is re-replicated automatically until the node returns."""
 
 import os
 from urllib.request import urlopen
@@ -7,11 +7,11 @@ import pytest
 
 from tests.support.clusters.localcluster import LocalCluster, wait_until
 
-MOVED = 60  # seconds that a change is given
+CHANGE_TIMEOUT = 60  # seconds allowed for a membership change
 
 
 @pytest.mark.full
-def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
+def test_other_nodes_take_over_from_a_dead_node_until_it_returns(tmp_path):
     files = tmp_path / "files"
     files.mkdir()
     for i in range(60):
@@ -26,7 +26,7 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
 
     async def repair_rate(cluster):
         address = cluster.get_map().node(1).chunk_addr
-        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=MOVED)
+        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=CHANGE_TIMEOUT)
         return status["repair_rate"]
 
     try:
@@ -35,27 +35,29 @@ def test_others_take_over_from_a_node_that_is_away_until_it_is_back(tmp_path):
         c.dfs("put", "-r", files, "v:/files")
         assert "after 15m" in c.dfs("cluster", "set", "--repair-rate", "20M").stdout
         assert "after 3s" in c.dfs("cluster", "set", "--out-after", "3s").stdout
-        wait_until(whole, MOVED, "every chunk has all its copies")
+        wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its copies")
         before = c.map()
 
         c.kill("node4")
         assert not whole()
-        wait_until(lambda: shown("node4: still down"), MOVED, "others take over")
-        wait_until(  # of both roles: one may be missed a little later
+        wait_until(lambda: shown("node4: still down"), CHANGE_TIMEOUT, "others take over")
+        wait_until(  # for both roles, because one failure may be detected later
             lambda: all(4 not in row for table in c.map().tables for row in table),
-            MOVED,
+            CHANGE_TIMEOUT,
             "node4 is home of nothing",
         )
-        wait_until(whole, MOVED, "every chunk has all its copies again")
-        wait_until(lambda: c.ask(repair_rate) == 20 << 20, MOVED, "the chunkserver has the rate")
+        wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its copies again")
+        wait_until(
+            lambda: c.ask(repair_rate) == 20 << 20, CHANGE_TIMEOUT, "the chunkserver has the rate"
+        )
         where = c.status()["nodes"][0]["roles"]["metadata"]["metrics"]
         with urlopen(f"http://{where}/metrics") as page:
             assert b'dfs_nodes_out{role="chunk"} 1' in page.read()
 
         c.up("node4")
-        wait_until(lambda: c.map().tables == before.tables, MOVED, "the node is in again")
-        wait_until(lambda: c.map().transition is None, MOVED, "the change ends")
-        wait_until(whole, MOVED, "every chunk has all its copies at its old homes")
+        wait_until(lambda: c.map().tables == before.tables, CHANGE_TIMEOUT, "the node is in again")
+        wait_until(lambda: c.map().transition is None, CHANGE_TIMEOUT, "the change ends")
+        wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its copies at its old homes")
         assert not shown("NODE_OUT")
     finally:
         c.destroy()

@@ -25,15 +25,15 @@ def test_nodes_move_to_other_addresses(tmp_path):
             metadata, chunk = new[name]
             c.dfs("cluster", "node", "address", name, "--metadata", metadata, "--chunk", chunk)
             epoch = json.loads(c.dfs("cluster", "plan", "--json").stdout)["epoch"]
-            patience = 60 if name == "node2" else 0.2
-            return c.dfs("cluster", "apply", "--epoch", epoch, "--start-timeout", patience)
+            timeout = 60 if name == "node2" else 0.2
+            return c.dfs("cluster", "apply", "--epoch", epoch, "--start-timeout", timeout)
 
         pid = c.pid("node2", "metadata")
-        said = move("node2").stdout
-        assert all(f"node2 answers at {address}\n" in said for address in new["node2"])
-        assert c.pid("node2", "metadata") == pid, "the same process, started again by itself"
+        output = move("node2").stdout
+        assert all(f"node2 answers at {address}\n" in output for address in new["node2"])
+        assert c.pid("node2", "metadata") == pid, "the same process must have restarted itself"
 
-        # one that is down cannot use its old address any more, and learns the new one from the others
+        # A stopped node cannot use its old address any more, and learns the new one from its peers.
         old = next(n for n in c.map().nodes if n.name == "node3")
         c.kill("node3")
         with socket.socket() as other:

@@ -1,4 +1,4 @@
-"""The oracle of the chaos harness sees what it has to see; and a short run of the whole."""
+"""Tests of the chaos harness: its oracle detects violations, and a short run passes."""
 
 import subprocess
 import sys
@@ -21,7 +21,7 @@ def made(model, path, content, *, synced=False):
     return number
 
 
-def test_names_are_lost_as_a_suffix():
+def test_a_crash_may_lose_only_a_suffix_of_the_name_operations():
     model = Model()
     made(model, "a", b"one", synced=True)
     made(model, "b", b"two")
@@ -38,7 +38,7 @@ def test_names_are_lost_as_a_suffix():
     bad = [
         {},
         {"a": b"on"},
-        {"a": b"one", "d": b""},  # what came before it is missing
+        {"a": b"one", "d": b""},  # an earlier operation is missing
         {"a": b"one", "c": b""},  # it was closed before it was renamed
         {"a": b"one", "b": b"two", "c": b"two"},
         {"a": b"one", "b": None},
@@ -53,7 +53,7 @@ def test_with_another_mount_a_name_is_durable_when_the_operation_returns():
     model = Model(durable=True)
     number = made(model, "a", b"one")
     model.write(number, 3, b" more")  # not closed
-    model.make("b")  # under way
+    model.make("b")  # in progress
     assert model.differs_after_crash({"a": b"one"}) == ""
     assert model.differs_after_crash({"a": b"one more", "b": b""}) == ""
     assert model.differs_after_crash({"a": b""}) != ""
@@ -61,7 +61,7 @@ def test_with_another_mount_a_name_is_durable_when_the_operation_returns():
     assert model.differs_after_crash({"a": b"one"}) != ""
 
 
-def test_a_write_is_torn_at_pages_only_and_before_it_is_synced():
+def test_only_unsynced_writes_may_tear_and_only_at_page_boundaries():
     model = Model()
     number = made(model, "a", b"", synced=True)
     data = b"x" * PAGE + b"y" * 100
@@ -75,7 +75,7 @@ def test_a_write_is_torn_at_pages_only_and_before_it_is_synced():
     assert model.differs_after_crash({"a": half}) != ""
 
 
-def test_a_truncation_cuts_what_is_committed_whatever_else_is():
+def test_a_truncation_may_survive_a_crash_without_an_earlier_unsynced_write():
     model = Model()
     number = made(model, "a", b"AAAA", synced=True)
     model.write(number, 0, b"BB")
@@ -89,7 +89,7 @@ def test_a_truncation_cuts_what_is_committed_whatever_else_is():
     assert model.differs_after_crash({"a": b"AAAA"}) != ""
 
 
-def test_pages_of_what_is_not_synced_come_in_any_order():
+def test_unsynced_pages_may_persist_in_any_order():
     model = Model(pages=True)
     old, new = b"o" * 3 * PAGE, b"n" * 3 * PAGE
     number = made(model, "a", old, synced=True)
@@ -103,7 +103,7 @@ def test_pages_of_what_is_not_synced_come_in_any_order():
         assert (model.differs_after_crash({"a": found}) == "") == fits, found[::PAGE]
 
 
-def test_what_was_found_is_what_is_there_from_then_on():
+def test_the_state_found_after_a_crash_becomes_the_new_baseline():
     model = Model()
     made(model, "a", b"one", synced=True)
     made(model, "b", b"two")

@@ -34,7 +34,7 @@ def last_line(text):
     return text.strip().splitlines()[-1]
 
 
-def test_up_down_and_status(tmp_path):
+def test_status_follows_daemons_that_start_and_stop(tmp_path):
     c = LocalCluster(tmp_path)
     try:
         c.init()
@@ -84,7 +84,7 @@ def c_roles():
     return ("metadata", "chunkserver")
 
 
-def test_up_tells_why_a_process_fails(tmp_path):
+def test_up_reports_why_a_process_fails(tmp_path):
     c = LocalCluster(tmp_path)
     try:
         c.init()
@@ -102,12 +102,12 @@ def test_up_tells_why_a_process_fails(tmp_path):
             "dfs: node1-metadata: ended with status 1: cannot listen"
         )
         assert node_map.exists()
-        c.up()  # the others run on; now the first can start, too
+        c.up()  # the other daemons kept running, and now the first can start too
     finally:
         c.destroy()
 
 
-def test_daemons_refuse_what_is_not_theirs(tmp_path):
+def test_daemons_refuse_a_wrong_data_directory_or_map(tmp_path):
     c = LocalCluster(tmp_path)
     try:
         c.init()
@@ -116,33 +116,35 @@ def test_daemons_refuse_what_is_not_theirs(tmp_path):
         run = ("metadata", "--map", node_map, "--data")
         (tmp_path / "empty").mkdir()
 
-        status, said = daemon(*run, tmp_path / "empty")
+        status, output = daemon(*run, tmp_path / "empty")
         assert status == 1
-        assert "not a dfs data directory" in last_line(said)
-        status, said = daemon(*run, node1 / "chunks")
+        assert "not a dfs data directory" in last_line(output)
+        status, output = daemon(*run, node1 / "chunks")
         assert status == 1
-        assert "for chunk, not for metadata" in last_line(said)
-        status, said = daemon("metadata", "--data", node1 / "metadata", "--map", tmp_path / "nope")
+        assert "for chunk, not for metadata" in last_line(output)
+        status, output = daemon(
+            "metadata", "--data", node1 / "metadata", "--map", tmp_path / "nope"
+        )
         assert status == 1
-        assert "no cluster map" in last_line(said)
-        status, said = daemon("metadata", "--data", node1 / "metadata", "--map", node1)
+        assert "no cluster map" in last_line(output)
+        status, output = daemon("metadata", "--data", node1 / "metadata", "--map", node1)
         assert status == 1
-        assert "Is a directory" in last_line(said)
+        assert "Is a directory" in last_line(output)
 
         other = LocalCluster(tmp_path / "other")
         other.init()
-        status, said = daemon(*run, other.dir / "node1" / "metadata")
+        status, output = daemon(*run, other.dir / "node1" / "metadata")
         assert status == 1
-        assert "belongs to" in last_line(said)
+        assert "belongs to" in last_line(output)
         marker = json.loads((node1 / "metadata" / "MARKER").read_text())
         marker["node_id"] = "00" * 16
         (node1 / "metadata" / "MARKER").write_text(json.dumps(marker))
-        status, said = daemon(*run, node1 / "metadata")
+        status, output = daemon(*run, node1 / "metadata")
         assert status == 1
-        assert "another incarnation" in last_line(said)
+        assert "another incarnation" in last_line(output)
 
         (node2 / "metadata" / "credential.pem").unlink()
-        status, said = daemon(
+        status, output = daemon(
             "metadata",
             "--map",
             node_map,
@@ -152,14 +154,14 @@ def test_daemons_refuse_what_is_not_theirs(tmp_path):
             "tcp://0.0.0.0:1",
         )
         assert status == 1
-        assert "--insecure-listen-any" in last_line(said)
+        assert "--insecure-listen-any" in last_line(output)
         damaged = bytearray(node_map.read_bytes())
         damaged[99] ^= 1
         (tmp_path / "map").write_bytes(damaged)
-        status, said = daemon("metadata", "--map", tmp_path / "map", "--data", node2 / "metadata")
+        status, output = daemon("metadata", "--map", tmp_path / "map", "--data", node2 / "metadata")
         assert status == 1
-        assert "checksum" in said
-        assert "Traceback" not in said
+        assert "checksum" in output
+        assert "Traceback" not in output
     finally:
         c.destroy()
 
@@ -167,14 +169,14 @@ def test_daemons_refuse_what_is_not_theirs(tmp_path):
 def test_only_one_process_owns_a_data_directory(shared_cluster):
     node = shared_cluster.dir / "node1"
     run = ("--data", node / "chunks", "--map", node / "map", "--listen", "unix:///tmp/never")
-    status, said = daemon("chunkserver", *run)
+    status, output = daemon("chunkserver", *run)
     assert status == 1
-    assert "in use" in last_line(said)
+    assert "in use" in last_line(output)
     assert not Path("/tmp/never").exists()
 
 
 def at_once(cluster, *commands):
-    """Run `dfs mount` several times at once; (status, standard error) of each."""
+    """Run several `dfs mount` commands concurrently. Returns each (status, standard error)."""
     running = [
         subprocess.Popen(
             [sys.executable, "-m", "dfs.cli.main", "mount", *map(str, command)],
@@ -184,12 +186,12 @@ def at_once(cluster, *commands):
         )
         for command in commands
     ]
-    said = [process.communicate(timeout=60)[1] for process in running]
-    return [(p.returncode, text) for p, text in zip(running, said, strict=True)]
+    output = [process.communicate(timeout=60)[1] for process in running]
+    return [(p.returncode, text) for p, text in zip(running, output, strict=True)]
 
 
 @pytest.mark.mount
-def test_mounts_that_are_made_at_once(cluster, tmp_path):
+def test_concurrent_mount_commands_keep_track_of_every_mount(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     where = tmp_path / "m"
     where.mkdir()
@@ -207,15 +209,15 @@ def test_mounts_that_are_made_at_once(cluster, tmp_path):
     done = at_once(cluster, *(("v", place) for place in places))
     assert [status for status, _ in done] == [0, 0, 0]
     run = cluster.dir / "run"
-    said = {file.read_text().strip() for file in run.glob("mount*.mountpoint")}
-    assert said == {str(place) for place in places}
+    output = {file.read_text().strip() for file in run.glob("mount*.mountpoint")}
+    assert output == {str(place) for place in places}
     assert len({file.read_text() for file in run.glob("mount*.pid")}) == 3
-    cluster.down()  # it knows all of them
+    cluster.down()  # it must find every mount
     assert not any(mounts_at(place) for place in places)
 
 
 @pytest.mark.mount
-def test_mount_and_umount(cluster, tmp_path):
+def test_a_volume_is_mounted_and_unmounted(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     where = cluster.mount("v", tmp_path / "m")
     (where / "file").write_text("hello")

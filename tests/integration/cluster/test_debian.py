@@ -16,14 +16,14 @@ BLOCKS = [text for page in PAGES for text in blocks((REPO / "docs" / page).read_
 
 
 def block(beginning):
-    """The commands that begin so, with the addresses of the tests."""
+    """The manual's command block with the given beginning, adapted to the test's addresses."""
     (found,) = [text for text in BLOCKS if text.startswith(beginning)]
     return found.replace("10.0.0.", "10.99.0.")
 
 
-def pasted(said):
-    """name -> the line that `dfs` has printed for the machine of that node."""
-    return {name: line.strip() for line, name in re.findall(r"(dfs node join (\S+) .*)", said)}
+def pasted(output):
+    """Map each node name to the command line that `dfs` printed for its machine."""
+    return {name: line.strip() for line, name in re.findall(r"(dfs node join (\S+) .*)", output)}
 
 
 def change(machine, beginning):
@@ -38,12 +38,12 @@ def change(machine, beginning):
 def apply(machine, command, newcomer, options=""):
     """Apply a change, and run the join command that it prints on the new node's machine."""
     with machine.begin(command) as applying:
-        said = []
+        output = []
         for line in applying.stdout:
-            said.append(line)
+            output.append(line)
             for join in pasted(line).values():
                 newcomer.sh(join + options)
-    assert applying.returncode == 0, "".join(said) + machine.journal()
+    assert applying.returncode == 0, "".join(output) + machine.journal()
 
 
 def install(one, two, three):
@@ -162,7 +162,7 @@ def complete(machine):
 
 
 def healthy(machine):
-    """The nodes, if all their daemons do their work; else []."""
+    """Return the nodes if all their daemons are healthy, and [] otherwise."""
     done = machine.sh("dfs cluster status --json", check=False)
     nodes = json.loads(done.stdout or "{}").get("nodes", [])
     roles = [role for node in nodes for role in node["roles"].values()]
@@ -170,7 +170,7 @@ def healthy(machine):
 
 
 @pytest.mark.full
-def test_disks_of_a_secure_cluster(tmp_path):
+def test_disks_are_added_to_a_secure_cluster(tmp_path):
     mount = "for d in {}; do mkdir -p /srv/disk$d; mount -t tmpfs -o size={} disk /srv/disk$d; done"
 
     def refusal(machine, command):
@@ -212,13 +212,15 @@ def test_disks_of_a_secure_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_disks_from_the_node_list(tmp_path):
+def test_disks_are_set_up_from_the_node_list(tmp_path):
     (nodes,) = blocks((REPO / "docs/disks.md").read_text(), "yaml")
     with Machines(tmp_path, ["node1"]) as machines:
         one = machines["node1"]
         one.sh(f"cat > /nodes.yaml <<'END'\n{nodes.replace('10.0.0.1', one.address)}END")
-        said = one.sh("dfs node setup; dfs cluster init --secure --spec /nodes.yaml --dir /etc/dfs")
-        format_, add = re.findall(r"dfs node (?:format|disk add) .*", said)
+        output = one.sh(
+            "dfs node setup; dfs cluster init --secure --spec /nodes.yaml --dir /etc/dfs"
+        )
+        format_, add = re.findall(r"dfs node (?:format|disk add) .*", output)
         one.sh(format_.replace("NAME", "node1").replace("DIR", "/var/lib/dfs/node1"))
         one.sh("chown -R dfs /var/lib/dfs; mkdir /srv; systemctl start dfs-metadata@node1")
         disks = json.loads(one.sh(f"{add} --allow-directory --json"))["disks"]

@@ -158,7 +158,7 @@ def test_doctor_finds_nothing_until_the_clock_is_wrong(dfs, monkeypatch):
 
 
 @pytest.mark.full
-def test_a_restricted_user(dfs, tmp_path):
+def test_a_restricted_user_can_run_doctor_but_not_bench(dfs, tmp_path):
     file = tmp_path / "ann.dfs"
     dfs("user", "add", "ann", "-o", file)
     status, report = dfs("doctor", "--cluster", file, "--bundle", tmp_path / "b.tar")

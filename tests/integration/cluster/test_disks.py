@@ -15,7 +15,7 @@ from tests.support.services.dashboardserver import DashboardServer, marked
 
 pytestmark = pytest.mark.full
 
-PATIENCE = 400  # seconds
+TIMEOUT = 400  # seconds
 FILES = {str(i): random.Random(i).randbytes(70_000) for i in range(60)}
 
 
@@ -25,7 +25,7 @@ def start(tmp_path):
 
     def with_files(disks, *volume_options):
         c.disks = disks
-        c.init().up("--timeout", PATIENCE)
+        c.init().up("--timeout", TIMEOUT)
         (tmp_path / "in").mkdir()
         for name, data in FILES.items():
             (tmp_path / "in" / name).write_bytes(data)
@@ -39,9 +39,9 @@ def start(tmp_path):
 
 
 def wait_whole(c):
-    c.dfs("cluster", "wait", timeout=PATIENCE)
+    c.dfs("cluster", "wait", timeout=TIMEOUT)
     check = ("fsck", "--all-copies", "v")
-    wait_until(lambda: not c.dfs(*check, check=False).returncode, PATIENCE, lambda: c.dfs(*check))
+    wait_until(lambda: not c.dfs(*check, check=False).returncode, TIMEOUT, lambda: c.dfs(*check))
 
 
 def assert_readable(c, target):
@@ -62,7 +62,7 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     lose(c, "node1-disk2")
     assert c.dfs("fsck", "--all-copies", "v", check=False).returncode
     c.dfs("cluster", "set", "--out-after", "3s")
-    wait_until(lambda: list(c.map().out(CHUNK)) == [failed], PATIENCE, "the disk is marked out")
+    wait_until(lambda: list(c.map().out(CHUNK)) == [failed], TIMEOUT, "the disk is marked out")
     c.dfs("cluster", "set", "--out-after", "never", "--scrub-period", "1d")
     wait_whole(c)
     for old, new in zip(before.tables[1], c.map().tables[1], strict=True):
@@ -73,10 +73,10 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     c.kill("node2")
     shutil.rmtree(c.dir / "node2")
     lose(c, *second)
-    wait_until(lambda: [x["disks_up"] for x in c.status()["machines"]] == [3, 0, 4], PATIENCE)
+    wait_until(lambda: [x["disks_up"] for x in c.status()["machines"]] == [3, 0, 4], TIMEOUT)
     with DashboardServer(c) as dashboard:
         assert marked(dashboard.http.get("/nodes"), "node") == c.nodes
-        wait_until(lambda: "3 of 4 disks up" in dashboard.http.get("/nodes").text, PATIENCE)
+        wait_until(lambda: "3 of 4 disks up" in dashboard.http.get("/nodes").text, TIMEOUT)
     assert_readable(c, tmp_path / "degraded")
 
     c.dfs("cluster", "node", "add", "node4", "--zone", "zone2")
@@ -91,7 +91,7 @@ def test_three_machines_of_four_disks_lose_a_disk_and_then_a_machine(start, tmp_
     def scrub_period():
         return c.status()["nodes"][-1]["roles"]["chunkserver"].get("scrub", {}).get("period")
 
-    wait_until(lambda: scrub_period() == 86400, PATIENCE, "the setting reaches a chunkserver")
+    wait_until(lambda: scrub_period() == 86400, TIMEOUT, "the setting reaches a chunkserver")
     c.kill("node3", ["chunkserver"])
     c.kill("node4", ["chunkserver"])
     assert_readable(c, tmp_path / "from the first machine")
@@ -154,8 +154,8 @@ def test_mistakes_with_healthy_disks_lose_no_single_copy(start, tmp_path):
         aside.rename(two)
 
     swap()
-    c.up("--timeout", PATIENCE)
-    wait_until(lambda: "DISK_MISPLACED" in c.dfs("health", check=False).stdout, PATIENCE)
+    c.up("--timeout", TIMEOUT)
+    wait_until(lambda: "DISK_MISPLACED" in c.dfs("health", check=False).stdout, TIMEOUT)
     assert_readable(c, tmp_path / "swapped")
     for words in ("remove", names[1]), ("replace", names[1]), ("add", "node1", new):
         refusal = c.refused("node", "disk", *words)
@@ -168,12 +168,12 @@ def test_mistakes_with_healthy_disks_lose_no_single_copy(start, tmp_path):
     assert "holds the data of node1-disk2" in c.refused("node", "disk", "replace", names[0], old)
     c.dfs("cluster", "down", names[1])
     c.dfs("node", "disk", "replace", names[1], old)
-    c.up("--timeout", PATIENCE)
+    c.up("--timeout", TIMEOUT)
     assert "DISK_MISPLACED" not in c.dfs("health", check=False).stdout
     assert_readable(c, tmp_path / "restored")
 
     c.kill(names[1])
-    c.dfs("node", "disk", "remove", "--lost", names[1], timeout=PATIENCE)
+    c.dfs("node", "disk", "remove", "--lost", names[1], timeout=TIMEOUT)
     # Without this, the removal takes an hour whenever it begins before gossip has seen the death.
     assert f"declare {names[1]} lost" in c.dfs("cluster", "map", "--history").stdout
     assert names[1] not in [node.name for node in c.map().nodes]

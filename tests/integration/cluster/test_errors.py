@@ -1,4 +1,4 @@
-"""What a user is told when something is wrong: one line, a status, in time, and nothing half done."""
+"""A failing command promptly prints one line, sets its exit status and leaves no partial work."""
 
 import contextlib
 import errno
@@ -36,7 +36,7 @@ def refused(cluster, *args, status=1, **kw):
 
 @contextlib.contextmanager
 def started(cluster, *args, **kw):
-    """`dfs ...`, running; it has ended, and its pipes are closed, after the block."""
+    """Run `dfs ...` in the background. After the block, it has ended and its pipes are closed."""
     with subprocess.Popen(
         [sys.executable, "-m", "dfs.cli.main", *map(str, args)],
         env=cluster.env,
@@ -103,7 +103,7 @@ def test_a_killed_put_shows_no_partial_file(volume):
 
 
 @pytest.mark.full
-def test_streams_that_are_closed_full_or_gone(volume):
+def test_closed_full_and_broken_standard_streams_are_handled(volume):
     volume.dfs("put", "-", "v:/stream", input=b"x" * (9 << 20), text=False)
     program = f"{sys.executable} -m dfs.cli.main"
 
@@ -130,7 +130,7 @@ def test_streams_that_are_closed_full_or_gone(volume):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("args", "told"),
+    ("args", "message"),
     [
         (("ls", "v:/nope"), "v:/nope: No such file or directory"),
         (("put", "/nope", "v:/"), "/nope: No such file or directory"),
@@ -152,11 +152,11 @@ def test_streams_that_are_closed_full_or_gone(volume):
         (("ls", "none:/"), "no volume is named 'none'"),
     ],
 )
-def test_what_is_named(volume, args, told):
-    assert told in refused(volume, *args)
+def test_an_error_names_its_subject(volume, args, message):
+    assert message in refused(volume, *args)
 
 
-def test_what_cannot_be_read_keeps_nothing_else_from_being_copied(volume, tmp_path):
+def test_an_unreadable_file_does_not_stop_the_rest_of_a_copy(volume, tmp_path):
     for name in ("a", "z"):
         (tmp_path / name).write_text(name)
     volume.dfs("mkdir", "v:/some")
@@ -176,14 +176,14 @@ def test_a_slash_at_the_end_means_a_directory(volume):
     for command in (("rm", "-r"), ("ls",), ("cat",)):
         assert "v:/file: Not a directory" in refused(volume, *command, "v:/file/")
     volume.dfs("put", "-", "v:/kept", input="kept")
-    for target in ("v:/kept", "v:/new"):  # not replaced, not made
+    for target in ("v:/kept", "v:/new"):  # neither replaced nor created
         assert f"{target}: Not a directory" in refused(volume, "mv", "v:/file", f"{target}/")
     assert volume.dfs("cat", "v:/kept").stdout == "kept"
     volume.dfs("rm", "v:/file", "v:/kept")
 
 
-def test_what_is_no_file_is_written_into(volume, tmp_path):
-    """Pipes, devices, and names of descriptors: also a file that the shell appends to."""
+def test_get_writes_into_special_files_without_replacing_them(volume, tmp_path):
+    """This covers pipes, devices and descriptor paths, including a file that the shell appends to."""
     volume.dfs("put", "-", "v:/line", input="text\n")
     fifo, log = tmp_path / "fifo", tmp_path / "log"
     os.mkfifo(fifo)
@@ -200,9 +200,9 @@ def test_what_is_no_file_is_written_into(volume, tmp_path):
     assert log.read_text() == "before\ntext\n"
 
 
-def test_nothing_is_deleted_where_nobody_says_yes(volume):
+def test_nothing_is_deleted_without_confirmation(volume):
     volume.dfs("volume", "create", "kept")
-    for answer in ("", "n\n", "y"):  # nobody is there, no, and not even a whole line
+    for answer in ("", "n\n", "y"):  # end of input, a refusal, and an incomplete line
         done = volume.dfs("volume", "delete", "kept", input=answer, check=False)
         if answer == "y":
             assert done.returncode == 0
@@ -219,7 +219,7 @@ def test_nothing_is_deleted_where_nobody_says_yes(volume):
 
 @contextlib.contextmanager
 def peer(answer):
-    """A server that is no dfs node; yields its port."""
+    """Run a server that is not a dfs node, and yield its port."""
 
     def serve():
         with contextlib.suppress(OSError):
@@ -241,7 +241,7 @@ def peer(answer):
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "message"),
     [
         (b"HTTP/1.1 400 Bad Request\r\n\r\n" + b" " * 64, "is the peer a dfs node?"),
         (b"dF\x63\x01" + bytes(60), "wire format 99"),
@@ -249,18 +249,18 @@ def peer(answer):
     ],
     ids=["http", "version", "silent"],
 )
-def test_a_port_where_something_else_listens(tmp_path, answer, told):
+def test_a_port_of_another_service_is_reported(tmp_path, answer, message):
     c = LocalCluster(tmp_path)
     c.dir.mkdir()
     with peer(answer) as port:
         value = {"format": 1, "cluster_id": "ab" * 16, "seeds": [f"tcp://127.0.0.1:{port}"]}
         (c.dir / "cluster.json").write_text(json.dumps(value))
         line = refused(c, "volume", "list", timeout=20)
-    assert told in line
+    assert message in line
     assert f"tcp://127.0.0.1:{port}" in line
 
 
-def test_the_cluster_file_of_another_cluster(volume, tmp_path):
+def test_the_cluster_file_of_another_cluster_is_refused(volume, tmp_path):
     c = LocalCluster(tmp_path)
     c.dir.mkdir()
     value = json.loads((volume.dir / "cluster.json").read_text())
@@ -274,7 +274,7 @@ def test_the_cluster_file_of_another_cluster(volume, tmp_path):
 
 
 @pytest.mark.full
-def test_without_quorum_and_back(tmp_path):
+def test_commands_fail_without_a_quorum_and_work_when_it_returns(tmp_path):
     c = LocalCluster(tmp_path)
     try:
         c.init().up()
@@ -292,11 +292,11 @@ def test_without_quorum_and_back(tmp_path):
                 for command in commands
             ]:
                 assert process.wait(30) == (8 if command == "fsck" else 1)
-                said = process.stderr.read().decode()
-                assert "no quorum within 3 s (" in said
-                assert "node2" in said
-                assert "node3" in said
-                assert len(said.splitlines()) == 1
+                stderr = process.stderr.read().decode()
+                assert "no quorum within 3 s (" in stderr
+                assert "node2" in stderr
+                assert "node3" in stderr
+                assert len(stderr.splitlines()) == 1
         assert time.monotonic() - began < 20
         status = c.dfs("cluster", "status", check=False)
         assert status.returncode == 1
@@ -304,12 +304,13 @@ def test_without_quorum_and_back(tmp_path):
         assert max(map(len, status.stdout.splitlines()[:7])) < 80
 
         c.kill("node1")
-        began = time.monotonic()  # what is mounted would answer in 30 s: it is not asked
+        began = time.monotonic()  # the mount would take 30 s to answer, so it must not be queried
         c.umount(tmp_path / "mounted")
         assert time.monotonic() - began < 10
         assert "Connection refused): start the daemons with `systemctl" in refused(c, "ls", "v:/")
 
-        # pid files that lie: one names a stranger, one is gone while its process runs
+        # Wrong pid files: one names an unrelated process, and one is missing while its process
+        # runs.
         stranger = subprocess.Popen(["sleep", "100"])
         try:
             (c.dir / "run" / "node1-metadata.pid").write_text(f"{stranger.pid}\n")
@@ -318,9 +319,9 @@ def test_without_quorum_and_back(tmp_path):
                 started(c, "cluster", "up", stdout=subprocess.PIPE) as second,
             ):
                 assert (first.wait(60), second.wait(60)) == (0, 0)
-                told = sorted(up.stdout.read().decode() for up in (first, second))
-            assert "(0 processes started, 6 already running)" in told[0]
-            assert "(6 processes started, 0 already running)" in told[1]
+                outputs = sorted(up.stdout.read().decode() for up in (first, second))
+            assert "(0 processes started, 6 already running)" in outputs[0]
+            assert "(6 processes started, 0 already running)" in outputs[1]
             (c.dir / "run" / "node2-metadata.pid").unlink()
             assert c.dfs("ls", "v:/").returncode == 0
             pids = [c.pid(n, r) for n in ("node1", "node3") for r in ROLES]
@@ -359,7 +360,7 @@ def test_a_node_without_its_data_is_not_started_blank(tmp_path):
 
 
 @pytest.mark.full
-def test_ports_of_another_cluster(volume, tmp_path):
+def test_up_fails_cleanly_on_the_ports_of_another_cluster(volume, tmp_path):
     c = LocalCluster(tmp_path)
     port = int(json.loads((volume.dir / "cluster.json").read_text())["seeds"][0].rpartition(":")[2])
     c.dfs("cluster", "init", "--dir", c.dir, "--base-port", port)
@@ -380,7 +381,7 @@ def test_ports_of_another_cluster(volume, tmp_path):
 
 @pytest.mark.full
 @pytest.mark.mount
-def test_mount_points(volume, tmp_path):
+def test_unusable_mount_points_are_refused(volume, tmp_path):
     where = tmp_path / "m"
     assert "does not exist: mkdir" in refused(volume, "mount", "v", where)
     where.mkdir()
@@ -420,7 +421,7 @@ def free_bytes(path):
 
 @pytest.mark.full
 @pytest.mark.mount
-def test_full_disks(tmp_path):
+def test_full_disks_refuse_writes_until_space_is_freed(tmp_path):
     """Chunk data on small file systems: 256 MiB of each are kept free, so 24 MiB are left."""
     c = LocalCluster(tmp_path)
     disks = [c.dir / node / "chunks" for node in c.nodes]
@@ -437,32 +438,32 @@ def test_full_disks(tmp_path):
         where = c.mount("v", tmp_path / "m")
 
         (disks[2] / "filler").write_bytes(bytes(24 << 20))
-        c.dfs("put", "-", "v:/one", input=data, text=False)  # two of three have room
+        c.dfs("put", "-", "v:/one", input=data, text=False)  # two of three disks have free space
         report = c.status(check=True)
         full = [node["roles"]["chunkserver"]["full"] for node in report["nodes"]]
         assert full[2]
         assert "DISK_FULL" in c.dfs("cluster", "status").stdout
 
         other = os.urandom(16 << 20)
-        told = c.dfs("put", "-", "v:/two", input=other, text=False, check=False)
-        assert told.returncode == 1
-        assert told.stderr.startswith(b"dfs: v:/two: no space left")
+        result = c.dfs("put", "-", "v:/two", input=other, text=False, check=False)
+        assert result.returncode == 1
+        assert result.stderr.startswith(b"dfs: v:/two: no space left")
 
-        def refused():  # what the put before has left goes, and makes room, until all is filled
-            nonlocal told
+        def refused():  # garbage from the previous put is collected, so the disks must be refilled
+            nonlocal result
             for disk in disks:
                 with (disk / "filler").open("ab") as filler:
                     filler.write(bytes(max(0, free_bytes(disk) - (256 << 20))))
-            told = c.dfs("put", "-", "v:/two", input=other[:5000], text=False, check=False)
-            return told.returncode == 1 or c.dfs("rm", "v:/two").returncode
+            result = c.dfs("put", "-", "v:/two", input=other[:5000], text=False, check=False)
+            return result.returncode == 1 or c.dfs("rm", "v:/two").returncode
 
-        # As on a mount, what cannot be kept is refused before it is sent.
+        # As on a mount, data that does not fit is refused before it is sent.
         wait_until(refused, 90, "nothing makes room any more")
         assert re.fullmatch(
             rb"dfs: v:/two: no space left: [01] of 3 chunkservers have free space, but 2 must; disk full:"
             rb" (node[123] \S+/chunks,? ?){2,3}; delete data or add capacity"
             rb" \(`dfs cluster status`\)\n",
-            told.stderr,
+            result.stderr,
         )
         c.dfs("put", "-", "v:/small", input=other[:3000], text=False)  # it needs no chunkserver
         c.dfs("rm", "v:/small")

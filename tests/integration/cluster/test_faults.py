@@ -42,7 +42,7 @@ def hashes(root):
 
 
 @pytest.mark.parametrize("victim", tiered(["node1", "node2", "node3"], full=2))
-def test_one_node_dies_during_a_copy(cluster, tmp_path, victim):
+def test_a_copy_survives_the_death_of_one_node(cluster, tmp_path, victim):
     src = make_tree(tmp_path / "src", 150, seed=int(victim[-1]))
     cluster.dfs("volume", "create", "v")
     mnt = cluster.mount("v", tmp_path / "m")
@@ -61,7 +61,7 @@ def test_one_node_dies_during_a_copy(cluster, tmp_path, victim):
     wait_until(caught_up, what="the node is back")
     cluster.umount(mnt)
     cluster.mounts.remove(mnt)
-    # The two others die in turn: what was written without the victim is readable with it.
+    # The other two nodes die in turn. Data written while the victim was down stays readable.
     wait_until(
         lambda: cluster.dfs("fsck", "v", "--all-copies", check=False).returncode == 0,
         timeout=60,
@@ -72,14 +72,14 @@ def test_one_node_dies_during_a_copy(cluster, tmp_path, victim):
 
 
 @pytest.mark.full
-def test_kill_all_at_a_random_moment(cluster, tmp_path, request):
-    """What was fsynced is intact, and the rest is a prefix.  DFS_KILL_ROUNDS sets the rounds."""
+def test_synced_data_survives_killing_all_processes_at_a_random_moment(cluster, tmp_path, request):
+    """Synced files are intact, and the rest is a prefix. DFS_KILL_ROUNDS sets the number of rounds."""
     rounds = int(os.environ.get("DFS_KILL_ROUNDS", 50 if request.config.getoption("--slow") else 3))
     rnd = random.Random(4)
     cluster.dfs("volume", "create", "v")
     mnt = tmp_path / "m"
     cluster.mount("v", mnt)
-    written = {}  # name -> digest of what was fsynced before any of the kills
+    written = {}  # name -> digest of each file that was synced before a kill
     for round_no in range(rounds):
         stop = threading.Event()
         started = []
@@ -115,7 +115,7 @@ def test_kill_all_at_a_random_moment(cluster, tmp_path, request):
         cluster.mount("v", mnt)
         there = sorted(os.listdir(mnt / f"r{round_no}")) if (mnt / f"r{round_no}").exists() else []
         names = [n.split("/")[1] for n, _ in started]
-        # A prefix: no file is there while an older one is missing.
+        # The files form a prefix: none exists while an older one is missing.
         assert there == names[: len(there)], f"round {round_no}: {there[-3:]} of {names[-3:]}"
         last_synced = max((names.index(n.split("/")[1]) for n, _ in synced), default=-1)
         assert len(there) > last_synced, f"round {round_no}: an fsynced name is lost"
@@ -161,7 +161,7 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
         cluster.dfs("get", "v:/in", tmp_path / "out", "--force")
         assert (tmp_path / "out").read_bytes() == data
 
-    # every reader's replica choice is its own: make one read from node2's copies
+    # Each reader chooses its own replica, so force one to read from node2.
     for n in ("node1", "node3"):
         cluster.kill(n, ["chunkserver"])
     cluster.dfs("get", "v:/in", tmp_path / "out", "--force", check=False, timeout=200)
@@ -181,19 +181,19 @@ def test_flipped_bytes_in_a_segment_are_never_read(cluster, tmp_path):
 
 
 @pytest.mark.full
-def test_no_quorum_is_an_error_in_time_and_heals(cluster, tmp_path):
+def test_a_lost_quorum_gives_a_timely_error_and_the_mount_recovers(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     mnt = cluster.mount("v", tmp_path / "m")
     (mnt / "before").write_text("x")
     cluster.kill("node1")
     cluster.kill("node2")
 
-    def write_durably():  # a mount that has the delegation needs no quorum before that
+    def write_durably():  # a mount with the write lease needs no quorum until it syncs
         with (mnt / "during").open("wb", buffering=0) as file:
             file.write(b"y")
             os.fsync(file.fileno())
 
-    with ThreadPoolExecutor() as pool:  # both are patient, at the same time
+    with ThreadPoolExecutor() as pool:  # both calls wait for a timeout, so they run concurrently
         put = pool.submit(cluster.dfs, "put", "/etc/hostname", "v:/no", check=False)
         t = time.monotonic()
         with pytest.raises(OSError, match=r"Input/output|timed out|Timeout"):
@@ -266,8 +266,9 @@ def test_flipped_bytes_in_sstables_are_never_read(cluster):
         for part in (5, 3, 2):
             flip_a_byte(table, size // part)
     cluster.up("node1")
-    cluster.dfs("node", "workers", "node1", "--pause", "storage-repair")  # it would be too quick
-    # node1 alone has the choice between a bad copy and none: the others are stopped for a while
+    # It would repair the damage too soon.
+    cluster.dfs("node", "workers", "node1", "--pause", "storage-repair")
+    # With the other nodes stopped, node1 can only return a damaged replica or fail.
     good = load_blobs(cluster, names)
     assert all(digest(blob) == name for name, blob in good.items())
     assert len(good) == len(set(names))

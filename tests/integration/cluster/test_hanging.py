@@ -1,4 +1,4 @@
-"""A node that hangs takes connections and answers nothing; one that is down refuses at once."""
+"""A hung node accepts connections and never answers, whereas a dead node refuses them at once."""
 
 import contextlib
 import os
@@ -11,7 +11,9 @@ import dfs.blocking
 from tests.support.clusters.localcluster import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
-MOST = 4.0  # seconds; without hedging each step waits 3 to 6 s for the node, and there are several
+MAX_STEP_SECONDS = (
+    4.0  # seconds; without hedging each step waits 3 to 6 s for the node, and there are several
+)
 
 
 @contextlib.contextmanager
@@ -37,7 +39,7 @@ def timed(took, what):
 
 
 def test_programs_and_mounts_go_on_when_a_node_hangs(cluster, tmp_path):
-    """Each in turn: one of them owns the volume, and one is asked first by who knows nothing."""
+    """Each node hangs in turn, including the volume's leader and a new client's first contact."""
     file = cluster.dir / "cluster.json"
     cluster.dfs("volume", "create", "v")
     with dfs.blocking.open_volume(file, "v") as volume:
@@ -54,5 +56,5 @@ def test_programs_and_mounts_go_on_when_a_node_hangs(cluster, tmp_path):
             with timed(took, f"{name} hangs, a program"), dfs.blocking.open_volume(file, "v") as v:
                 assert "old" in v.list()
                 v.write_bytes(name, os.urandom(300_000))
-    # Without hedging, most steps are slow.  On a busy machine one or two may be slow anyway.
-    assert sum(seconds >= MOST for seconds in took.values()) <= 2, took
+    # Without hedging, most steps are slow.  Under CPU load, one or two may be slow anyway.
+    assert sum(seconds >= MAX_STEP_SECONDS for seconds in took.values()) <= 2, took

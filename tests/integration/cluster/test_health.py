@@ -23,7 +23,7 @@ from tests.support.services.dashboardserver import DashboardServer
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 
-PATIENCE = 180  # seconds
+TIMEOUT = 180  # seconds
 # The daemons of node3 load this at their start. Files beside it switch the faults on.
 FAULTY_MACHINE = """
 import os, time
@@ -74,7 +74,7 @@ class StagedCluster(NetCluster):
             found = {check["code"]: " ".join(check["subjects"]) for check in checks}
             return (done.returncode, found, shown) == (status, subjects, {*subjects})
 
-        wait_until(matches, PATIENCE, lambda: f"{subjects}, not {seen}")
+        wait_until(matches, TIMEOUT, lambda: f"{subjects}, not {seen}")
         print(f"\n{', '.join(subjects) or 'cleared'}: {time.monotonic() - began:.0f} s", end="")
 
     @contextlib.contextmanager
@@ -140,12 +140,12 @@ def test_load_raises_nothing_and_top_names_its_source(net):
         return volumes == ["v"] and any(f":{net.dir.parent}/v[" in name for name in clients)
 
     with net.load():
-        wait_until(source_is_named, PATIENCE)
+        wait_until(source_is_named, TIMEOUT)
         assert "node3 chunkserver" in net.dfs("top").stdout
         net.expect()
 
 
-def test_a_hung_node(net):
+def test_a_hung_node_raises_its_health_codes(net):
     net.kill("node2", ROLES, signal.SIGSTOP)
     try:
         net.expect(1, NODE_UNRESPONSIVE="node2")
@@ -153,7 +153,7 @@ def test_a_hung_node(net):
         net.kill("node2", ROLES, signal.SIGCONT)
 
 
-def test_a_full_disk(net):
+def test_a_full_disk_raises_its_health_codes(net):
     run("mount", "-o", "remount,size=256m", net.small_disk)
     try:
         net.expect(2, DISK_FULL="node3")
@@ -161,12 +161,12 @@ def test_a_full_disk(net):
         run("mount", "-o", "remount,size=4g", net.small_disk)
 
 
-def test_a_slow_disk(net):
+def test_a_slow_disk_raises_its_health_codes(net):
     with net.load(), net.fault("slow"):
         net.expect(1, DISK_SLOW="node3")
 
 
-def test_a_lost_chunk(net, tmp_path):
+def test_a_lost_chunk_raises_its_health_codes(net, tmp_path):
     (tmp_path / "report").write_bytes(data := Random(1).randbytes(100_000))
     net.dfs("put", tmp_path / "report", "v:/report")
     net.dfs("fsck", "v", "--all-copies", "--repair", check=False)  # waits for the third replica
@@ -179,7 +179,7 @@ def test_a_lost_chunk(net, tmp_path):
     net.dfs("put", "--force", tmp_path / "report", "v:/report")
 
 
-def test_a_quota(net):
+def test_a_quota_raises_its_health_codes(net):
     net.dfs("volume", "create", "small", "--quota-bytes", "16M")
     with net.mounted("small") as top:
         with pytest.raises(OSError, match=os.strerror(errno.EDQUOT)):
@@ -188,7 +188,7 @@ def test_a_quota(net):
         (top / "large").unlink()
 
 
-def test_a_partition(net):
+def test_a_partition_raises_its_health_codes(net):
     net.cut(["node1", "node2"], ["node3"])
     try:
         net.expect(1, NETWORK_PARTITION="node1 node2 node3")
@@ -196,12 +196,12 @@ def test_a_partition(net):
         net.heal()
 
 
-def test_a_wrong_clock(net):
+def test_a_wrong_clock_raises_its_health_codes(net):
     with net.fault("ahead"):
         net.expect(1, CLOCK_SKEW="node3")
 
 
-def test_a_failed_backup(net, tmp_path):
+def test_a_failed_backup_raises_its_health_codes(net, tmp_path):
     (target := tmp_path / "target").mkdir()
     net.dfs("volume", "create", "saved")
     net.dfs("backup", "add", "saved", "--to", target)
@@ -212,7 +212,7 @@ def test_a_failed_backup(net, tmp_path):
     net.dfs("backup", "run")
 
 
-def test_an_old_client(net, released_with_survive):
+def test_an_old_client_raises_its_health_codes(net, released_with_survive):
     net.tree = released_with_survive
     with net.mounted("v"):
         net.tree = None
@@ -224,7 +224,7 @@ def test_a_dead_node_is_logged_watched_and_muted(net, tmp_path):
         def both():
             return text in watched.read_text() and f"health check {text}" in net.log("node1")
 
-        wait_until(both, PATIENCE, lambda: watched.read_text() + net.logs())
+        wait_until(both, TIMEOUT, lambda: watched.read_text() + net.logs())
 
     command = net.command("cluster", "status", "--watch")
     with open(watched := tmp_path / "watched", "w") as out:

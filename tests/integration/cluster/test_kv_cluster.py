@@ -1,7 +1,7 @@
-"""Registers on five real nodes whose network is cut, deaf in one direction, or lossy.
+"""The key-value store on five real nodes, with network partitions, one-way links and packet loss.
 
-What holds: a strict operation is answered on the side of a majority and refused with the names of those
-that are missing on the other; weak writes of both sides are all there once the network is whole.
+A strict operation succeeds on the majority side. On the minority side it fails and names the
+unreachable nodes. Weak writes from both sides are all present after the network heals.
 """
 
 import json
@@ -24,7 +24,7 @@ def net(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def whole(net):
-    """Every test ends with a whole network."""
+    """Heal the network after every test."""
     yield
     net.heal()
 
@@ -33,8 +33,8 @@ def got(net, key, *options, beside=None):
     return json.loads(net.dfs("kv", "get", "--json", *options, key, beside=beside).stdout)
 
 
-def homes_of(net, key):
-    """Names of the homes of a user's key, in order."""
+def replicas_of(net, key):
+    """The names of the replicas of a user's key, in order."""
     from dfs.cluster.map import METADATA, ClusterMap
     from dfs.metadata.kv.replica import partition_of_row, row_of
 
@@ -44,14 +44,14 @@ def homes_of(net, key):
 
 
 def key_with(net, wanted):
-    """A key for whose homes `wanted(names)` holds."""
-    return next(k for i in range(1000) if wanted(homes_of(net, k := f"key-{i}")))
+    """Find a key whose replicas satisfy `wanted(names)`."""
+    return next(k for i in range(1000) if wanted(replicas_of(net, k := f"key-{i}")))
 
 
 @pytest.mark.full
-def test_a_minority_refuses_and_a_majority_goes_on(net):
+def test_a_minority_refuses_strict_operations_and_a_majority_serves_them(net):
     major, minor = ["node1", "node2", "node3"], ["node4", "node5"]
-    lost = key_with(net, lambda homes: sum(h in minor for h in homes) == 1)
+    lost = key_with(net, lambda replicas: sum(h in minor for h in replicas) == 1)
     net.dfs("kv", "put", lost, "before")
     with (
         Load(net, prefix="major-", netns=net.netns("node1"), timeout=6) as load,
@@ -63,11 +63,11 @@ def test_a_minority_refuses_and_a_majority_goes_on(net):
         other.enter("cut off")
         net.cut(major, minor)
         began = time.monotonic()
-        said = net.refused("--timeout", "4", "kv", "put", lost, "during", beside="node5")
-        print(f"  refused after {time.monotonic() - began:.1f} s: {said}")
-        assert "needed for a" in said
-        missing = [h for h in homes_of(net, lost) if h in major]
-        assert all(name in said or f"node {name[4:]} " in said for name in missing), said
+        message = net.refused("--timeout", "4", "kv", "put", lost, "during", beside="node5")
+        print(f"  refused after {time.monotonic() - began:.1f} s: {message}")
+        assert "needed for a" in message
+        missing = [h for h in replicas_of(net, lost) if h in major]
+        assert all(name in message or f"node {name[4:]} " in message for name in missing), message
         net.dfs("kv", "put", lost, "by the majority", beside="node2")
         assert got(net, lost, beside="node3")["values"] == ["by the majority"]
         time.sleep(4)
@@ -82,25 +82,25 @@ def test_a_minority_refuses_and_a_majority_goes_on(net):
 
 
 @pytest.mark.full
-def test_what_was_refused_in_a_cut_does_not_happen_after_it(net):
-    """What a node passed on to homes it could not reach is not delivered when the network heals."""
-    key = key_with(net, lambda homes: not {"node4", "node5"} & set(homes))
-    for node in ("node4", "node5"):  # their links to the homes are open
+def test_a_write_refused_during_a_partition_is_not_applied_afterwards(net):
+    """A request that was forwarded to unreachable replicas is not delivered when the network heals."""
+    key = key_with(net, lambda replicas: not {"node4", "node5"} & set(replicas))
+    for node in ("node4", "node5"):  # open their connections to the replicas
         net.dfs("kv", "put", key, "before", beside=node)
     net.cut(["node1", "node2", "node3"], ["node4", "node5"])
     net.refused("--timeout", "4", "kv", "put", key, "during", beside="node5")
     net.dfs("kv", "put", key, "by the majority", beside="node2")
     net.heal()
-    until = time.monotonic() + 6  # TCP tries again after at most as long as the cut was
+    until = time.monotonic() + 6  # TCP's retransmission delay is at most the partition's duration
     while time.monotonic() < until:
         assert got(net, key)["values"] == ["by the majority"]
         time.sleep(0.5)
 
 
 @pytest.mark.full
-def test_both_sides_write_weakly_and_people_resolve(net):
+def test_weak_writes_on_both_sides_of_a_partition_can_be_resolved(net):
     major, minor = ["node1", "node2", "node3"], ["node4", "node5"]
-    key = key_with(net, lambda homes: sum(h in minor for h in homes) == 1)
+    key = key_with(net, lambda replicas: sum(h in minor for h in replicas) == 1)
     net.dfs("kv", "put", key, "old")
     weak = ("--level", "one", "--pw", "0", "--eventual")
     with (
@@ -117,7 +117,8 @@ def test_both_sides_write_weakly_and_people_resolve(net):
         net.dfs("kv", "put", *weak, key, "left", beside="node1")
         net.dfs("kv", "put", *weak, key, "right", beside="node5")
         load.wait_for_acks(50)
-        # Keys without a home on its side time out here, 2 s each, until they are known to be cut off.
+        # Keys without a replica on this side time out after 2 s each, until the partition is
+        # detected.
         other.wait_for_acks(20, timeout=60)
         net.heal()
         load.enter("healed")
@@ -143,7 +144,7 @@ def test_both_sides_write_weakly_and_people_resolve(net):
 
 
 @pytest.mark.full
-def test_a_node_that_hears_nobody_but_is_heard(net):
+def test_a_one_way_partition_loses_no_acknowledged_write(net):
     with Load(net, prefix="deaf-", netns=net.netns("node1")) as load:
         load.wait_for_acks(30)
         load.enter("node4 hears nobody")
@@ -164,7 +165,7 @@ def test_a_node_that_hears_nobody_but_is_heard(net):
 
 
 @pytest.mark.full
-def test_a_third_of_all_packets_is_lost(net):
+def test_heavy_packet_loss_loses_no_acknowledged_write(net):
     with Load(net, prefix="lossy-", netns=net.netns("node1"), timeout=20) as load:
         load.wait_for_acks(30)
         load.enter("30 % lost at node2 and node3")

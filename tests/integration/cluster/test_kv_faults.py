@@ -1,7 +1,7 @@
-"""Registers on five real nodes while nodes are killed, stopped, copied, damaged and filled up.
+"""The key-value store on five real nodes that are killed, stopped, copied, damaged and filled up.
 
-A load runs in every test, and `OverloadShape.check` says at the end whether anything acknowledged is missing.
-How long nobody was answered is printed, not asserted: `pytest -rP` shows it.
+A workload runs in every test, and its final check looks for missing acknowledged writes. The
+duration of each outage is printed but not asserted; `pytest -rP` shows it.
 """
 
 import json
@@ -27,13 +27,13 @@ pytestmark = pytest.mark.mount
 
 METADATA_ONLY = ("metadata",)
 ROOMY, FULL = "size=4g", "size=200m"  # 256 MiB are always kept free
-CONVERGED = 30.0  # seconds that homes are given to become equal
-WHOLE = 60.0  # seconds that a cluster is given to make good what a test did to it
+CONVERGENCE_TIMEOUT = 30.0  # seconds allowed for replicas to converge
+RECOVERY_TIMEOUT = 60.0  # seconds allowed for the cluster to recover from a test
 
 
 @pytest.fixture(scope="module")
 def five(tmp_path_factory):
-    """Five metadata nodes; every test leaves them whole, and all they ever acknowledged in them."""
+    """Five metadata nodes. Every test leaves them healthy, with all acknowledged data."""
     c = LocalCluster(tmp_path_factory.mktemp("five"), 5, METADATA_ONLY)
     disk = c.dir / "node5" / "metadata"
     try:
@@ -49,37 +49,39 @@ def five(tmp_path_factory):
 
 
 @pytest.fixture(autouse=True)
-def _from_a_whole_cluster(five):
-    """What an earlier test left undone, or broke, is not this one's fault."""
-    wait_whole(five)
+def _start_healthy(five):
+    """Wait for a healthy cluster, so that damage from an earlier test does not fail this one."""
+    wait_healthy(five)
 
 
 def missing(cluster):
-    """What keeps the cluster from being whole, in words; "" = it is."""
+    """Describe why the cluster is not healthy, or return "" if it is."""
     current = cluster.map()
     found = cluster.node_status()
     names = [node.name for node in current.nodes]
-    said = [f"{name} is silent" for name in names if name not in found]
+    output = [f"{name} is silent" for name in names if name not in found]
     if phase := current.phase(METADATA):
-        said.append(f"the homes of epoch {current.epoch} are in phase {phase} of a change")
+        output.append(f"the homes of epoch {current.epoch} are in phase {phase} of a change")
     for name, status in found.items():
         if waiting := status["sync"]["waiting_partitions"]:
             errors = [
                 error for worker, *_, error in status["workers"] if worker == "storage-repair"
             ]
-            said.append(f"{waiting} partitions of {name} wait ({errors})")
+            output.append(f"{waiting} partitions of {name} wait ({errors})")
         if lost := status["store"]["lost_ranges"]:
-            said.append(f"{lost} ranges of the store of {name} are lost")
-    return "; ".join(said)
+            output.append(f"{lost} ranges of the store of {name} are lost")
+    return "; ".join(output)
 
 
-def wait_whole(cluster):
+def wait_healthy(cluster):
     """Wait until all nodes answer and no repair is pending.  Returns the elapsed seconds."""
-    return wait_until(lambda: not missing(cluster), WHOLE, lambda: missing(cluster), interval=0.2)
+    return wait_until(
+        lambda: not missing(cluster), RECOVERY_TIMEOUT, lambda: missing(cluster), interval=0.2
+    )
 
 
 def converged(cluster, load):
-    """Every home of every key holds the same bytes; returns the seconds it took."""
+    """Wait until all replicas of every key are equal. Returns the elapsed seconds."""
     began = time.monotonic()
     keys = [*load.carts, *load.own, *load.cold]
 
@@ -90,17 +92,19 @@ def converged(cluster, load):
             return False
 
     wait_until(
-        equal, CONVERGED, f"equal homes; {len(cluster.differing(keys))} of {len(keys)} differ"
+        equal,
+        CONVERGENCE_TIMEOUT,
+        f"equal homes; {len(cluster.differing(keys))} of {len(keys)} differ",
     )
     return time.monotonic() - began
 
 
 def counters(cluster, name, *nodes):
-    """A counter of the registers' statistics, added up over nodes."""
+    """The sum of a key-value statistics counter over the nodes."""
     return sum(status["kv"].get(name, 0) for status in cluster.node_status(*nodes).values())
 
 
-# ------------------------------------------------------------------------------- dead and mute nodes
+# dead and unresponsive nodes
 
 
 @pytest.mark.full
@@ -121,8 +125,8 @@ def test_each_node_in_turn_is_killed_and_returns(five):
 
 
 @pytest.mark.full
-def test_a_stopped_node_goes_on_where_it_was(five):
-    """Longer than it takes to be suspected and declared dead."""
+def test_a_paused_node_resumes_without_losing_data(five):
+    """The pause is long enough for the node to be suspected and declared dead."""
     with Load(five, prefix="stop-", seed=2) as load:
         load.wait_for_acks(50)
         load.enter("node2 stopped")
@@ -143,7 +147,7 @@ def test_a_stopped_node_goes_on_where_it_was(five):
 # ------------------------------------------------------------------------------------------ clients
 
 
-def test_one_live_seed_is_enough_and_none_is_told(five, tmp_path):
+def test_one_live_seed_suffices_and_having_none_is_reported(five, tmp_path):
     file = json.loads((five.dir / "cluster.json").read_text())
     dead = [f"tcp://127.0.0.1:{free_ports(3) + i}" for i in range(3)]
     small = LocalCluster(tmp_path)
@@ -153,7 +157,7 @@ def test_one_live_seed_is_enough_and_none_is_told(five, tmp_path):
     seeds(json.dumps(file | {"seeds": [*dead, file["seeds"][3]]}))
     small.dfs("kv", "put", "by-one-seed", "v")
     assert small.dfs("kv", "get", "by-one-seed").stdout == "v"
-    five.kill("node4", sig=signal.SIGSTOP)  # mute, not dead: it never says that it is gone
+    five.kill("node4", sig=signal.SIGSTOP)  # unresponsive, so connections are not refused
     try:
         began = time.monotonic()
         seeds(json.dumps(file | {"seeds": [file["seeds"][3], file["seeds"][1]]}))
@@ -164,11 +168,11 @@ def test_one_live_seed_is_enough_and_none_is_told(five, tmp_path):
 
     seeds(json.dumps(file | {"seeds": dead}))
     began = time.monotonic()
-    said = small.refused("kv", "get", "by-one-seed")
+    output = small.refused("kv", "get", "by-one-seed")
     print(f"  all seeds dead: told after {time.monotonic() - began:.1f} s")
-    assert "no node of the cluster" in said
-    assert all(seed in said for seed in dead)
-    assert "dfs cluster up" in said
+    assert "no node of the cluster" in output
+    assert all(seed in output for seed in dead)
+    assert "dfs cluster up" in output
 
 
 # -------------------------------------------------------------------------------------- convergence
@@ -193,12 +197,12 @@ def drop_hints(cluster, target):
 
 
 @pytest.mark.slow
-def test_anti_entropy_brings_what_no_hint_does(five):
+def test_anti_entropy_delivers_writes_whose_hints_were_dropped(five):
     five.kill("node3")
     load = Load(five, prefix="sync-").preload(2000)
     dropped = drop_hints(five, "node3")
     assert dropped
-    time.sleep(31)  # what is younger than 30 s is left alone: it is taken to be on its way
+    time.sleep(31)  # anti-entropy assumes that writes younger than 30 s are still in flight
     began = time.monotonic()
     five.up("node3")
     print(f"  hints of {dropped} nodes dropped, up after {time.monotonic() - began:.1f} s")
@@ -225,27 +229,27 @@ def test_a_full_disk_refuses_and_recovers(five):
                 lambda: five.node_status("node5")["node5"]["disk_level"] == "full", 20, "full"
             )
             load.wait_for_acks(200)
-            said = five.ask(put_at_node5)
+            output = five.ask(put_at_node5)
             assert (
                 "accept only writes that free space"
                 in five.dfs("cluster", "status", check=False).stdout
             )
-            assert "below the threshold" in str(said), said
-            assert str(disk) in str(said)
+            assert "below the threshold" in str(output), output
+            assert str(disk) in str(output)
         finally:
             resize(ROOMY)
         load.enter("space is available again")
         wait_until(lambda: five.node_status("node5")["node5"]["disk_level"] != "full", 20, "space")
         load.wait_for_acks(50)
     words = {text for text in load.words if "full" in text}
-    assert not words, words  # no client saw it: others took what node5 refused
+    assert not words, words  # clients saw no error, because other nodes took the writes
     load.check(level="quorum")
     print(f"  homes are equal after {converged(five, load):.1f} s")
     load.check()
 
 
 async def put_at_node5(c):
-    """What node5 itself says to a put and to a delete of a key of which it is a home."""
+    """Return node5's own replies to a put and a delete of a key that it replicates."""
     current = c.get_map()
     number = next(n.number for n in current.nodes if n.name == "node5")
     for i in range(100):
@@ -274,7 +278,9 @@ def scrub(cluster, node):
     address = next(n.metadata_addr for n in cluster.map().nodes if n.name == node)
     before = cluster.ask(worker)["rounds"]
     cluster.dfs("node", "workers", node, "--run", "store-scrub")
-    wait_until(lambda: cluster.ask(worker)["rounds"] > before, WHOLE, "every table is read")
+    wait_until(
+        lambda: cluster.ask(worker)["rounds"] > before, RECOVERY_TIMEOUT, "every table is read"
+    )
     print(f"  scrub: {cluster.ask(worker)['progress']}")
 
 
@@ -293,9 +299,9 @@ def blocks(data):
 
 
 def flip_bits(path, found):
-    """Damage some blocks of a table, and where its hints end; returns where, and its kinds of rows.
+    """Damage some blocks of a table, including the last with hints. Returns places and row kinds.
 
-    Not those of the sums: all partitions would wait, which is slow, and tested elsewhere.
+    Blocks of sums are spared: all partitions would wait, which is slow and is tested elsewhere.
     """
     ends = {keys[-1][:1]: at for at, keys in found}
     some = [found[len(found) // part] for part in (2, 3, 5, 7)]
@@ -312,7 +318,7 @@ def flip_bits(path, found):
 
 @pytest.mark.full
 def test_flipped_bits_in_tables_are_found_and_repaired(five):
-    """Those that a read meets, and those that only the scrub does."""
+    """Reads find some of the damage, and only the scrub finds the rest."""
     load = Load(five, prefix="bits-", seed=4).preload(300)
     filler = Load(five, prefix="fill-", seed=5)
     data = five.dir / "node2" / "metadata"
@@ -339,14 +345,14 @@ def test_flipped_bits_in_tables_are_found_and_repaired(five):
         load.wait_for_acks(100)
     filler.check(level="quorum")
 
-    def told():
+    def reported():
         errors = five.status()["errors"]
         return any("node2" in e["node"] and e["role"] == "metadata" for e in errors)
 
-    wait_until(told, 30, "`dfs cluster status` shows the damage")
-    print(f"  what reads met is repaired after {wait_whole(five):.1f} s more")
+    wait_until(reported, 30, "`dfs cluster status` shows the damage")
+    print(f"  what reads met is repaired after {wait_healthy(five):.1f} s more")
     scrub(five, "node2")
-    print(f"  what the scrub met is repaired after {wait_whole(five):.1f} s more")
+    print(f"  what the scrub met is repaired after {wait_healthy(five):.1f} s more")
     errors = [text for text, _ in five.node_status("node2")["node2"]["errors"]]
     for table in flipped:
         assert f"table {table.name} is quarantined" in errors
@@ -361,9 +367,9 @@ def test_flipped_bits_in_tables_are_found_and_repaired(five):
 def replace(cluster, old, new, numbers):
     """`dfs cluster node replace`, on a loopback port."""
     address = f"tcp://127.0.0.1:{free_ports(numbers)}"
-    said = cluster.apply("replace", old, new, "--metadata", address, wait=60)
+    output = cluster.apply("replace", old, new, "--metadata", address, wait=60)
     cluster.nodes[cluster.nodes.index(old)] = new
-    return said
+    return output
 
 
 @pytest.mark.full
@@ -381,9 +387,9 @@ def test_an_old_copy_of_a_directory_is_refused_and_replaced(five):
         shutil.move(copy, data)
         up = five.dfs("cluster", "up", "--dir", five.dir, "node4", check=False)
         wait_until(lambda: "must not run on" in five.log("node4"), 20, "the copy is refused")
-        said = five.log("node4").splitlines()[-1]
-        print(f"  {up.returncode}: {up.stderr}{said}")
-        assert "dfs cluster node replace" in said
+        output = five.log("node4").splitlines()[-1]
+        print(f"  {up.returncode}: {up.stderr}{output}")
+        assert "dfs cluster node replace" in output
         load.enter("node4 replaced")
         replace(five, "node4", "node6", 1)
         load.wait_for_acks(100)
@@ -391,7 +397,7 @@ def test_an_old_copy_of_a_directory_is_refused_and_replaced(five):
 
 
 @pytest.mark.full
-def test_of_two_processes_with_one_id_one_stops(five):
+def test_one_of_two_processes_with_the_same_id_stops(five):
     load = Load(five, prefix="twin-", seed=7).preload(50)
     copy = five.dir / "twin"
     data = five.dir / "node5" / "metadata"
@@ -420,11 +426,11 @@ def test_of_two_processes_with_one_id_one_stops(five):
             original_stopped = twin.poll() is None
             twin.kill()
             twin.wait()
-        said = five.log("node5") if original_stopped else log.read_text()
+        output = five.log("node5") if original_stopped else log.read_text()
         print(
-            f"  {'the original' if original_stopped else 'the twin'} stops: {said.splitlines()[-1]}"
+            f"  {'the original' if original_stopped else 'the twin'} stops: {output.splitlines()[-1]}"
         )
-        assert "another process runs as" in said
+        assert "another process runs as" in output
         load.enter("node5 replaced")
         if original_stopped:
             wait_gone(five.pid("node5", "metadata"))

@@ -1,6 +1,6 @@
-"""Machines become a cluster by pasting one line each; who has no credential stays outside.
+"""Machines join a cluster with one pasted command each, and access needs a credential.
 
-Machines are network namespaces with directories of their own.  What passes between them is recorded.
+Machines are network namespaces with their own directories. Their traffic is recorded.
 """
 
 import errno
@@ -32,7 +32,7 @@ with open(sys.argv[1], "wb") as out:
 
 
 class Machine(LocalCluster):
-    """What one machine has of the cluster."""
+    """One machine's part of the cluster."""
 
     def __init__(self, base, network, name):
         super().__init__(base / name, 0)
@@ -79,7 +79,7 @@ def join(first, line, machine):
     machine.dfs(*words[1:], "--dir", machine.dir)  # harmless to repeat
 
 
-def test_three_machines_become_a_cluster_with_a_line_each_and_nobody_can_listen(machines):
+def test_three_machines_join_with_one_command_each_and_encrypt_their_traffic(machines):
     made, heard = machines
     first = made["node1"]
     nodes = [
@@ -99,13 +99,13 @@ def test_three_machines_become_a_cluster_with_a_line_each_and_nobody_can_listen(
     first.dfs("cluster", "bootstrap")
 
     first.dfs("volume", "create", "v")
-    secret = random.Random(1).randbytes(3 << 20)  # of which nothing can be compressed
+    secret = random.Random(1).randbytes(3 << 20)  # incompressible
     (first.dir.parent / "f").write_bytes(secret)
     first.dfs("put", first.dir.parent / "f", "v:/a file with a name")
     got = made["node3"].dir.parent / "g"
     made["node3"].dfs("get", "v:/a file with a name", got)
     assert got.read_bytes() == secret
-    # whoever has served is not made blank under his name, since those who remember him are asked
+    # A node that has served cannot rejoin blank under its old name, because its peers remember it.
     blank = ("--name", "node2", "--data", first.dir.parent / "blank")
     refused = first.dfs("node", "format", "--cluster-map", first.dir / "map", *blank, check=False)
     assert "is empty, but node" in refused.stderr
@@ -141,22 +141,22 @@ def test_a_further_machine_joins_with_the_line_that_apply_prints(machines):
             if found := re.search(r"on its machine: (dfs node join node4 \S+)$", line):
                 join(first, found[1], fourth)
     assert applying.returncode == 0, "".join(lines) + first.logs()
-    # On a busy machine, eight TLS handshakes can take longer than the 2 s that the status waits.
+    # Under CPU load, eight TLS handshakes can take longer than the 2 s that the status waits.
     wait_until(lambda: first.status()["available"], 60, "the cluster is available")
     status = first.status()
     assert [node["name"] for node in status["nodes"]] == ["node1", "node2", "node3", "node4"]
 
 
 @pytest.mark.full
-def test_who_has_no_credential_is_told_how_to_get_one(machines):
+def test_the_error_for_a_missing_credential_explains_how_to_get_one(machines):
     made, _ = machines
     laptop, first = made["laptop"], made["node1"]
     laptop.dir.mkdir()
     shutil.copy(first.dir / "cluster.json", laptop.dir)
-    told = laptop.refused("volume", "list")
-    assert "need a credential" in told
-    assert "credential.pem" in told
-    assert "dfs cluster invite" in told
+    message = laptop.refused("volume", "list")
+    assert "need a credential" in message
+    assert "credential.pem" in message
+    assert "dfs cluster invite" in message
     shutil.copy(first.dir / "credential.pem", laptop.dir)
     assert "v" in volume_names(laptop)
     where = laptop.mount("v", laptop.dir.parent / "m")
@@ -177,18 +177,18 @@ def synced(where):
 
 
 @pytest.mark.full
-def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
+def test_a_user_can_do_only_what_was_granted(machines):
     made, _ = machines
     laptop, first = made["laptop"], made["node1"]
     first.dfs("volume", "create", "private")
-    his = laptop.dir.parent / "alice.dfs"
-    first.dfs("user", "add", "alice", "--grant", "v:ro", "--keys", "alice/", "--output", his)
-    assert his.stat().st_mode & 0o77 == 0
+    alice_file = laptop.dir.parent / "alice.dfs"
+    first.dfs("user", "add", "alice", "--grant", "v:ro", "--keys", "alice/", "--output", alice_file)
+    assert alice_file.stat().st_mode & 0o77 == 0
 
     def alice(*args, check=True):
-        return laptop.dfs("--cluster", his, *args, check=check)
+        return laptop.dfs("--cluster", alice_file, *args, check=check)
 
-    def told(*args):
+    def message(*args):
         done = alice(*args, check=False)
         assert done.returncode == 1, done.stdout
         return done.stderr
@@ -203,17 +203,17 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     before = refusals()
     assert alice("ls", "v:/").stdout == "a file with a name\n"
     alice("get", "v:/a file with a name", laptop.dir.parent / "his")
-    assert refusals() == before, "what a user may do is not logged as refused"
+    assert refusals() == before, "permitted operations must not be logged as refused"
     (laptop.dir.parent / "new").write_bytes(random.Random(2).randbytes(100_000))
-    assert "read-only grant" in told("put", laptop.dir.parent / "new", "v:/new")
-    assert "no grant for a volume named 'private'; granted volumes: v" in told("ls", "private:/")
+    assert "read-only grant" in message("put", laptop.dir.parent / "new", "v:/new")
+    assert "no grant for a volume named 'private'; granted volumes: v" in message("ls", "private:/")
     assert [volume["name"] for volume in json.loads(alice("volume", "list", "--json").stdout)] == [
         "v"
     ]
     assert "3 copies" in alice("volume", "info", "v").stdout
     for command in (("volume", "create", "x"), ("volume", "delete", "--yes", "v"),
                     ("user", "list"), ("gc", "run"), ("kv", "get", "bob/x"), ("kv", "scan")):  # fmt: skip
-        assert "is not permitted for" in told(*command), command
+        assert "is not permitted for" in message(*command), command
     alice("kv", "put", "alice/x", "1")
     assert alice("kv", "get", "alice/x").stdout.strip() == "1"
 
@@ -225,8 +225,8 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
     shutil.copy(laptop.dir.parent / "new", where / "new")
     assert "new" in first.dfs("ls", "v:/").stdout
     first.dfs("volume", "set", "--quota-bytes", "1GiB", "v")
-    assert "require operator access" in told("volume", "set", "--quota-bytes", "none", "v")
-    assert "Disk quota exceeded" in told("put", "/dev/zero", "v:/endless")
+    assert "require operator access" in message("volume", "set", "--quota-bytes", "none", "v")
+    assert "Disk quota exceeded" in message("put", "/dev/zero", "v:/endless")
     first.dfs("gc", "run")
 
     def closed():
@@ -234,11 +234,11 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
         return json.loads(first.dfs("gc", "status", "--json").stdout)["round"].get("closed")
 
     wait_until(lambda: closed() is not None, 60, "a round has ended")
-    assert not closed(), "she went no further than she might"
+    assert not closed(), "the user must not exceed the grant"
     shutil.copy(laptop.dir.parent / "new", where / "newer")
     assert first.dfs("user", "list").stdout == "alice  v:rw keys alice/*\n"
     first.dfs("user", "revoke", "alice")
-    wait_until(lambda: "is no longer valid" in told("ls", "v:/"), 20, "she is out")
+    wait_until(lambda: "is no longer valid" in message("ls", "v:/"), 20, "she is out")
     wait_until(lambda: synced(where) in (errno.EACCES, errno.EIO), 30, "her mount is out")
 
 
@@ -246,13 +246,13 @@ def test_a_user_does_what_he_was_granted_and_nothing_else(machines):
 def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     made, _ = machines
     first, second, laptop = made["node1"], made["node2"], made["laptop"]
-    assert "v" in volume_names(laptop)  # with a copy, which is lost now
+    assert "v" in volume_names(laptop)  # with a copy, which now counts as lost
     where = first.mount("v", first.dir.parent / "m")
     writer = Writer(where)
     writer.start()
     try:
-        told = first.dfs("cluster", "credential", "rotate").stdout
-        assert str(first.dir / "credential.pem") in told
+        message = first.dfs("cluster", "credential", "rotate").stdout
+        assert str(first.dir / "credential.pem") in message
         wait_until(lambda: "was replaced" in laptop.refused("volume", "list"), 10, "it is void")
         before = len(writer.written)
         wait_until(
@@ -267,7 +267,7 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     assert writer.errors == []
     first.umount(where)
 
-    # Everything the operator has is lost: the machine of a node is the way back in.
+    # The operator has lost all credentials, and regains access from a node's machine.
     assert "--output" in second.refused("cluster", "credential", "rotate")
     new = second.dir.parent / "operator.dfs"
     second.dfs("cluster", "credential", "rotate", "--output", new)
@@ -276,23 +276,23 @@ def test_the_operators_credential_is_replaced_while_it_is_used(machines):
     assert "v" in volume_names(laptop, "--cluster", new)
     laptop.dfs(
         "--cluster", new, "cluster", "credential", "rotate"
-    )  # a file of its own goes on, too
+    )  # a separate credential file keeps working too
     assert "v" in volume_names(laptop, "--cluster", new)
     shutil.copy(new, first.dir / "credential.pem")
     assert "v" in volume_names(first)
 
 
 @pytest.mark.full
-def test_an_invitation_works_once_and_not_for_long(machines):
+def test_an_invitation_works_once_and_expires(machines):
     made, _ = machines
     first, laptop = made["node1"], made["laptop"]
     line = first.dfs("cluster", "invite", "node2").stdout.split()
     assert line[:4] == ["dfs", "node", "join", "node2"]
     elsewhere = laptop.dir.parent / "elsewhere"
-    told = laptop.refused(*line[1:], "--dir", elsewhere)
-    assert "node2 has served before" in told  # but the invitation is used up:
-    told = laptop.refused(*line[1:], "--dir", elsewhere)
-    assert "was used, has expired, or" in told
+    message = laptop.refused(*line[1:], "--dir", elsewhere)
+    assert "node2 has served before" in message  # but the invitation is used up:
+    message = laptop.refused(*line[1:], "--dir", elsewhere)
+    assert "was used, has expired, or" in message
     brief = first.dfs("cluster", "invite", "node2", "--valid", "1s").stdout.split()
     wait_until(lambda: "has expired" in laptop.refused(*brief[1:], "--dir", elsewhere), 10, "")
     forged = brief[4].split("/")[0] + "/" + "A" * 64
@@ -300,7 +300,7 @@ def test_an_invitation_works_once_and_not_for_long(machines):
 
 
 @pytest.mark.full
-def test_a_node_that_is_removed_is_not_let_in_any_more(machines):
+def test_a_removed_node_is_refused(machines):
     made, _ = machines
     first, fourth = made["node1"], made["node4"]
     first.apply("remove", "node4", wait=120)

@@ -1,7 +1,7 @@
-"""Members of a real cluster come and go, alive and dead, under a load of registers and of files.
+"""Live and dead nodes join and leave a real cluster under a key-value and file workload.
 
-After every change all files have all their copies; in the end all acknowledged values are there at level
-`all`.
+After every change, all files are fully replicated. At the end, all acknowledged values are readable
+at level `all`.
 """
 
 import hashlib
@@ -20,7 +20,7 @@ from tests.support.clusters.localcluster import LocalCluster, wait_until
 from tests.support.workloads.kvload import Load
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
-CHANGED = 60  # seconds that a change is given
+CHANGE_TIMEOUT = 60  # seconds allowed for a membership change
 
 
 class Files:
@@ -71,11 +71,11 @@ class Files:
 
 
 def check_change(cluster, load, began):
-    """What holds after every change; the load goes on."""
+    """Check the invariants after a change, while the workload continues."""
     print(f"  changed after {time.monotonic() - began:.1f} s")
     wait_until(
         lambda: cluster.dfs("fsck", "v", "--all-copies", check=False).returncode == 0,
-        CHANGED,
+        CHANGE_TIMEOUT,
         "every chunk has all its copies",
     )
 
@@ -84,7 +84,7 @@ def change(cluster, load, name, *edit):
     """Stage an edit, apply it, wait for its end."""
     load.enter(name)
     began = time.monotonic()
-    cluster.apply(*edit, wait=CHANGED)
+    cluster.apply(*edit, wait=CHANGE_TIMEOUT)
     check_change(cluster, load, began)
 
 
@@ -107,8 +107,10 @@ def test_a_cluster_changes_its_members(tmp_path, everything):
             operators = [started(c, "cluster", "apply", "--epoch", epoch) for _ in range(2)]
             ends = [(*o.communicate(timeout=60), o.returncode) for o in operators]
             assert any(status == 0 for *_, status in ends), ends
-            assert all(status == 0 or len(said.splitlines()) == 1 for _, said, status in ends), ends
-            c.dfs("cluster", "wait", "--timeout", CHANGED)
+            assert all(
+                status == 0 or len(stderr.splitlines()) == 1 for _, stderr, status in ends
+            ), ends
+            c.dfs("cluster", "wait", "--timeout", CHANGE_TIMEOUT)
             c.nodes += ["node4", "node5"]
             check_change(c, load, began)
             assert "epoch" in c.refused("cluster", "apply", "--epoch", epoch)
@@ -126,7 +128,7 @@ def test_a_cluster_changes_its_members(tmp_path, everything):
 
 
 def started(cluster, *args):
-    """`dfs ...`, running."""
+    """Start `dfs ...` in the background."""
     return subprocess.Popen(
         [sys.executable, "-m", "dfs.cli.main", *map(str, args)],
         env=cluster.env,
@@ -156,13 +158,13 @@ def test_a_replacement_takes_over_the_ports_of_the_old_node(tmp_path, late):
             apply = ("cluster", "apply", "--cluster", remote, "--epoch", 2, "--start-timeout", 0.1)
             assert "dfs node join new" in c.dfs(*apply, check=False).stdout
             c.dfs(*join)
-            c.dfs("cluster", "wait", "--timeout", CHANGED)
+            c.dfs("cluster", "wait", "--timeout", CHANGE_TIMEOUT)
         else:
-            c.apply(wait=CHANGED)
+            c.apply(wait=CHANGE_TIMEOUT)
         c.nodes[1] = "new"
         wait_until(
             lambda: c.dfs("fsck", "--all-copies", "v", check=False).returncode == 0,
-            CHANGED,
+            CHANGE_TIMEOUT,
             "the new node has its chunks",
         )
         c.down("node1")  # every quorum now needs the new node

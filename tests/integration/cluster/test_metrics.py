@@ -62,7 +62,7 @@ def test_every_daemon_is_scraped(shared_cluster):
 
 
 @pytest.mark.full
-def test_loops_are_listed_and_steered(shared_cluster):
+def test_background_loops_are_listed_and_controlled(shared_cluster):
     c = shared_cluster
     listed = json.loads(c.dfs("node", "workers", "--json").stdout)
     assert len(listed) == 6
@@ -78,7 +78,7 @@ def test_loops_are_listed_and_steered(shared_cluster):
     assert "paused" in c.dfs("node", "workers", node).stdout
     assert "waiting" in c.dfs("node", "workers", node, "--resume", "scrub").stdout
     c.dfs("node", "workers", node, "--run", "catch-up")
-    for args, said in (
+    for args, message in (
         ((node, "--run", "nonsense"), "has no such worker"),
         ((node, "--pause", "store-merge"), "cannot be started, paused or resumed"),
         (("nobody",), "there is no node nobody"),
@@ -86,10 +86,10 @@ def test_loops_are_listed_and_steered(shared_cluster):
     ):
         failed = c.dfs("node", "workers", *args, check=False)
         assert failed.returncode != 0
-        assert said in failed.stderr
+        assert message in failed.stderr
 
 
-def test_the_load_of_real_daemons(shared_cluster, monkeypatch):
+def test_real_daemons_report_their_load(shared_cluster, monkeypatch):
     monkeypatch.setattr("dfs.monitor.load.TIMEOUT", 60)
     c = shared_cluster
     data = random.Random(1).randbytes(1 << 20)

@@ -1,4 +1,4 @@
-"""Processes that a node starts are given its map, and homes may move before they have ended."""
+"""A node passes its map to the processes that it starts, and replicas may move while they run."""
 
 import os
 
@@ -20,7 +20,7 @@ def cluster(tmp_path):
 
 
 @pytest.mark.full
-def test_a_round_of_the_collector_learns_that_homes_have_moved(cluster, tmp_path):
+def test_a_gc_cycle_learns_that_replicas_have_moved(cluster, tmp_path):
     data = tmp_path / "data"
     data.write_bytes(os.urandom(30_000))
     cluster.dfs("volume", "create", "v")
@@ -31,7 +31,8 @@ def test_a_round_of_the_collector_learns_that_homes_have_moved(cluster, tmp_path
 
     async def second_round():
         with trio.fail_after(30):
-            while True:  # a node's own round in between makes the next one here a first one again
+            # If a node runs its own cycle in between, ours counts as a first cycle again.
+            while True:
                 last = await collect(old, str(tmp_path / "counts"), False, False)
                 if not any("first GC cycle" in why for why in last["held_up"]):
                     return last

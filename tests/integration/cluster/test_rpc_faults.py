@@ -82,7 +82,7 @@ def hello(cluster=CLUSTER):
 until = partial(wait_until_async, timeout=5, interval=0.01)
 
 
-# --------------------------------------------------------------------------- broken and alien peers
+# broken and foreign peers
 
 
 @pytest.mark.parametrize(
@@ -102,7 +102,7 @@ until = partial(wait_until_async, timeout=5, interval=0.01)
         (True, frame.encode(frame.REQUEST, 1, b"\xc0")[:-1] + b"\xc2", "checksum"),
     ],
 )
-async def test_a_bad_connection_is_closed_with_a_reason_and_harms_nobody(
+async def test_a_bad_connection_is_closed_with_a_reason_and_affects_no_other(
     caplog, greet, garbage, reason
 ):
     caplog.set_level(logging.INFO)
@@ -119,7 +119,7 @@ async def test_a_bad_connection_is_closed_with_a_reason_and_harms_nobody(
         await stream.aclose()
         await until(lambda: any(reason in r.getMessage() for r in caplog.records))
         assert (await client.call(to, "echo", (1,), timeout=5))[0] == (1,)
-        assert client.statistics()["connects"] == 1  # on the connection it had
+        assert client.statistics()["connects"] == 1  # still on the first connection
 
 
 async def test_another_cluster_is_refused_with_advice():
@@ -131,7 +131,7 @@ async def test_another_cluster_is_refused_with_advice():
                 await client.call(to, "echo", timeout=5)
 
 
-async def test_secrets():
+async def test_a_wrong_secret_is_refused():
     server = endpoint("server", secret=b"s")
     good, bad = endpoint("good", secret=b"s"), endpoint("bad", secret=b"x")
     async with running(good, bad) as nursery:
@@ -141,7 +141,7 @@ async def test_secrets():
             await bad.call(to, "echo", timeout=5)
 
 
-async def test_a_peer_that_never_greets(monkeypatch):
+async def test_a_call_to_a_peer_without_a_handshake_times_out(monkeypatch):
     monkeypatch.setattr(client_module, "CONNECT_TIMEOUT", 0.2)
     client = endpoint("client")
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -153,7 +153,7 @@ async def test_a_peer_that_never_greets(monkeypatch):
                 await client.call(address, "echo", timeout=0.05)
 
 
-async def test_a_caller_that_never_greets(monkeypatch, caplog):
+async def test_a_caller_without_a_handshake_is_disconnected(monkeypatch, caplog):
     monkeypatch.setattr(server_module, "HANDSHAKE_TIMEOUT", 0.1)
     server = endpoint("server")
     async with running() as nursery:
@@ -165,7 +165,7 @@ async def test_a_caller_that_never_greets(monkeypatch, caplog):
         assert "no handshake" in caplog.text
 
 
-async def test_callers_that_never_greet_keep_nobody_out(monkeypatch):
+async def test_callers_without_a_handshake_do_not_block_others(monkeypatch):
     monkeypatch.setattr(server_module, "GREETING_LIMIT", 5)
     server, client = endpoint("server"), endpoint("client")
     async with running(client) as nursery:
@@ -183,7 +183,7 @@ async def test_callers_that_never_greet_keep_nobody_out(monkeypatch):
             await stream.aclose()
 
 
-async def test_bad_addresses():
+async def test_bad_addresses_are_refused():
     client = endpoint("client")
     async with running(client):
         for address in ("", "tcp://", "host:1", "unix://relative", "tcp://127.0.0.1:99999"):
@@ -230,7 +230,7 @@ async def child(address="tcp://127.0.0.1:0"):
         await process.stdout.aclose()
 
 
-async def test_killed_server_fails_what_waits_at_once_and_comes_back():
+async def test_pending_calls_fail_at_once_when_the_server_is_killed_and_work_after_a_restart():
     client = endpoint("client")
     async with running(client) as nursery:
         async with child() as (process, to):
@@ -262,7 +262,7 @@ async def test_killed_server_fails_what_waits_at_once_and_comes_back():
                         await trio.sleep(0.05)
 
 
-async def test_stopped_server_costs_deadlines_and_no_memory(monkeypatch):
+async def test_calls_to_a_paused_server_time_out_and_keep_no_memory(monkeypatch):
     monkeypatch.setattr(client_module, "QUEUE_LIMIT", 4 * MIB)
     monkeypatch.setattr(client_module, "BACKLOG_LIMIT", 6 * MIB)
     client = endpoint("client")
@@ -286,7 +286,7 @@ async def test_stopped_server_costs_deadlines_and_no_memory(monkeypatch):
             assert bulk["queued_bytes"] <= 6 * MIB
             assert bulk["held"] <= 1
             assert bulk["in_flight"] == 0
-        # at last the circuit breaker spares callers the wait
+        # Eventually the circuit breaker makes calls fail without waiting.
         assert set(outcomes) == {DeadlineExceeded, Busy, Unreachable}
         assert len(outcomes) == 60
         with pytest.raises(DeadlineExceeded):
@@ -327,7 +327,7 @@ async def test_large_requests_wait_for_memory():
         assert server._budget.used == 0
 
 
-async def test_no_memory_is_busy_not_a_hang(monkeypatch):
+async def test_a_server_without_memory_answers_busy_instead_of_hanging(monkeypatch):
     monkeypatch.setattr(server_module, "ADMIT_WAIT", 0.1)
     server, client = endpoint("server"), endpoint("client")
     server._budget.limit = 3 * MIB
@@ -367,7 +367,7 @@ async def test_a_connection_that_dies_inside_a_large_request_gives_its_memory_ba
         await until(lambda: server._budget.used == 0)
 
 
-async def test_memory_is_not_held_for_a_peer_that_stands_still(monkeypatch, caplog):
+async def test_memory_is_not_held_for_a_stalled_peer(monkeypatch, caplog):
     monkeypatch.setattr(server_module, "STALL_TIMEOUT", 0.2)
     server = endpoint("server")
     async with running() as nursery:
@@ -383,7 +383,8 @@ async def test_memory_is_not_held_for_a_peer_that_stands_still(monkeypatch, capl
         assert f"a request of {MIB + 7} bytes made no progress" in caplog.text
         assert "bytes are queued for the peer, which has accepted none" in caplog.text
         await idle.send_all(frame.encode(frame.REQUEST, 1, b"\x92\xa4echo\x90"))
-        assert await idle.receive_some()  # who has nothing under way may be silent for ever
+        # A peer without pending requests may stay idle indefinitely.
+        assert await idle.receive_some()
         for stream in (idle, sender, taker):
             await stream.aclose()
 
@@ -426,8 +427,8 @@ async def test_nodes_that_call_each_other_with_full_memory_do_not_deadlock(monke
         assert (a._budget.used, b._budget.used) == (0, 0)
 
 
-async def test_what_a_closed_caller_left_in_the_kernel_is_never_delivered():
-    """Nobody waits for it: a request that arrives hours later must not be carried out."""
+async def test_requests_that_a_closed_caller_left_in_the_kernel_are_never_delivered():
+    """The caller has given up, so a request that arrives hours later must not be executed."""
     listener = socket.socket()
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     listener.bind(("127.0.0.1", 0))
@@ -446,7 +447,7 @@ async def test_what_a_closed_caller_left_in_the_kernel_is_never_delivered():
             peer, _ = await trio.to_thread.run_sync(listener.accept)
             peer.sendall(hello())
             await until(lambda: any(link["in_flight"] for link in client.statistics()["links"]))
-            await trio.sleep(0.2)  # the kernel has what it takes
+            await trio.sleep(0.2)  # the kernel's buffers are now full
             nursery.cancel_scope.cancel()
     peer.settimeout(5)
     got = 0
@@ -463,7 +464,7 @@ async def test_what_a_closed_caller_left_in_the_kernel_is_never_delivered():
     listener.close()
 
 
-async def test_a_peer_that_reads_no_answers_is_not_served_on(monkeypatch):
+async def test_a_peer_that_reads_no_replies_stops_being_served(monkeypatch):
     monkeypatch.setattr(server_module, "REPLY_LIMIT", 4 * MIB)
     server, client = endpoint("server"), endpoint("client")
     served = 0
@@ -485,7 +486,7 @@ async def test_a_peer_that_reads_no_answers_is_not_served_on(monkeypatch):
                 await stream.send_all(request)
                 sent += 1
                 await trio.sleep(0.001)
-        # What the kernel's buffers hold, plus the limit: not everything that was asked for.
+        # Replies are bounded by the kernel's buffers plus the limit.
         assert 4 <= served < 60
         await client.call(to, "echo", timeout=5)
         got = 0
@@ -496,7 +497,7 @@ async def test_a_peer_that_reads_no_answers_is_not_served_on(monkeypatch):
         await stream.aclose()
 
 
-async def test_too_many_tasks_of_one_connection(monkeypatch):
+async def test_requests_over_the_task_limit_of_a_connection_get_busy(monkeypatch):
     monkeypatch.setattr(server_module, "TASK_LIMIT", 3)
     server, client = endpoint("server"), endpoint("client")
 
@@ -527,7 +528,7 @@ async def test_frames_over_the_limit_are_the_callers_fault():
         await client.call(to, "echo", timeout=5)
 
 
-async def test_frames_over_the_limit_before_the_connection_is_there():
+async def test_an_oversized_frame_is_refused_before_the_connection_exists():
     server, client = endpoint("server"), endpoint("client")
     huge = [bytes(8 * MIB)] * 9
     async with running(client) as nursery:
@@ -566,7 +567,7 @@ async def test_a_bug_in_a_handler_is_logged_and_answered(caplog):
         assert client.statistics()["connects"] == 1
 
 
-async def test_a_bug_in_a_callback_is_logged_and_harms_nobody(caplog):
+async def test_a_bug_in_a_callback_is_logged_and_affects_no_other_call(caplog):
     server, client = endpoint("server"), endpoint("client")
 
     def bug(answer):
@@ -584,7 +585,7 @@ async def test_a_bug_in_a_callback_is_logged_and_harms_nobody(caplog):
 # ------------------------------------------------------------------------------- starting, stopping
 
 
-async def test_closing_fails_what_waits_and_leaves_nothing_open():
+async def test_closing_fails_pending_calls_and_leaves_nothing_open():
     def sockets():
         found = 0
         for fd in os.listdir("/proc/self/fd"):
@@ -627,7 +628,7 @@ async def test_closing_fails_what_waits_and_leaves_nothing_open():
     assert sockets() == before
 
 
-async def test_run_comes_first():
+async def test_a_call_before_run_is_refused():
     with pytest.raises(LocalProtocolError, match="run"):
         await endpoint("client").call("tcp://127.0.0.1:1", "echo", timeout=1)
 
@@ -643,7 +644,7 @@ async def test_urgent_and_bulk_use_connections_of_their_own():
         assert sorted((x["bulk"], x["connected"]) for x in links) == [(False, True), (True, True)]
 
 
-async def test_unix_sockets_left_behind(tmp_path):
+async def test_only_a_stale_unix_socket_is_replaced(tmp_path):
     path = tmp_path / "socket"
     address = f"unix://{path}"
     with socket.socket(socket.AF_UNIX) as stale:
@@ -661,7 +662,7 @@ async def test_unix_sockets_left_behind(tmp_path):
     assert path.read_text() == "precious"
 
 
-async def test_addresses_that_cannot_be_served(tmp_path):
+async def test_serving_on_an_unusable_address_fails(tmp_path):
     server = endpoint("server")
     for address in (
         "tcp://nohost.invalid:1",
@@ -673,7 +674,7 @@ async def test_addresses_that_cannot_be_served(tmp_path):
             await server.serve(address, {}, started=print)
 
 
-async def test_no_secret_no_strangers():
+async def test_serving_beyond_loopback_needs_a_credential():
     with pytest.raises(ConfigError, match="without a credential"):
         await endpoint("server").serve("tcp://0.0.0.0:0", {}, started=print)
 
@@ -706,7 +707,9 @@ async def test_requests_may_follow_the_greeting_at_once():
 
 
 async def test_a_connection_that_broke_keeps_no_memory():
-    """Before the garbage collector comes, which in a node may take an hour."""
+    """The memory is freed without Python's garbage collector, which in a node may not run for an
+    hour.
+    """
     server = endpoint("server")
     count, size = 8, 4 * MIB
     gc.collect()

@@ -1,4 +1,4 @@
-"""A daemon that is told to stop does so in order, in whatever state of its start it is."""
+"""SIGTERM stops a daemon cleanly at every stage of its start."""
 
 import re
 import signal
@@ -13,7 +13,7 @@ from tests.support.clusters.localcluster import LocalCluster
 DIRECTORIES = {"metadata": "metadata", "chunkserver": "chunks"}
 UP = "INFO dfs.daemon: node node1"
 SERVING = "INFO dfs.daemon: serving"
-# what it says to the end, and how many seconds later it is told to stop
+# The log text to wait for, and the seconds between that text and SIGTERM.
 MOMENTS = [
     *[(UP, delay) for delay in (0.0, 0.01, 0.03, 0.08)],
     *[(SERVING, delay) for delay in (0.0, 0.01, 0.05, 0.3)],
@@ -40,15 +40,15 @@ class Daemon:
             time.sleep(0.001)
 
     def stop(self):
-        """SIGTERM; it must end well, and say nothing that would alarm anybody."""
+        """Send SIGTERM. The daemon must exit successfully and log nothing alarming."""
         self.process.send_signal(signal.SIGTERM)
         status = self.process.wait(20)
-        said = self.log.read_text()
-        assert status == 0, said
-        # alone it is right to complain that it is
-        alarming = [x for x in said.splitlines() if not re.match(r"\S+Z (INFO|.*not serving)", x)]
-        assert not alarming, said
-        assert said.splitlines()[-1].endswith("INFO dfs.daemon: stopped"), said
+        logged = self.log.read_text()
+        assert status == 0, logged
+        # A daemon that runs alone may warn that it has no peers.
+        alarming = [x for x in logged.splitlines() if not re.match(r"\S+Z (INFO|.*not serving)", x)]
+        assert not alarming, logged
+        assert logged.splitlines()[-1].endswith("INFO dfs.daemon: stopped"), logged
 
     def kill(self):
         self.process.kill()
@@ -57,7 +57,7 @@ class Daemon:
 
 @pytest.fixture
 def node1(tmp_path):
-    """A formatted cluster of three of which nothing runs, and a list of daemons to end."""
+    """A formatted three-node cluster that is not running. Daemons are stopped after the test."""
     cluster = LocalCluster(tmp_path).init()
     daemons = []
 
@@ -74,7 +74,7 @@ def node1(tmp_path):
 
 
 @pytest.mark.full
-def test_at_any_moment_of_the_start(node1):
+def test_sigterm_stops_a_daemon_cleanly_at_any_moment_of_its_start(node1):
     _, start = node1
     for text, delay in MOMENTS:
         daemons = start()
@@ -85,7 +85,7 @@ def test_at_any_moment_of_the_start(node1):
 
 
 @pytest.mark.full
-def test_the_others_are_told(node1):
+def test_a_stopping_daemon_announces_that_it_leaves(node1):
     cluster, start = node1
     cluster.up("node2", "node3")
     for _ in range(3):

@@ -19,7 +19,7 @@ from tests.support.services.postgresserver import BIN, Postgres, directory
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/k8s/example/active-active"
 PASSWORD = "secret"
-# Each is done on one server and on the other, a moment later, before either hears of it
+# Each change is made on both servers, a moment apart, before either has replicated it.
 CONFLICTS = [
     ("UPDATE seats SET a = 1 WHERE id = 1", "UPDATE seats SET b = 1 WHERE id = 1"),
     ("DELETE FROM seats WHERE id = 2", "UPDATE seats SET b = 1 WHERE id = 2"),
@@ -38,10 +38,10 @@ pytestmark = [
 
 
 class Machine:
-    """What can be lost at once: a mount, and the server on it."""
+    """A failure domain: a mount and the server that runs on it."""
 
     def __init__(self, cluster, base, volume, port):
-        """Mounts the volume; nothing here is known to other machines."""
+        """Mount the volume. No local state is shared with other machines."""
         self.cluster, self.pid_file = cluster, base / "mount.pid"
         data = base / "data"
         cluster.mount(volume, data, "--exclusive", "--pid-file", self.pid_file)
@@ -64,7 +64,7 @@ class Machine:
 
 
 def arguments(base):
-    """Those of the manifest, with its configuration in `base`."""
+    """The server arguments from the manifest, with its configuration in `base`."""
     shutil.copy(EXAMPLE / "postgresql.conf", base)
     objects = yaml.safe_load_all((EXAMPLE / "pair.yaml").read_text())
     (pod,) = (d["spec"]["template"]["spec"] for d in objects if d["kind"] == "StatefulSet")
@@ -113,7 +113,7 @@ def disagree(one, two):
 
 
 def same(one, two, query, rows=None):
-    """Wait until both answer alike, with these rows if they are given; returns them."""
+    """Wait until both servers return the same rows (the expected ones, if given), and return them."""
 
     def alike():
         # At once, instead of within minutes, as the example's page says
@@ -159,8 +159,8 @@ def test_the_setup_fails_with_a_message_when_replication_cannot_start(base):
 
         assert "requires wal_level >= logical" in complaint("wal_level=replica")
         # Without a background worker, the subscription is created and never starts.
-        said = complaint("max_worker_processes=0", "-v", "seconds=5")
-        assert "the subscription of server two did not start within 5s" in said
+        message = complaint("max_worker_processes=0", "-v", "seconds=5")
+        assert "the subscription of server two did not start within 5s" in message
     finally:
         for postgres in servers:
             if postgres.server is not None and postgres.server.poll() is None:
@@ -202,7 +202,7 @@ def test_a_server_dies_and_catches_up_elsewhere(cluster, base):
             "CREATE TABLE public.seats (id int PRIMARY KEY, a int, b int)",
         ):
             one.sql(f"SELECT pglogical.replicate_ddl_command('{statement}')")
-        one.sql("CREATE TEMPORARY TABLE mine (n int)")  # is nobody else's business
+        one.sql("CREATE TEMPORARY TABLE mine (n int)")  # must not be replicated
         one.sql("INSERT INTO seats VALUES (1, 0, 0), (2, 0, 0)")
         same(one, two, "TABLE seats ORDER BY id", ["1|0|0", "2|0|0"])
 

@@ -1,7 +1,7 @@
 """Every call of the CSI driver, over gRPC on its socket, against a live cluster.
 
-One cluster, one mount service and one driver for all.  A "pod" is a directory that a volume is
-published at, and programs of ours that use it.
+All tests share one cluster, one mount service and one driver. A "pod" is a directory at which a
+volume is published, together with the test programs that use it.
 """
 
 import contextlib
@@ -29,7 +29,7 @@ def driver(shared_cluster, tmp_path_factory):
         yield made
 
 
-def test_what_it_says_of_itself(driver):
+def test_the_driver_reports_its_identity_and_capabilities(driver):
     assert driver("GetPluginInfo").name == "csi.dfs"
     assert len(driver("GetPluginCapabilities").capabilities) == 3
     assert driver("ControllerGetCapabilities").capabilities
@@ -37,14 +37,15 @@ def test_what_it_says_of_itself(driver):
     info = driver("NodeGetInfo")
     assert info.node_id == "worker-1"
     assert info.max_volumes_per_node == driver.mounts.ask("max_volumes") > 0
-    assert dict(info.accessible_topology.segments) == {ZONE: "none"}  # it is no node of dfs
+    # This machine is not a dfs node.
+    assert dict(info.accessible_topology.segments) == {ZONE: "none"}
     capacity = driver("GetCapacity").available_capacity
     fewer = driver("GetCapacity", parameters={"copies": "1"}).available_capacity
     assert 0 < capacity < fewer
 
 
-def test_volumes(driver):
-    """Made once however often it is asked for, found, changed, and gone for good."""
+def test_volumes_are_created_changed_and_deleted(driver):
+    """Repeated requests create only one volume, and deletion is final."""
     name = "Größe 📦 " + "x" * 115
     assert len(name.encode()) == 128
     parameters = {"copies": "2", "files": "1000", "csi.storage.k8s.io/pvc/name": "data"}
@@ -68,9 +69,9 @@ def test_volumes(driver):
     confirmed = driver("ValidateVolumeCapabilities", volume_capabilities=[WRITER], **own).confirmed
     assert len(confirmed.volume_capabilities) == 1
     block = {"block": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}
-    said = driver("ValidateVolumeCapabilities", volume_capabilities=[block], **own)
-    assert said.message
-    assert not said.HasField("confirmed")
+    reply = driver("ValidateVolumeCapabilities", volume_capabilities=[block], **own)
+    assert reply.message
+    assert not reply.HasField("confirmed")
     driver("ControllerModifyVolume", mutable_parameters={"files": "2000", "history": "none"}, **own)
     driver.refused(
         "INVALID_ARGUMENT", "ControllerModifyVolume", mutable_parameters={"a": "b"}, **own
@@ -94,25 +95,25 @@ def test_volumes(driver):
         driver("DeleteVolume", **own)
     again = driver.create(name)
     assert again.volume_id != made.volume_id
-    driver("DeleteVolume", **own)  # that is another one
+    driver("DeleteVolume", **own)  # this is a different volume
     driver.refused("NOT_FOUND", "ControllerGetVolume", **own)
     assert driver("ControllerGetVolume", volume_id=again.volume_id).volume == again
     driver("DeleteVolume", volume_id=again.volume_id)
 
 
-def test_wrong_arguments(driver):
-    """What is missing is INVALID_ARGUMENT, what is not there NOT_FOUND, also an id of nonsense."""
+def test_wrong_arguments_are_refused_with_the_right_status(driver):
+    """A missing argument gives INVALID_ARGUMENT. An unknown or malformed ID gives NOT_FOUND."""
     for call in (call for calls in SERVICES.values() for call in calls):
         if call.startswith(("Get", "Probe", "List")) and call != "GetSnapshot":
             continue
         if not call.endswith(("GetCapabilities", "GetInfo")):
             driver.refused("INVALID_ARGUMENT", call)
     for volume in ("missing", "../no name at all"):
-        room = {"capacity_range": {"required_bytes": GIB}}
+        capacity = {"capacity_range": {"required_bytes": GIB}}
         path = {"staging_target_path": str(driver.base / "none")}
         for call, fields in {
             "ControllerGetVolume": {},
-            "ControllerExpandVolume": room,
+            "ControllerExpandVolume": capacity,
             "ControllerModifyVolume": {},
             "ValidateVolumeCapabilities": {"volume_capabilities": [WRITER]},
             "NodeStageVolume": {"volume_capability": WRITER, **path},
@@ -131,8 +132,8 @@ def test_wrong_arguments(driver):
     driver.refused("NOT_FOUND", "CreateVolume", volume_content_source=source, **wanted)
 
 
-def test_snapshots_and_clones(driver):
-    """They have what was written before, and a snapshot outlives its volume."""
+def test_snapshots_and_clones_contain_the_earlier_writes(driver):
+    """A snapshot also outlives its volume."""
     volume = driver.create("origin").volume_id
     pod = Pod(driver, volume, "origin").stage()
     (pod.publish() / "note").write_text("as it was")
@@ -207,8 +208,8 @@ def test_a_copy_of_a_volume_does_not_belong_to_the_driver(driver):
     driver.delete(lookalike)
 
 
-def test_a_pod(driver):
-    """For one node alone, in its size, to its group, and larger while it is used."""
+def test_a_pod_uses_a_single_node_volume(driver):
+    """The volume is exclusive, has the requested size and group, and can be expanded while in use."""
     volume = driver.create("data").volume_id
     own = {"volume_id": volume}
     capability = mode("SINGLE_NODE_SINGLE_WRITER", volume_mount_group="4711")
@@ -223,11 +224,11 @@ def test_a_pod(driver):
     other = Pod(driver, volume, "b", capability)
     driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **other.published())
     other = Pod(driver, volume, "b", mode("SINGLE_NODE_MULTI_WRITER", volume_mount_group="5"))
-    said = driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **other.published())
-    assert "ReadWriteMany" in said
+    reply = driver.refused("FAILED_PRECONDITION", "NodePublishVolume", **other.published())
+    assert "ReadWriteMany" in reply
     driver.refused("ALREADY_EXISTS", "NodePublishVolume", **pod.published(readonly=True))
-    said = driver.cluster.refused("put", "/etc/hostname", "data:/x")  # from another node
-    assert "in use exclusively" in said
+    reply = driver.cluster.refused("put", "/etc/hostname", "data:/x")  # from another node
+    assert "in use exclusively" in reply
     driver.refused("FAILED_PRECONDITION", "DeleteVolume", **own)
 
     path = {"volume_path": str(pod.where), **own}
@@ -236,10 +237,11 @@ def test_a_pod(driver):
     assert stats.usage[1].used == 2
     assert not stats.volume_condition.abnormal
     driver("ControllerExpandVolume", capacity_range={"required_bytes": 3 * GIB}, **own)
-    room = {"capacity_range": {"required_bytes": 3 * GIB}}
-    assert driver("NodeExpandVolume", **path, **room).capacity_bytes == 3 * GIB
+    capacity = {"capacity_range": {"required_bytes": 3 * GIB}}
+    assert driver("NodeExpandVolume", **path, **capacity).capacity_bytes == 3 * GIB
 
-    # Some container may have a copy of all mounts of the machine: that is no use of the volume.
+    # A container may hold a copy of all the machine's mounts. That does not count as using the
+    # volume.
     script = f"{forgets(driver.base)} exec cat"
     other = subprocess.Popen(["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE)
     try:
@@ -256,7 +258,7 @@ def test_a_pod(driver):
 
 
 @pytest.mark.full
-def test_many_pods_and_many_nodes(driver):
+def test_pods_on_several_nodes_share_a_volume(driver):
     """Two stagings are two nodes: both write, and a third reads only.
 
     The claim has two access modes, and kubelet may stage it with the one for a single node.
@@ -289,15 +291,15 @@ def test_many_pods_and_many_nodes(driver):
 def test_the_cause_of_a_mount_error_reaches_kubelet_and_the_log(driver):
     volume, mounts = driver.create("doomed").volume_id, driver.mounts
     pod = Pod(driver, volume, "doomed", mode("MULTI_NODE_MULTI_WRITER"))
-    said = driver.refused(
+    reply = driver.refused(
         "UNAVAILABLE",
         "NodeStageVolume",
         volume_id=volume,
         staging_target_path=str(pod.staging),
         volume_capability=mode("MULTI_NODE_MULTI_WRITER", mount_flags=["transport=pigeon"]),
     )
-    assert "pigeon" in said
-    assert said in mounts.log()
+    assert "pigeon" in reply
+    assert reply in mounts.log()
 
     def condition():
         stats = driver("NodeGetVolumeStats", volume_id=volume, volume_path=str(pod.where))
@@ -366,7 +368,7 @@ def test_a_read_only_mount_option_and_group_zero(driver):
 
 
 @pytest.mark.full
-def test_many_at_once_on_one_volume(driver):
+def test_concurrent_calls_on_one_volume_are_safe(driver):
     with ThreadPoolExecutor(24) as pool:
         made = set(pool.map(lambda _: driver.create("busy").volume_id, range(12)))
         assert len(made) == 1
@@ -375,7 +377,7 @@ def test_many_at_once_on_one_volume(driver):
         list(pool.map(lambda _: pod.publish(), range(12)))
         sizes = [{"capacity_range": {"required_bytes": GIB + i}} for i in range(12)]
         own = {"volume_id": pod.volume}
-        list(pool.map(lambda room: driver("ControllerExpandVolume", **room, **own), sizes))
+        list(pool.map(lambda capacity: driver("ControllerExpandVolume", **capacity, **own), sizes))
         assert driver("ControllerGetVolume", **own).volume.capacity_bytes == GIB + 11
         list(pool.map(lambda _: pod.unpublish(), range(6)))
         list(pool.map(lambda _: pod.unstage(), range(6)))
@@ -393,7 +395,7 @@ def test_a_pod_does_not_notice_that_the_driver_is_killed(driver):
         driver.start()
         file.write(b" after")
         assert os.pread(file.fileno(), 99, 0) == b"before while after"
-        pod.publish()  # which the next one finds done
+        pod.publish()  # the new driver finds this already done
         assert os.pread(file.fileno(), 99, 0) == b"before while after"
     pod.end()
     driver.delete(pod.volume)
@@ -439,7 +441,7 @@ def test_a_container_sees_the_mount_that_replaces_a_dead_one(driver):
         os.sync()
         os.kill(driver.mounts.holder(pod.staging), signal.SIGKILL)
 
-        def heals():  # nobody may have heard yet that it died
+        def heals():  # the mount's death may not have been noticed yet
             driver.repeat("UNAVAILABLE", "NodePublishVolume", **pod.published())
             return seen() == "here"
 
@@ -452,8 +454,8 @@ def test_a_container_sees_the_mount_that_replaces_a_dead_one(driver):
     driver.delete(pod.volume)
 
 
-def test_secrets_say_who_mounts_and_are_nowhere_to_be_seen(driver):
-    """A user's file, on a node that has no rights of its own."""
+def test_secrets_authenticate_a_mount_and_are_never_exposed(driver):
+    """The secret is a user's credential file, and the node has no rights of its own."""
     volume = driver.create("private").volume_id
     file = driver.base / "alice.dfs"
     driver.cluster.dfs("user", "add", "alice", "--grant", "private:rw", "--output", file)
@@ -495,11 +497,11 @@ def test_an_encrypted_volume_needs_its_key(driver):
     driver.refused("PERMISSION_DENIED", "NodeStageVolume", **own, secrets={"key": "sesame"})
     pod.stage()
     assert (pod.publish() / "f").read_text() == "treasure"
-    os.kill(driver.mounts.holder(pod.staging), signal.SIGKILL)  # the next one has it, too
+    os.kill(driver.mounts.holder(pod.staging), signal.SIGKILL)  # the next process has the key too
 
     def opened():
         driver.repeat("UNAVAILABLE", "NodePublishVolume", **pod.published())
-        with contextlib.suppress(OSError):  # nobody had heard yet that it died
+        with contextlib.suppress(OSError):  # the mount's death may not have been noticed yet
             return (pod.where / "f").read_text() == "treasure"
         return False
 

@@ -108,7 +108,7 @@ def test_a_claim_joins_a_site_and_leaves_it(pair):
     assert busan("CreateVolume", **join).volume.volume_id != second.volume_id
 
 
-def test_failover_of_an_encrypted_database(pair):
+def test_an_encrypted_database_fails_over(pair):
     seoul, busan, secrets = pair
     key = {"key": "the key of the database"}
     request = claim("db", secrets | key, WRITER, mirror="busan", encrypt="true")
@@ -152,8 +152,10 @@ def test_an_unreachable_peer_stops_creation_but_not_deletion(pair, monkeypatch):
     snapshot = seoul("CreateSnapshot", name="kept", source_volume_id=volume).snapshot
     busan.cluster.kill("node1")
     try:
-        said = seoul.refused("UNAVAILABLE", "CreateVolume", **claim("new", secrets, mirror="busan"))
-        assert said.startswith("cluster busan: no node of the cluster in busan.dfs answers")
+        message = seoul.refused(
+            "UNAVAILABLE", "CreateVolume", **claim("new", secrets, mirror="busan")
+        )
+        assert message.startswith("cluster busan: no node of the cluster in busan.dfs answers")
         monkeypatch.setattr(links, "LAST_CHANGES_TIMEOUT", 0.5)
         trio.run(controller(seoul).delete_volume, CLASSES["DeleteVolumeRequest"](volume_id=volume))
         seoul("DeleteSnapshot", snapshot_id=snapshot.snapshot_id)

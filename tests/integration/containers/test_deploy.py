@@ -78,7 +78,7 @@ class Compose:
         return self.machine.run(self.container("cli", list(command)), **kw)
 
     def start_daemons(self):
-        """Nobody is ordered before the bootstrap, which waits."""
+        """Start the daemons in no particular order; the bootstrap waits for them."""
         names = [name for name in self.file["services"] if re.match(r"node\d-", name)]
         assert len(names) == 6
         for name in names:
@@ -87,7 +87,7 @@ class Compose:
 
 
 def ask_as_stranger(machine, cluster_file):
-    """What `dfs cluster status` says to somebody who has the addresses and no credential."""
+    """The output of `dfs cluster status` for a client that has the addresses but no credential."""
     theirs = machine.base / "stranger"
     theirs.mkdir(exist_ok=True)
     shutil.copy(cluster_file, theirs / "cluster.json")
@@ -120,7 +120,7 @@ def check_s3_gateways(compose):
     assert machine.stop("s3", "s3-unit") == {"s3": 0, "s3-unit": 0}
 
 
-def test_compose(tmp_path):
+def test_the_compose_services_form_a_working_cluster(tmp_path):
     hosts = [*spec_hosts(DEPLOY / "docker/cluster.yaml"), "s3"]
     with Machine(tmp_path / "machine", hosts) as machine:
         compose = Compose(machine)
@@ -140,14 +140,14 @@ def test_compose(tmp_path):
         assert "photos" in status
         refused = ask_as_stranger(machine, machine.base / "volumes/cluster/cluster.json")
         assert "need a credential" in refused.stderr
-        # who could become anybody: containers that are not root's cannot
+        # Only containers that run as root can switch to another user.
         assert "denied" in compose.cli("cat", "/cluster/authority.pem", check=False).stderr
-        # the container's root is read-only: what the command line writes goes to pipes
+        # The container's root directory is read-only, so the command writes its output to pipes.
         sh = "head -c 3000000 /dev/urandom > /tmp/a && dfs put /tmp/a photos:/a && dfs get photos:/a - | cmp - /tmp/a"
         compose.cli("sh", "-ec", sh)
         check_s3_gateways(compose)
 
-        # the mount container waits for no one either; a machine's shell and pods see its mount
+        # The mount container needs no start order either. The host and the pods see its mount.
         compose.cli("dfs", "volume", "create", "default")
         machine.start("mount", compose.container("mount"))
         shell = lambda script: see(machine, script)  # noqa: E731 - short, and used next to it only
@@ -166,7 +166,7 @@ def test_compose(tmp_path):
         assert set(machine.stop(*daemons).values()) == {0}
 
 
-def test_compose_goes_on_with_volumes_of_before_credentials_and_gives_them_some(tmp_path):
+def test_compose_runs_on_data_without_credentials_and_can_add_them(tmp_path):
     with Machine(tmp_path / "machine", spec_hosts(DEPLOY / "docker/cluster.yaml")) as machine:
         compose = Compose(machine)
         volumes = machine.base / "volumes"
@@ -188,7 +188,8 @@ def test_compose_goes_on_with_volumes_of_before_credentials_and_gives_them_some(
         refused = ask_as_stranger(machine, volumes / "cluster/cluster.json")
         assert "need a credential" in refused.stderr
 
-        # `up` once more: daemons keep what they have, and one with a new disk gets the like
+        # After a second `up`, daemons keep their credentials, and one with a new disk is set up
+        # alike.
         machine.stop("node3-chunkserver")
         shutil.rmtree(volumes / "node3/chunkserver")
         before = {file: file.stat().st_mtime_ns for file in volumes.rglob("credential.pem")}
@@ -257,7 +258,7 @@ class Kubernetes:
                 os.chown(source / name, 0, group or 0)
                 (source / name).chmod(mode | (0o440 if group else 0))  # as the kubelet does
         elif volume.get("hostPath", {}).get("type") == "CharDevice":
-            return None  # containers of ours have all devices
+            return None  # our containers have all devices
         elif "hostPath" in volume:
             source = self.machine.shared
         else:
@@ -276,7 +277,7 @@ class Kubernetes:
         )
 
     def _files(self, volume):
-        """(name, content, mode) of all that a volume has of ConfigMaps and Secrets."""
+        """The (name, content, mode) of each file that a volume gets from ConfigMaps and Secrets."""
         for source in volume.get("projected", {}).get("sources", [volume]):
             for field, kind in (("configMap", "ConfigMap"), ("secret", "Secret")):
                 if (wanted := source.get(field)) is None:
@@ -301,8 +302,8 @@ def generate(tmp_path, *options):
     with Machine(tmp_path / "admin", []) as admin:
         init = "dfs cluster init --spec /k8s/base/cluster.yaml --dir /k8s/base/generated"
         command = [*shlex.split(init), *options]
-        said = admin.run(Container(command, [Volume(copy, "/k8s")], uid=0)).stdout
-    assert "6 nodes" in said
+        output = admin.run(Container(command, [Volume(copy, "/k8s")], uid=0)).stdout
+    assert "6 nodes" in output
     return copy
 
 
@@ -312,8 +313,8 @@ def render(folder):
     return [*yaml.safe_load_all(subprocess.run(command, capture_output=True, check=True).stdout)]
 
 
-def test_kubernetes_is_given_credentials(tmp_path):
-    """As docs/kubernetes-kustomize.md says."""
+def test_credentials_are_added_to_a_kubernetes_cluster(tmp_path):
+    """The steps are those of docs/kubernetes-kustomize.md."""
     folder = generate(tmp_path)
     generated = folder / "base/generated"
     with Machine(tmp_path / "machine", spec_hosts(folder / "base/cluster.yaml")) as machine:
@@ -359,11 +360,11 @@ def test_kubernetes_is_given_credentials(tmp_path):
 
 @pytest.fixture
 def objects(tmp_path):
-    """Of a new cluster."""
+    """The Kubernetes objects of a new cluster."""
     return render(generate(tmp_path, "--secure"))
 
 
-def test_kubernetes(tmp_path, objects):
+def test_the_kubernetes_manifests_form_a_working_cluster(tmp_path, objects):
     names = spec_hosts(DEPLOY / "k8s/base/cluster.yaml")
     names += [f"{role}-3.{role}.dfs.svc" for role in ("metadata", "chunkserver")]
     with Machine(tmp_path / "machine", names) as machine:
@@ -377,7 +378,7 @@ def test_kubernetes(tmp_path, objects):
             (container,) = template["containers"]
             machine.start(pod, k8s.container(pod, template, container))
 
-        # the disk of another pod is refused, a disk of one's own is left as it is
+        # A pod refuses another pod's disk, and leaves its own disk unchanged.
         format_ = roles["metadata"]["initContainers"][0]
         mine = k8s.container("metadata-0", roles["metadata"], format_)
         machine.run(mine)
@@ -431,19 +432,19 @@ def test_kubernetes(tmp_path, objects):
             uid=1000,
         )
         machine.start("consumer", consumer)
-        said = machine.logs / "consumer"
-        machine.until(lambda: str(len(TEXT)) in said.read_text(), "a pod sees the file")
+        output = machine.logs / "consumer"
+        machine.until(lambda: str(len(TEXT)) in output.read_text(), "a pod sees the file")
 
         # the mount is killed and its container started again: the pod goes on
         machine.stop("mount", sig=signal.SIGKILL)
-        machine.until(lambda: "not connected" in said.read_text(), "a pod sees the mount die")
+        machine.until(lambda: "not connected" in output.read_text(), "a pod sees the mount die")
         machine.start("mount", mount)
         machine.until(
-            lambda: said.read_text().endswith(f"{len(TEXT)}\n"), "a pod sees the file again"
+            lambda: output.read_text().endswith(f"{len(TEXT)}\n"), "a pod sees the file again"
         )
         machine.stop("consumer", sig=signal.SIGKILL)
         assert machine.stop("mount") == {"mount": 0}
-        # nobody but root can write to the bare folder
+        # Only root can write to the directory while nothing is mounted on it.
         bare = Container(["touch", "/data/fs/x"], consumer.volumes, uid=1000)
         assert "denied" in machine.run(bare, check=False).stderr
 
@@ -463,7 +464,8 @@ def test_kubernetes(tmp_path, objects):
                 shutil.rmtree(machine.base / "volumes/data-chunkserver-0")
             start(pod, template)
 
-        # but no metadata daemon: it would have forgotten what it promised
+        # A metadata daemon must not return with a new disk, because it would have forgotten its
+        # promises.
         lost = k8s.container("metadata-2", roles["metadata"], format_)
         lost.command = [word.replace("/data/", "/tmp/") for word in lost.command]
         assert "is empty, but metadata-" in machine.run(lost, check=False).stderr
@@ -473,7 +475,7 @@ def test_kubernetes(tmp_path, objects):
 
         machine.until(refilled, "the new disk gets its chunks")
 
-        # fewer replicas: the pod that goes gives away what it has first, and ends
+        # Scaling down: the departing pod hands over its data before it exits.
         manual = MANUAL.read_text()
         remove, plan, apply = re.findall(
             r"exec metadata-0 -- dfs (cluster (?:node remove|plan|apply) ?.*)", manual
@@ -507,7 +509,7 @@ def unit(name, instance):
     return command.split(), service["User"]
 
 
-def test_systemd_daemons(tmp_path):
+def test_the_commands_of_the_systemd_units_start_the_daemons(tmp_path):
     nodes = [
         {"name": f"node{i}", "metadata_addr": f"m{i}:7401", "chunk_addr": f"m{i}:7402"}
         for i in (1, 2, 3)

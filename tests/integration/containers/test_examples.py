@@ -65,7 +65,7 @@ def claimed(driver, claim, group):
 
 
 def writers(log):
-    """Who has written to it: the last word of each line."""
+    """The writers of the file, taken from the last word of each line."""
     lines = log.read_text().splitlines() if log.exists() else []
     return {line.split()[-1] for line in lines}
 
@@ -109,7 +109,7 @@ def test_pods_on_all_machines_write_to_one_file(driver):
 
 
 @pytest.mark.skipif(not BIN.exists(), reason="PostgreSQL 15 is not installed")
-def test_postgres_goes_on_when_its_machine_is_lost(driver, machine):
+def test_postgres_recovers_when_its_machine_is_lost(driver, machine):
     spec = find("example/postgres.yaml", "StatefulSet")["spec"]
     (container,) = spec["template"]["spec"]["containers"]
     (claim,) = spec["volumeClaimTemplates"]

@@ -1,4 +1,4 @@
-"""The mount service: it comes and goes, the mounts that it has made stay.  And its Docker plugin."""
+"""The mount service, whose mounts outlive it, and its Docker plugin."""
 
 import contextlib
 import json
@@ -118,7 +118,7 @@ def container(base, *binds):
 
 
 @pytest.mark.full
-def test_a_mount_that_died_is_made_again_for_containers_too(service, mount, tmp_path):
+def test_a_dead_mount_is_remounted_for_containers_too(service, mount, tmp_path):
     wanted = mount()
     Path(wanted.target, "folder").mkdir()
     Path(wanted.target, "folder", "file").write_text("kept")
@@ -131,8 +131,8 @@ def test_a_mount_that_died_is_made_again_for_containers_too(service, mount, tmp_
     ) as process:
         try:
             ends = (signal.SIGKILL, False), (signal.SIGKILL, True), (signal.SIGTERM, True)
-            for how, alone in ends:  # the last is that of a container, which unmounts
-                if alone:  # nobody is there to see it
+            for how, alone in ends:  # the last case is a stopping container, which unmounts
+                if alone:  # no service is running to notice the death
                     service.end()
                 holder = service.holder(wanted.target)
                 os.kill(holder, how)
@@ -231,8 +231,8 @@ def fsync(directory):
 
 
 @pytest.mark.full
-def test_what_was_being_done_is_done_by_the_next_service(service, mount):
-    """It is killed before it has unmounted, and before it has mounted."""
+def test_a_restarted_service_finishes_interrupted_operations(service, mount):
+    """The service is killed once before it has unmounted, and once before it has mounted."""
     going, coming = mount(), mount()
     service.ask("detach", coming.target)
     service.end()
@@ -248,7 +248,7 @@ def test_what_was_being_done_is_done_by_the_next_service(service, mount):
     assert [m.target for m in service.ask("mounts")] == [coming.target]
 
 
-def test_another_boot_has_no_mounts(service, mount):
+def test_mounts_of_an_earlier_boot_are_forgotten(service, mount):
     wanted = mount()
     service.end()
     service.cluster.dfs("mount-service", "--unmount-all", *service.places())
@@ -262,7 +262,7 @@ def test_another_boot_has_no_mounts(service, mount):
     assert service.ask("mounts") == []
 
 
-def test_what_cannot_be_mounted_is_told_by_its_kind(service):
+def test_a_failed_mount_raises_the_matching_error_class(service):
     where = service.base / "refused"
     with pytest.raises(VolumeNotFound, match="no volume is named 'nobody'"):
         service.ask("attach", MountRequest("nobody", str(where)))
@@ -275,10 +275,11 @@ def test_what_cannot_be_mounted_is_told_by_its_kind(service):
 
 
 @pytest.mark.full
-def test_who_has_a_volume_for_himself_is_waited_for(service, mount):
+def test_attach_waits_for_the_exclusive_user_of_a_volume(service, mount):
     wanted = mount(exclusive=True)
     other = MountRequest(wanted.volume, f"{wanted.target}-2", exclusive=True)
-    with pytest.raises((InUse, DeadlineExceeded)):  # as quick as it learns of the other
+    # Depending on how soon it learns of the other client.
+    with pytest.raises((InUse, DeadlineExceeded)):
         service.ask("attach", other, wait=5)
     assert not mounts_at(other.target)
     later = subprocess.Popen(
@@ -294,7 +295,7 @@ def test_who_has_a_volume_for_himself_is_waited_for(service, mount):
 
 
 @pytest.mark.full
-def test_a_credential_is_seen_by_nobody(service, mount):
+def test_a_credential_is_never_exposed(service, mount):
     service.cluster.dfs("user", "add", "alice", "--admin", "--output", service.base / "alice.dfs")
     secret = (service.base / "alice.dfs").read_bytes()
     wanted = mount(credential=secret)
@@ -331,8 +332,8 @@ def engine(service, tmp_path):
         e.close()
 
 
-def test_docker_asks_for_a_volume(service):
-    """As an engine does, call by call."""
+def test_the_plugin_serves_the_volume_calls_of_docker(service):
+    """The test makes the same calls as an engine."""
 
     def call(name, **value):
         answer = service.call(f"/VolumeDriver.{name}", **value)
@@ -378,23 +379,23 @@ def test_docker_asks_for_a_volume(service):
     assert {"cloned", "original"} <= set(service.cluster.dfs("volume", "list").stdout.split())
 
 
-def test_containers_share_a_volume_and_survive_who_is_killed(service, engine):
+def test_containers_share_a_volume_and_survive_process_kills(service, engine):
     docker, run = engine.docker, engine.run
     docker(
         "volume", "create", "-d", service.name, "-o", "mode=exclusive", "-o", "size=1GiB", "data"
     )
-    run("--rm", "-vdata:/data", "ours", "sh", "-c", "echo first >> /data/log")  # in turn
+    run("--rm", "-vdata:/data", "ours", "sh", "-c", "echo first >> /data/log")  # sequentially
     assert run("--rm", "-vdata:/data", "ours", "cat", "/data/log").stdout == "first\n"
     where = service.state / "docker" / "data"
     assert not mounts_at(where)
 
     loop = "exec 3>>/data/$0; while sleep 0.1; do echo x >&3 || exit 1; done"
-    for name in ("one", "two"):  # at once
+    for name in ("one", "two"):  # concurrently
         run("-d", f"--name={name}", "-vdata:/data", "ours", "sh", "-c", loop, name)
     service.end()
     size = (where / "one").stat().st_size
     wait_until(lambda: (where / "one").stat().st_size > size)
-    docker("rm", "-f", "one")  # the engine asks until the service is there
+    docker("rm", "-f", "one")  # the engine retries until the service is back
     service.start()
     wait_until(lambda: "one" not in docker("ps", "-a").stdout)
     assert mounts_at(where)

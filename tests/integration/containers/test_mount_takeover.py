@@ -24,7 +24,7 @@ from tests.support.clusters.localcluster import wait_gone, wait_until
 from tests.support.services.mountservice import Service
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
-PATIENCE = 180  # seconds
+TIMEOUT = 180  # seconds
 
 
 class Container(Service):
@@ -39,7 +39,7 @@ class Container(Service):
             return super().answers()
 
     def wait_ready(self):
-        wait_until(self.ready.exists, PATIENCE, self.log)
+        wait_until(self.ready.exists, TIMEOUT, self.log)
         return self
 
     def serves(self, target):
@@ -47,11 +47,11 @@ class Container(Service):
 
     def end(self, sig=signal.SIGTERM):
         self.process.send_signal(sig)
-        return self.process.wait(PATIENCE)
+        return self.process.wait(TIMEOUT)
 
     def mount(self, name, **how):
         self.cluster.dfs("volume", "create", name)
-        self.ask("attach", MountRequest(name, str(self.base / name), **how), wait=PATIENCE)
+        self.ask("attach", MountRequest(name, str(self.base / name), **how), wait=TIMEOUT)
         return self.base / name
 
 
@@ -128,7 +128,7 @@ def test_an_upgrade_and_a_rollback_keep_files_open(container, shared_cluster):
     targets = old.mount("moved-shared"), old.mount("moved-exclusive", exclusive=True)
     with in_use(targets[0]), in_use(targets[1]):
         withdrawn = container().begin().wait_ready()
-        wait_until(lambda: all(map(withdrawn.serves, targets)), PATIENCE, old.log)
+        wait_until(lambda: all(map(withdrawn.serves, targets)), TIMEOUT, old.log)
         assert withdrawn.end() == 0
         assert all(map(old.serves, targets))
 
@@ -155,7 +155,7 @@ def test_a_container_that_cannot_reach_the_cluster_interrupts_nothing(container,
     wrong.write_text(json.dumps({"format": 1, "cluster_id": "00" * 16, "seeds": seeds}))
     with in_use(target):
         broken = container().begin("--cluster", wrong)
-        wait_until(lambda: "cannot take over" in old.log(), PATIENCE, old.log)
+        wait_until(lambda: "cannot take over" in old.log(), TIMEOUT, old.log)
         assert not broken.ready.exists()
         assert broken.end() == 0
     assert servers_of(old.holder(target)) == server
@@ -174,14 +174,14 @@ def test_a_service_that_cannot_hand_over_must_be_drained(container):
     old = container().start()  # without --container, as release 0.2 runs it
     target = old.mount("drained")
     new = container().begin()
-    wait_until(lambda: [*old.state.glob("containers/*.lock")], PATIENCE)
+    wait_until(lambda: [*old.state.glob("containers/*.lock")], TIMEOUT)
     with in_use(target):
         upgrade_mount(target)  # which also works for a forked mount
     assert not new.ready.exists()
     old.ask("detach", str(target))
     new.wait_ready()
     old.end()
-    wait_until(new.answers, PATIENCE)
+    wait_until(new.answers, TIMEOUT)
     assert new.serves(new.mount("after-the-drain"))
 
 
@@ -201,7 +201,7 @@ def test_mounts_share_memory_and_outlive_the_fork_server_and_the_service(contain
         assert service.serves(service.mount("forked-later"))
         os.kill(listener, signal.SIGKILL)
         wait_gone(listener)
-        wait_until(service.answers, PATIENCE, service.log)
+        wait_until(service.answers, TIMEOUT, service.log)
     assert servers_of(supervisor) == [server]
 
 
@@ -211,7 +211,7 @@ def test_a_mount_that_could_not_be_opened_again_is_not_interrupted(container, sh
     shared_cluster.dfs("volume", "create", "demoted")
     shared_cluster.dfs("user", "add", "demoted", "--grant", "demoted:rw", "--output", credential)
     request = MountRequest("demoted", str(target), credential=credential.read_bytes())
-    old.ask("attach", request, wait=PATIENCE)
+    old.ask("attach", request, wait=TIMEOUT)
     server = servers_of(old.holder(target))
     shared_cluster.dfs("user", "grant", "demoted", "demoted:ro")
 
@@ -219,15 +219,15 @@ def test_a_mount_that_could_not_be_opened_again_is_not_interrupted(container, sh
         async with reached(credential) as cluster:
             for node in cluster.get_map().nodes:
                 (((_, _, writes),),), _ = await cluster.rpc.call(
-                    node.metadata_addr, "auth.volumes", timeout=PATIENCE
+                    node.metadata_addr, "auth.volumes", timeout=TIMEOUT
                 )
                 if writes:
                     return False
         return True
 
-    wait_until(lambda: trio.run(all_nodes_know), PATIENCE)
+    wait_until(lambda: trio.run(all_nodes_know), TIMEOUT)
     new = container().begin()
-    wait_until(lambda: "may no longer write" in old.log(), PATIENCE, old.log)
+    wait_until(lambda: "may no longer write" in old.log(), TIMEOUT, old.log)
     assert new.end() == 0
     assert servers_of(old.holder(target)) == server
 
@@ -243,14 +243,14 @@ def test_a_takeover_outlasts_outages_before_and_after_the_release(container, sha
     with open(target / "file", "w+b", buffering=0) as file:
         nodes("down")
         new = container().begin()
-        wait_until(lambda: "cannot take over" in old.log(), PATIENCE, old.log)
+        wait_until(lambda: "cannot take over" in old.log(), TIMEOUT, old.log)
         assert server in map(servers_of, serving(target))
         nodes("up")
         new.wait_ready()
         with released(new, "outage"):
             nodes("down")
         log = old.state / "log/mount-outage.log"
-        wait_until(lambda: "exited with status 1" in log.read_text(), PATIENCE, log.read_text)
+        wait_until(lambda: "exited with status 1" in log.read_text(), TIMEOUT, log.read_text)
         nodes("up")
         file.write(b"written")
         os.fsync(file.fileno())

@@ -1,4 +1,4 @@
-"""Backups with real processes: the restore drill of the manual, and a pipe that is cut."""
+"""Backups with real processes: the restore drill of the manual, and an interrupted pipe."""
 
 import json
 import re
@@ -36,7 +36,7 @@ def drill():
 
 
 @pytest.mark.full
-def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
+def test_the_restore_drill_of_the_manual_works(shared_cluster, photos, tmp_path):
     cluster, bucket = shared_cluster, tmp_path / "bucket"
 
     def send():
@@ -57,7 +57,7 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
     for line in commands:
         words = line.replace("/mnt/backup/photos-1/", str(bucket)).split()
         assert words.pop(0) == "dfs"
-        if "delete" in words:  # before that: is it all there?
+        if "delete" in words:  # check the restored data before it is deleted
             cluster.dfs("get", "-r", "restored:/source", tmp_path / "restored")
             subprocess.run(["diff", "-r", photos, tmp_path / "restored"], check=True)
         cluster.dfs(*words)
@@ -65,7 +65,7 @@ def test_the_restore_drill_of_the_manual(shared_cluster, photos, tmp_path):
 
 
 @pytest.mark.full
-def test_a_volume_that_has_not_arrived_is_given_up(shared_cluster, photos, tmp_path):
+def test_a_partly_received_volume_can_be_deleted(shared_cluster, photos, tmp_path):
     cluster, stream = shared_cluster, tmp_path / "stream"
     cluster.dfs("send", "photos", "-o", stream)
     stream.write_bytes(stream.read_bytes()[:-1])
@@ -74,7 +74,7 @@ def test_a_volume_that_has_not_arrived_is_given_up(shared_cluster, photos, tmp_p
 
 
 @pytest.mark.full
-def test_a_second_stream_is_not_left_out_in_silence(shared_cluster, photos, tmp_path):
+def test_data_after_the_first_stream_is_reported(shared_cluster, photos, tmp_path):
     cluster, stream = shared_cluster, tmp_path / "stream"
     cluster.dfs("send", "photos", "--snapshot", "backup-1", "-o", stream)
     two = stream.read_bytes() * 2
@@ -84,7 +84,7 @@ def test_a_second_stream_is_not_left_out_in_silence(shared_cluster, photos, tmp_
     assert b"source" in cluster.dfs("ls", "first:/", text=False).stdout
 
 
-def test_a_pipe_that_was_cut_is_continued_by_the_line_of_the_manual(
+def test_an_interrupted_pipe_resumes_with_the_command_of_the_manual(
     shared_cluster, photos, tmp_path
 ):
     cluster, stream = shared_cluster, tmp_path / "stream"
@@ -102,13 +102,13 @@ def test_a_pipe_that_was_cut_is_continued_by_the_line_of_the_manual(
     line = re.search(r"dfs send photos .*--resume .*", MANUAL.read_text())[0]
     line = line.replace("ssh backup ", "").replace("receive photos", "receive copy")
     line = line.replace("--token photos", "--token copy").replace("dfs ", f"{' '.join(command)} ")
-    told = subprocess.run(
+    result = subprocess.run(
         ["bash", "-c", f"set -o pipefail; {line}"],
         env=cluster.env,
         capture_output=True,
         text=True,
         check=True,
     )
-    assert "received volume copy" in told.stdout
+    assert "received volume copy" in result.stdout
     cluster.dfs("get", "-r", "copy:/source", tmp_path / "restored")
     subprocess.run(["diff", "-r", photos, tmp_path / "restored"], check=True)

@@ -303,7 +303,7 @@ def test_conflicts_are_listed_and_resolved(shared, seoul, busan):
 
 
 @pytest.mark.full
-def test_the_status_as_json(shared, seoul, busan):
+def test_the_status_is_available_as_json(shared, seoul, busan):
     with shared.partition():
         (shared.there / "file").write_bytes(os.urandom(100_000))
         assert seoul.json("site", "status", shared.volume)["paused"] is True

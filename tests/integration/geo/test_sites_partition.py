@@ -58,7 +58,7 @@ def files_of(tree):
 )
 def test_three_sites_converge_after_a_partition(tmp_path, count):
     """The ship is cut off from Seoul and Busan. Each side writes `count` files and 100 conflicts."""
-    patience = PATIENCE + count // 10
+    timeout = PATIENCE + count // 10
     with sites_on(Network(["seoul", "busan", "ship"]), tmp_path) as sites:
         seoul, busan, ship = sites
         seoul.dfs("volume", "create", "v")
@@ -97,22 +97,20 @@ def test_three_sites_converge_after_a_partition(tmp_path, count):
         wanted["d0/renamed"] = write(tops[busan], "old/renamed", "busan")
         del wanted["old/deleted"], wanted["old/renamed"]
 
-        one = "--sites", 1, "--timeout", f"{patience}s"
-        assert (
-            "reached seoul\n" in busan.dfs("site", "wait", "v", *one, timeout=2 * patience).stdout
-        )
+        one = "--sites", 1, "--timeout", f"{timeout}s"
+        assert "reached seoul\n" in busan.dfs("site", "wait", "v", *one, timeout=2 * timeout).stdout
         seoul.wait_for_status("site", "v", r"^ship: .*answers")
         assert not (tops[seoul] / "d0/ship-0").exists()
         assert not (tops[ship] / "d0/seoul-0").exists()
 
         ship.heal()
         began = time.monotonic()
-        ship.sync("v", patience)
+        ship.sync("v", timeout)
         print(
             f"healing took {time.monotonic() - began:.1f} s at a load of {os.getloadavg()[0]:.1f}"
         )
         for site in (seoul, busan):  # The repairs of names are changes too.
-            site.sync("v", patience)
+            site.sync("v", timeout)
 
         tree = described(tops[seoul])
         wait_for_equal(lambda: files_of(tree), wanted, 0)

@@ -160,8 +160,8 @@ def test_the_wheel_runs_without_those_names(wheel, tmp_path):
     (script,) = site.glob("*.data/scripts/dfs")
     cluster = InstalledCluster(tmp_path, [sys.executable, script], nodes=1, PYTHONPATH=str(site))
     where = "import dfs, os; print(dfs.__file__, hasattr(os, 'pidfd_open'))"
-    said = run(sys.executable, "-P", "-c", where, env=cluster.env)
-    assert said.split() == [str(site / "dfs/__init__.py"), "False"]
+    output = run(sys.executable, "-P", "-c", where, env=cluster.env)
+    assert output.split() == [str(site / "dfs/__init__.py"), "False"]
     main_job(cluster)
 
 

@@ -193,10 +193,10 @@ async def test_a_program_written_against_the_first_release_runs(cluster, tmp_pat
         async with dfs.open_volume(c, "old", make=make) as opened:
             await opened.write_bytes("made", b"x")
 
-        told, watch = [], ClusterWatch(c)
-        watch.tell(volume, lambda full, full_of_data: told.append((full, full_of_data)))
+        reported, watch = [], ClusterWatch(c)
+        watch.tell(volume, lambda full, full_of_data: reported.append((full, full_of_data)))
         watch.freed()
-        assert told == [("", "")]
+        assert reported == [("", "")]
 
         encrypted = (await open_volume_by_name(c, "encrypted")).volume_id
         with pytest.raises(ConfigError, match="is encrypted"):

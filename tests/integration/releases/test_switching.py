@@ -1,4 +1,4 @@
-"""A cluster of the released version is upgraded and given credentials, while somebody writes."""
+"""A cluster of the released version is upgraded and given credentials while a client writes."""
 
 import shutil
 import signal
@@ -38,9 +38,9 @@ def test_an_old_cluster_is_secured_while_it_is_used(released, tmp_path):
             net.dfs("cluster", "secure")
             before = len(writer.written)
             net.dfs("cluster", "secure")  # harmless to repeat
-            told = net.refused("cluster", "secure", "--finish")
-            assert "still connected without a credential: " in told
-            assert "10.99.0.2" in told
+            message = net.refused("cluster", "secure", "--finish")
+            assert "still connected without a credential: " in message
+            assert "10.99.0.2" in message
             time.sleep(1)
         finally:
             writer.over = True
@@ -61,14 +61,14 @@ def test_an_old_cluster_is_secured_while_it_is_used(released, tmp_path):
         elsewhere = tmp_path / "elsewhere"
         elsewhere.mkdir()
         shutil.copy(net.dir / "cluster.json", elsewhere)
-        told = net.refused("--cluster", elsewhere / "cluster.json", "volume", "list")
-        assert "need a credential" in told
+        message = net.refused("--cluster", elsewhere / "cluster.json", "volume", "list")
+        assert "need a credential" in message
         assert not (net.dir / "authority.pem").exists()
         net.dfs("user", "add", "bob", "--grant", "v:ro", "--output", tmp_path / "bob.dfs")
         assert "after" in net.dfs("--cluster", tmp_path / "bob.dfs", "ls", "v:/").stdout
 
 
-def test_a_cluster_whose_authority_is_lost_or_stolen_gets_another(tmp_path):
+def test_a_lost_or_stolen_certificate_authority_is_replaced(tmp_path):
     with NetCluster(tmp_path, 3, secure=True) as net:
         net.dfs("cluster", "bootstrap")
         net.dfs("volume", "create", "v")
@@ -87,8 +87,8 @@ def test_a_cluster_whose_authority_is_lost_or_stolen_gets_another(tmp_path):
         net.dfs("cluster", "secure")
         net.dfs("cluster", "secure", "--finish")
         assert net.dfs("cat", "v:/f").stdout == "kept"
-        told = net.refused("--cluster", tmp_path / "cluster.json", "volume", "list")
-        assert "different clusters" in told
+        message = net.refused("--cluster", tmp_path / "cluster.json", "volume", "list")
+        assert "different clusters" in message
         net.dfs("cluster", "credential", "rotate")
         net.dfs("user", "add", "bob", "--grant", "v:ro", "--output", tmp_path / "bob.dfs")
         assert net.dfs("--cluster", tmp_path / "bob.dfs", "cat", "v:/f").stdout == "kept"

@@ -23,8 +23,8 @@ from tests.support.clusters.mixedversions import ROOT, Versions
 pytestmark = pytest.mark.mount
 
 
-class Diary(threading.Thread):
-    """Appends lines to a file and syncs each, until told to stop; `synced` have been acknowledged."""
+class LineAppender(threading.Thread):
+    """Appends and syncs lines until it is stopped. `synced` counts the acknowledged lines."""
 
     def __init__(self, path):
         super().__init__()
@@ -50,7 +50,7 @@ class Diary(threading.Thread):
 
 
 def fill(place, original):
-    """One of each: what a volume can hold."""
+    """Create one of each kind of object that a volume can hold."""
     place.mkdir()
     (place / "small").write_text("a few bytes")
     (place / "large").write_bytes(original.read_bytes())
@@ -71,7 +71,7 @@ def fill(place, original):
 
 
 def look(place):
-    """All that programs see of it."""
+    """Everything that programs can observe in the tree."""
     seen = {}
     for path in sorted(place.rglob("*")):
         s = path.lstat()
@@ -87,8 +87,10 @@ def look(place):
     return seen
 
 
-def come_and_go(cluster):
-    """Have all nodes forget a volume: the released version has to read what they keep of it."""
+def create_and_delete_volume(cluster):
+    """Create and delete a volume. The released version must be able to read the records that
+    remain.
+    """
     cluster.dfs("volume", "create", "short")
     cluster.dfs("volume", "delete", "--yes", "short")
     cluster.dfs("gc", "run")
@@ -100,7 +102,7 @@ def come_and_go(cluster):
 
 
 @pytest.mark.full
-def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(released, tmp_path):
+def test_a_released_cluster_is_upgraded_and_downgraded_under_load(released, tmp_path):
     original = tmp_path / "original"
     original.write_bytes(os.urandom(9 << 20))
     cluster = Versions(tmp_path)
@@ -116,14 +118,14 @@ def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(
         cluster.dfs("kv", "delete", "gone")
 
         for there, back in ((ROOT, released), (released, ROOT)):
-            diary = Diary(mount / f"diary-{there.name}")
+            diary = LineAppender(mount / f"diary-{there.name}")
             diary.start()
             for node in cluster.nodes:
                 cluster.tree = back
                 cluster.exchange(node, there)
                 cluster.dfs("kv", "put", f"{node}-{there.name}", "reached")
                 with open(mount / f"{node}-{there.name}", "wb") as file:
-                    file.write(os.urandom(1 << 20))  # in chunks, which the lines of a diary are not
+                    file.write(os.urandom(1 << 20))  # stored in chunks, unlike the appended lines
                     os.fsync(file.fileno())
             diary.finish()
             assert look(mount / "made") == made
@@ -134,9 +136,9 @@ def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(
                 assert cluster.dfs("kv", "get", f"{node}-{there.name}").stdout.strip() == "reached"
             assert cluster.status(check=True)["available"]
             if there is ROOT:
-                come_and_go(cluster)
+                create_and_delete_volume(cluster)
 
-            # what the other version mounted is unmounted by this one, and mounted again
+            # This version unmounts the other version's mount, and mounts the volume again.
             cluster.umount(mount)
             cluster.mount("v", mount, "--xattrs")
             assert look(mount / "made") == made
@@ -145,7 +147,7 @@ def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(
             assert filecmp.cmp(original, copy, shallow=False)
             cluster.dfs("put", original, f"v:/put-{there.name}")
             cluster.dfs("fsck", "--all-copies", "v")
-            if there == ROOT:  # the way back is open to clusters that have collected, too
+            if there == ROOT:  # a downgrade must also work after garbage collection
                 for _ in range(20):
                     cluster.dfs("gc", "run")
                     round_ = json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"]
@@ -157,7 +159,7 @@ def test_a_cluster_of_the_released_version_is_upgraded_under_load_and_goes_back(
 
 
 @pytest.mark.full
-def test_what_the_released_version_deleted_gives_its_space_back(released, tmp_path):
+def test_space_of_data_deleted_by_the_released_version_is_reclaimed(released, tmp_path):
     kept, gone = tmp_path / "kept", tmp_path / "gone"
     kept.write_bytes(os.urandom(3 << 20))
     gone.write_bytes(os.urandom(30 << 20))
@@ -173,7 +175,7 @@ def test_what_the_released_version_deleted_gives_its_space_back(released, tmp_pa
         command = (sys.executable, "-m", "dfs.cli.main", "put", "-", "v:/never")
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, env=cluster.env, cwd=released
-        ) as killed:  # it has sent some of what no tree will ever name
+        ) as killed:  # it has uploaded chunks that no tree will ever reference
             killed.stdin.write(os.urandom(40 << 20))
             killed.kill()
         assert stored(cluster) > 3 * gone.stat().st_size
@@ -182,10 +184,10 @@ def test_what_the_released_version_deleted_gives_its_space_back(released, tmp_pa
             cluster.tree = released
         cluster.tree = ROOT
         for name in cluster.dfs("ls", "v:/").stdout.split():
-            if name.startswith(".dfs-put-"):  # it names what was written a second before the kill
+            if name.startswith(".dfs-put-"):  # it references data written a second before the kill
                 cluster.dfs("rm", f"v:/{name}")
         cluster.dfs("volume", "set", "--history", "none", "v")
-        for _ in range(60):  # the killed program is taken for dead after 15 s
+        for _ in range(60):  # the killed program's session expires after 15 s
             cluster.dfs("gc", "run")
             time.sleep(1)
             if stored(cluster) < 3.1 * kept.stat().st_size:
@@ -204,7 +206,7 @@ def stored(cluster):
 
 
 def test_mounts_of_both_versions_share_a_volume(released, tmp_path):
-    """Files that others have open, and appends: on nodes of either version, old mounts beside new."""
+    """Old and new mounts share open files and append to them, on nodes of either version."""
     cluster = Versions(tmp_path)
     cluster.tree = released
     try:
@@ -253,7 +255,7 @@ def test_mounts_of_both_versions_share_a_volume(released, tmp_path):
 
 
 def locked(file):
-    """Whether somebody has a lock on it, after a look whether one can be had."""
+    """Try to lock the file, and return whether it was already locked."""
     try:
         fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:

@@ -1,4 +1,4 @@
-"""Volumes with another number of copies than the cluster keeps, on real processes."""
+"""Volumes whose replication factor differs from the cluster's, on real processes."""
 
 import json
 import os
@@ -19,7 +19,7 @@ def cluster(tmp_path_factory):
 
 
 def chunks(cluster):
-    """Copies of chunks on all servers."""
+    """The number of chunk replicas on all servers."""
     nodes = cluster.status()["nodes"]
     return sum(n["roles"]["chunkserver"]["chunks"] for n in nodes)
 
@@ -36,11 +36,11 @@ def whole(cluster, volume):
 
 
 @pytest.mark.parametrize("copies", tiered([2, 1, 4]))
-def test_a_volume_has_as_many_copies_as_it_was_made_with(cluster, tmp_path, copies):
+def test_a_volume_has_the_replication_factor_it_was_created_with(cluster, tmp_path, copies):
     words = "1 copy" if copies == 1 else f"{copies} copies"
     before, name = chunks(cluster), f"v{copies}"
-    said = cluster.dfs("volume", "create", name, "--copies", copies).stdout
-    assert said == f"created volume {name}, {words}\n"
+    output = cluster.dfs("volume", "create", name, "--copies", copies).stdout
+    assert output == f"created volume {name}, {words}\n"
     fill(cluster, tmp_path / "in", name)
     wait_until(lambda: whole(cluster, name), what="every chunk has its copies")
     assert chunks(cluster) == before + 30 * copies
@@ -51,13 +51,13 @@ def test_a_volume_has_as_many_copies_as_it_was_made_with(cluster, tmp_path, copi
 
 
 @pytest.mark.full
-def test_the_number_is_changed_while_the_volume_is_mounted(cluster, tmp_path):
+def test_the_replication_factor_changes_while_the_volume_is_mounted(cluster, tmp_path):
     cluster.dfs("volume", "create", "v", "--history", "none")
     fill(cluster, tmp_path / "in", "v")
     mount = cluster.mount("v", tmp_path / "m")
     before = chunks(cluster)
-    said = cluster.dfs("volume", "set", "v", "--copies", "2").stdout
-    assert said == "volume v: quota none, 2 copies\n"
+    output = cluster.dfs("volume", "set", "v", "--copies", "2").stdout
+    assert output == "volume v: quota none, 2 copies\n"
     (mount / "new").write_bytes(os.urandom(30_000))
     os.sync()
     wait_until(lambda: whole(cluster, "v"), what="every chunk has its copies")
@@ -73,7 +73,7 @@ def test_the_number_is_changed_while_the_volume_is_mounted(cluster, tmp_path):
     cluster.umount(mount)
 
 
-def test_what_cannot_be_is_refused(cluster):
+def test_an_impossible_replication_factor_is_refused(cluster):
     bad = cluster.dfs("volume", "create", "much", "--copies", "5", check=False)
     assert bad.returncode == 1
     assert "5 replicas need 5 chunkservers, but the cluster has 4" in bad.stderr
@@ -82,7 +82,7 @@ def test_what_cannot_be_is_refused(cluster):
 
 
 @pytest.mark.full
-def test_a_limit_on_deletions_holds_from_the_next_round_on(cluster):
+def test_a_limit_on_deletions_applies_from_the_next_gc_cycle(cluster):
     def rate():
         return json.loads(cluster.dfs("gc", "status", "--json").stdout)["round"].get("rate")
 

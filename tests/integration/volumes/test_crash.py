@@ -1,7 +1,7 @@
-"""The process of a mount is killed: what was synced is there, and the volume is a prefix.
+"""After a mount process is killed, synced data is intact and a prefix of the operations remains.
 
-A power failure that takes only the mount: the cluster goes on, so whatever the kernel and the process
-had and nobody else is lost.
+This resembles a power failure of the client alone: the cluster keeps running, and data that only
+the kernel or the mount process held is lost.
 """
 
 import contextlib
@@ -24,7 +24,7 @@ BIG = random.Random(1).randbytes(200_000)
 
 
 class Killable:
-    """A mount of a volume of its own, whose process can be killed and made again."""
+    """A mount of its own volume, whose process can be killed and restarted."""
 
     def __init__(self, cluster, volume, path):
         self.cluster, self.volume = cluster, volume
@@ -37,7 +37,7 @@ class Killable:
         wait_gone(pid)
 
     def again(self):
-        """Mount it again; returns what a check of the volume says."""
+        """Remount the volume, and return the result of checking it."""
         subprocess.run(["umount", "-l", self.path], check=True)
         self.cluster.mount(self.volume, self.path)
         return self.cluster.dfs("fsck", self.volume).stdout
@@ -45,13 +45,13 @@ class Killable:
 
 def killable(cluster, volume, path):
     k = Killable(cluster, volume, path)
-    for n in range(30):  # enough for the mount to be given the delegation
+    for n in range(30):  # enough for the mount to get the write lease
         (k.path / f"warm{n}").write_bytes(b"x")
     return k
 
 
 def sync_in_every_way(top):
-    """Files and what must be in them; some are left open."""
+    """Sync files by every method, and return their expected contents. Some files stay open."""
     expected, left_open = {}, []
 
     def file(name, data, flags=0):
@@ -155,7 +155,7 @@ if __name__ == "__main__":
 
 
 class Round:
-    """Operations that were cut off by a kill: how many were done, and how many of them synced."""
+    """Operations that a kill interrupted: how many completed, and how many of those were synced."""
 
     def __init__(self, killable, script, seed):
         self.seed = seed
@@ -170,12 +170,12 @@ class Round:
             lines = [worker.stdout.readline() for _ in range(10)]
             time.sleep(random.Random(seed).uniform(0.05, 1.1))
             killable.kill()
-            told = [line == b"1\n" for line in (*lines, *worker.stdout) if line]
-        self.done = len(told)
-        self.synced = max((n for n, synced in enumerate(told, 1) if synced), default=0)
+            reported = [line == b"1\n" for line in (*lines, *worker.stdout) if line]
+        self.done = len(reported)
+        self.synced = max((n for n, synced in enumerate(reported, 1) if synced), default=0)
 
     def judge(self, reference):
-        """What is left is a state of the volume not older than the last sync."""
+        """Check that the volume is in a state that is no older than the last sync."""
         found = seen(self.top)
         module = {"__name__": "steps"}
         exec(STEPS, module)
@@ -183,7 +183,7 @@ class Round:
         copy.mkdir()
         states = []
         steps = module["steps"](str(copy), self.seed)
-        # The last one may have taken effect without having been told.
+        # The last operation may have taken effect without being reported.
         with umask(0o022):
             for n in range(self.done + 2):
                 if n >= self.synced:
@@ -197,24 +197,24 @@ class Round:
 
 
 def nearest(found, states, first):
-    """In what the state that was found differs from the one that is most like it."""
+    """Describe how the observed state differs from the most similar expected state."""
 
     def differing(state):
         return {path for path in {*state, *found} if state.get(path) != found.get(path)}
 
     number, paths = min(enumerate(map(differing, states), first), key=lambda x: len(x[1]))
     state = states[number - first]
-    told = "; ".join(f"{p}: {found.get(p)}, not {state.get(p)}" for p in sorted(paths)[:5])
-    return f"after {number} it would be the same but for {told}"
+    reported = "; ".join(f"{p}: {found.get(p)}, not {state.get(p)}" for p in sorted(paths)[:5])
+    return f"after {number} it would be the same but for {reported}"
 
 
 def seen(top):
-    home = os.getcwd()
+    previous_cwd = os.getcwd()
     os.chdir(top)
     try:
         return tree()
     finally:
-        os.chdir(home)
+        os.chdir(previous_cwd)
 
 
 @pytest.fixture(scope="module")
@@ -226,20 +226,20 @@ def script(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def crashed(shared_cluster, script, tmp_path_factory):
-    """(mount, what was synced, operations) after one kill: it takes seconds until a dead mount is fenced."""
+    """The (mount, synced files, operations) after one shared kill, since fencing takes seconds."""
     k = killable(shared_cluster, "crash", tmp_path_factory.mktemp("mounts") / "crash")
     expected, left_open = sync_in_every_way(k.path)
     operations = Round(k, script, 0)
     for fd in left_open:
         with contextlib.suppress(OSError):  # ENOTCONN
             os.close(fd)
-    said = k.again()
-    return k.path, expected, operations, said
+    fsck_result = k.again()
+    return k.path, expected, operations, fsck_result
 
 
-def test_what_was_synced_in_whatever_way_is_there(crashed):
-    top, expected, _, said = crashed
-    assert ": sound" in said
+def test_data_synced_by_any_method_survives(crashed):
+    top, expected, _, fsck_result = crashed
+    assert ": sound" in fsck_result
     for name, data in expected.items():
         assert content(top / name) == data, name
     assert content(top / "renamed") == b"x"
@@ -256,7 +256,7 @@ def test_a_prefix_of_all_operations_is_left(crashed, tmp_path):
 
 
 def test_numbers_of_entries_and_links_are_right_afterwards(crashed):
-    """What `stat` says of directories is what is in them."""
+    """The `stat` result of each directory matches its entries."""
     for where, directories, files in os.walk(crashed[0]):
         s = os.stat(where)
         assert s.st_nlink == 2 + len(directories)
@@ -264,8 +264,8 @@ def test_numbers_of_entries_and_links_are_right_afterwards(crashed):
 
 
 @pytest.mark.slow
-def test_a_prefix_is_left_many_times(shared_cluster, script, tmp_path):
-    """`DFS_CRASH_ROUNDS` times."""
+def test_a_prefix_is_left_after_each_of_many_kills(shared_cluster, script, tmp_path):
+    """`DFS_CRASH_ROUNDS` sets the number of kills."""
     k = killable(shared_cluster, "crashes", tmp_path / "mount")
     for seed in range(1, 1 + int(os.environ.get("DFS_CRASH_ROUNDS", "10"))):
         operations = Round(k, script, seed)
@@ -291,8 +291,8 @@ def append_until_witnessed(cluster, log, records):
 
 
 @pytest.mark.full
-def test_what_only_witnesses_have_outlives_every_process(cluster, tmp_path):
-    """Twice: the second time the rings are not new."""
+def test_records_held_only_by_witnesses_survive_killing_all_processes(cluster, tmp_path):
+    """The test runs twice, so that it also covers rings that were used before."""
     top, records = killable(cluster, "v", tmp_path / "v").path, []
     for _ in range(2):
         log = os.open(top / "log", os.O_CREAT | os.O_WRONLY | os.O_APPEND)

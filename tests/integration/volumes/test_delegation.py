@@ -1,4 +1,4 @@
-"""The delegation of a volume between real mounts: recalled, stopped, killed, cut off."""
+"""A volume's write lease on real mounts: recalls, and holders or leaders that stop or die."""
 
 import errno
 import os
@@ -30,7 +30,7 @@ def mount_pid(mnt):
 
 
 def work(mnt, name, count=12):
-    """Enough operations for the mount to ask for the delegation."""
+    """Run enough operations for the mount to request the write lease."""
     for i in range(count):
         (mnt / f"{name}{i}").write_text(name)
 
@@ -83,7 +83,7 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     work(one, "a")
     wait_until(lambda: "acquired the write lease" in log_of(cluster, "v"), what="the delegation")
     fsynced(one / "kept", b"kept")
-    writer = subprocess.Popen(  # by itself: whoever forks would close, and so wait for the mount
+    writer = subprocess.Popen(  # a separate process: a fork of ours would close the file and block
         [sys.executable, "-c", WRITER, one / "held"],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -104,7 +104,7 @@ def test_a_stopped_holder_is_fenced(cluster, tmp_path):
     finally:
         os.kill(pid, signal.SIGCONT)
     out, _ = writer.communicate("go on\n", timeout=60)
-    assert out.split() == [str(errno.EIO), "0"]  # told once
+    assert out.split() == [str(errno.EIO), "0"]  # the error is reported once
     wait_until(lambda: (one / "held").read_text() == "the other's", what="the newer state")
     assert (two / "held").read_text() == "the other's"
     work(one, "again")
@@ -134,7 +134,7 @@ def test_a_killed_holder_is_replaced(cluster, tmp_path):
 
 
 @pytest.mark.full
-def test_the_owner_dies_under_a_holder(cluster, tmp_path):
+def test_a_lease_holder_survives_the_death_of_the_leader(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one = cluster.mount("v", tmp_path / "one")
     work(one, "a")

@@ -24,7 +24,7 @@ def cluster(tmp_path_factory):
 
 
 def on_disks(cluster, phrase):
-    """Files of the servers in which a phrase lies open."""
+    """The servers' files that contain a phrase in plain text."""
     files = (path for path in cluster.dir.glob("node*/**/*") if path.is_file())
     return [str(path) for path in files if phrase in path.read_bytes()]
 
@@ -58,7 +58,7 @@ def test_file_data_is_unreadable_without_the_key(cluster, tmp_path):
     assert on_disks(cluster, PHRASE[8:40]) == []
     (tmp_path / "f").write_bytes(PHRASE)
     cluster.dfs("put", tmp_path / "f", "open:/f")
-    assert on_disks(cluster, PHRASE[8:40]) != []  # so the look finds what there is
+    assert on_disks(cluster, PHRASE[8:40]) != []  # this shows that the search can find plain text
 
     for name, data in files.items():
         cluster.dfs("get", f"vault:/{name}", tmp_path / name)

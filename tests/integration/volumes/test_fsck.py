@@ -1,4 +1,4 @@
-"""`dfs fsck --repair` on a real volume: damage of every kind, mended in one run, nothing else touched."""
+"""`dfs fsck --repair` repairs every kind of damage in one run, and touches nothing else."""
 
 import json
 import os
@@ -26,7 +26,7 @@ def cluster(tmp_path_factory):
 
 
 def change(cluster, volume, work):
-    """Damage a volume: `work(txn, salt)` writes what no client would."""
+    """Damage a volume: `work(txn, salt)` writes invalid metadata."""
 
     async def main(connected):
         info = await open_volume_by_name(connected, volume)
@@ -89,9 +89,9 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
         patch(txn, ino["a"], nlink=1)  # a wrong link count
         patch(txn, ino["d/e"], parent=1)  # a wrong parent
         patch(txn, ino["d"], nlink=9, size=17)
-        key = items.entry_key(1, items.name_hash(salt, b"ghost"))  # a name of nothing
+        key = items.entry_key(1, items.name_hash(salt, b"ghost"))  # a dangling name
         txn.put(key, items.encode_entries(((b"ghost", 0x123456, REG),)))
-        inode = Inode(REG, 0o644, nlink=0, parent=1, size=5)  # what a dead client left
+        inode = Inode(REG, 0o644, nlink=0, parent=1, size=5)  # an orphan of a dead client
         txn.put(items.inode_key(0x777), inode.encode())
         txn.put(items.orphan_key(0x777), items.ORPHAN_VALUE)
         txn.delete(items.entry_key(ino["other"], items.name_hash(salt, b"x")))  # a lost name
@@ -105,7 +105,7 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
     status, report = fsck(cluster, "v", "--repair")
     assert status == 1, report
     assert report["problems"] == []
-    told = "\n".join(r["text"] for r in report["repaired"])
+    repairs = "\n".join(r["text"] for r in report["repaired"])
     for text in (
         "(/a): corrected nlink 1 to 2",
         "(/d/e): corrected its parent",
@@ -114,7 +114,7 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
         f"named it #{ino['other/x']:x} in lost+found",
         "it said 12 bytes in 34",
     ):
-        assert text in told, told
+        assert text in repairs, repairs
 
     cluster.mount("v", m)
     after = tree(m)
@@ -127,13 +127,13 @@ def test_damage_of_names_and_counts_is_repaired_and_the_rest_untouched(cluster, 
     assert "volume v cannot be opened exclusively" in status.stderr
     assert str(m) in status.stderr
     assert len(status.stderr.splitlines()) == 1
-    assert fsck(cluster, "v")[0] == 0  # a check goes on beside it
+    assert fsck(cluster, "v")[0] == 0  # a check without repair works while it is mounted
     cluster.umount(m)
     cluster.mounts.remove(m)
 
 
 @pytest.mark.full
-def test_copies_are_made_again_and_data_that_nobody_has_is_told(cluster, tmp_path):
+def test_replicas_are_restored_and_lost_data_is_reported(cluster, tmp_path):
     cluster.dfs("volume", "create", "w")
     data = random.Random(2).randbytes(6 * MIB)
     (tmp_path / "in").write_bytes(data)
@@ -173,7 +173,7 @@ def test_copies_are_made_again_and_data_that_nobody_has_is_told(cluster, tmp_pat
             "w:/kept: 2.0 MiB lost in 1 place; restore it from a backup, or write it again"
         ])  # fmt: skip
     assert cluster.dfs("get", "w:/kept", tmp_path / "out", check=False).returncode == 1
-    cluster.dfs("put", "--force", tmp_path / "in", "w:/kept")  # written again, as it says
+    cluster.dfs("put", "--force", tmp_path / "in", "w:/kept")  # as the report advises
     assert fsck(cluster, "w", "--all-copies")[0] == 0
     assert cluster.dfs("fsck", "--lost").stdout == "nothing is lost\n"
     assert cluster.dfs("fsck", "--lost", "nothere", check=False).returncode == 8

@@ -46,7 +46,7 @@ class Pgbench(Postgres):
         self.check_pgbench()
 
     def load(self, acknowledged, fault=None):
-        """TPC-B for a while beside two writers, a fault in the middle; what pgbench says."""
+        """Run TPC-B beside two writers, with a fault in the middle. Returns the output of pgbench."""
         stopping = threading.Event()
         arguments = acknowledged, stopping, 0.05 if LIGHT else 0
         writers = [threading.Thread(target=self.writer, args=arguments) for _ in range(2)]
@@ -80,7 +80,7 @@ def base():
 
 @pytest.fixture
 def options():
-    """Of the mount, besides --exclusive."""
+    """The mount options in addition to --exclusive."""
     return ()
 
 
@@ -149,7 +149,7 @@ print(n, pause)
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [("--survive",)])
 def test_kills_of_the_mount_process_are_not_noticed(cluster, server, base):
-    """But as pauses: no error, no restart of the server, nothing lost; beside it a synced log."""
+    """Kills cause only pauses: no error, server restart or loss, also for a synced log beside it."""
     pg, acknowledged, took = server, set(), []
     holder = int((cluster.dir / "run" / "mount-pg.pid").read_text())
     pg.run("pgbench", "-i", "-s", SCALE)
@@ -180,9 +180,9 @@ def test_kills_of_the_mount_process_are_not_noticed(cluster, server, base):
     finally:
         killer.join()
         stop.touch()
-        said, _ = program.communicate(timeout=60)
+        output, _ = program.communicate(timeout=60)
     assert len(took) == KILLS
-    lines, pause = said.split()
+    lines, pause = output.split()
     print(f"the longest pause: {float(pause):.2f} s for the log, {max(took):.2f} s for a look")
     assert log.read_text() == "".join(f"{n}\n" for n in range(int(lines)))
     assert acknowledged

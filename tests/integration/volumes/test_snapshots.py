@@ -26,7 +26,7 @@ def dfs(shared_cluster, monkeypatch, capfd):
     return run_command
 
 
-def test_the_life_of_a_snapshot(dfs, tmp_path):
+def test_a_snapshot_is_created_used_and_deleted(dfs, tmp_path):
     def names():
         return [s["name"] for s in json.loads(dfs("snapshot", "list", "--json", "v"))]
 
@@ -56,11 +56,11 @@ def test_the_life_of_a_snapshot(dfs, tmp_path):
     assert dfs("cat", "then:/note") == "before"
     assert dfs("cat", "now:/note") == "after"
     assert json.loads(dfs("volume", "info", "--json", "then"))["quota_files"] == 100
-    dfs("volume", "delete", "--yes", "then")  # as scripts do that know no snapshots
+    dfs("volume", "delete", "--yes", "then")  # as in scripts that predate snapshots
 
 
 @pytest.mark.mount
-def test_a_mount_is_rolled_back_by_force_only(shared_cluster, dfs, tmp_path):
+def test_a_mounted_volume_is_rolled_back_only_with_force(shared_cluster, dfs, tmp_path):
     cluster = shared_cluster
     dfs("volume", "create", "w")
     where = cluster.mount("w", tmp_path / "m")
@@ -71,7 +71,7 @@ def test_a_mount_is_rolled_back_by_force_only(shared_cluster, dfs, tmp_path):
     refused = dfs("snapshot", "rollback", "w", "s", status=1)
     assert str(where) in refused
     assert "--force" in refused
-    told = json.loads(dfs("snapshot", "rollback", "--force", "--json", "w", "s"))
+    result = json.loads(dfs("snapshot", "rollback", "--force", "--json", "w", "s"))
     deadline = time.monotonic() + 20
     while os.listdir(where) != ["file"] and time.monotonic() < deadline:
         time.sleep(0.1)
@@ -79,10 +79,10 @@ def test_a_mount_is_rolled_back_by_force_only(shared_cluster, dfs, tmp_path):
     assert (where / "file").read_text() == "before"
     (where / "newer").write_text("works")
     cluster.umount(where)
-    dfs("snapshot", "rollback", "w", told["before"])
+    dfs("snapshot", "rollback", "w", result["before"])
     assert dfs("cat", "w:/file") == "after, and longer"
 
-    cluster.mount("w", where, "--exclusive")  # the kernel keeps what is written there
+    cluster.mount("w", where, "--exclusive")  # the kernel buffers writes on this mount
     with (where / "kept back").open("wb") as file:
         file.write(b"k" * 300_000)
         file.flush()
