@@ -25,7 +25,7 @@ RATE = 32 << 20  # bytes/s that are copied
 DEEP = 4 << 30  # dead bytes that double the rate
 PART = 8 << 20  # bytes of chunks after which the copies are synced, and their old places freed
 BATCH = 1 << 20  # bytes of chunks that are appended at once
-MANY = 1000  # records that are processed without yielding
+RECORDS_PER_YIELD = 1000  # records that are processed without yielding
 SPARSE = 4  # the files may number SPARSE times what the live data would fill,
 FEW = 16  # plus this many
 SWEEP_DIVISOR = 16  # a segment is swept again when 1 / SWEEP_DIVISOR of it has died since
@@ -175,8 +175,8 @@ class Compaction(Worker):
         """Sync the copies, punch out the unneeded pages, and rest."""
         if holes:
             await self._store.sync()
-        for at in range(0, len(holes), MANY):
-            await self._store.punch(number, holes[at : at + MANY])
+        for at in range(0, len(holes), RECORDS_PER_YIELD):
+            await self._store.punch(number, holes[at : at + RECORDS_PER_YIELD])
         self.did(0, moved)
         queue = int(self.tranquility.deep * self._urgency)
         await self.rest(size=moved, queue=queue, backlog=self._dead)
@@ -184,8 +184,8 @@ class Compaction(Worker):
 
 def parts(log: bytes, size: int) -> Iterator[list[SegmentRecord]]:
     """Yield the records of a segment in batches of about `size` bytes."""
-    for at in range(0, len(log), MANY * records.ENTRY_SIZE):
-        some = log[at : at + MANY * records.ENTRY_SIZE]
+    for at in range(0, len(log), RECORDS_PER_YIELD * records.ENTRY_SIZE):
+        some = log[at : at + RECORDS_PER_YIELD * records.ENTRY_SIZE]
         yield from _batches(records.entries(some), size)
 
 

@@ -21,8 +21,8 @@ from dfs.errors import ConfigError, Forbidden, InvalidArgument
 log = logging.getLogger(__name__)
 
 TOKEN = 16  # bytes
-MOST = 1000  # invitations at a time
-LONGEST = 7 * 24 * 3600.0  # seconds
+MAX_INVITATIONS = 1000  # invitations at a time
+MAX_LIFETIME = 7 * 24 * 3600.0  # seconds
 
 
 class Admission:
@@ -60,10 +60,12 @@ class Admission:
         self._node(node_id)
         now = self._env.clock.monotonic()
         self._invited = {t: (n, end) for t, (n, end) in self._invited.items() if end > now}
-        if len(self._invited) >= MOST:
-            raise InvalidArgument(f"{MOST} invitations are open: wait until some have expired")
+        if len(self._invited) >= MAX_INVITATIONS:
+            raise InvalidArgument(
+                f"{MAX_INVITATIONS} invitations are open: wait until some have expired"
+            )
         token = secrets.token_bytes(TOKEN)
-        self._invited[token] = node_id, now + min(seconds, LONGEST)
+        self._invited[token] = node_id, now + min(seconds, MAX_LIFETIME)
         return token
 
     def _node(self, node_id: bytes) -> Any:

@@ -19,15 +19,15 @@ from dfs.env import Env, Handler, Priority, Reply, RequestContext
 from dfs.errors import DfsError
 from dfs.metadata.leader.routing import VolumeDispatcher
 
-QUIET = 60.0  # seconds between cycles
+CYCLE_INTERVAL = 60.0  # seconds between cycles
 NEED = (
-    QUIET,
+    CYCLE_INTERVAL,
     15.0,
     5.0,
     1.0,
 )  # the same by the level of the fullest disk (`dfs.base.disk_limits.DiskLevel`)
 FOLLOW = 15.0  # seconds between checks whether this node must take over the GC
-LOOK, LOOK_TIMEOUT = 5.0, 1.0  # seconds between polls of all disks; timeout of one poll
+POLL_INTERVAL, POLL_TIMEOUT = 5.0, 1.0  # seconds between polls of all disks; timeout of one poll
 URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
 FILE = "collect.sqlite"
 JOB = "dfs.metadata.gc.job"
@@ -58,7 +58,7 @@ class Collector(Worker):
         get_map: Callable[[], ClusterMap],
         collect: Collect,
         *,
-        interval: float = QUIET,
+        interval: float = CYCLE_INTERVAL,
         holds: Callable[[], list[str]] = list,
     ) -> None:
         """The first cycle starts after one interval. `holds` returns reasons to delete nothing."""
@@ -125,7 +125,7 @@ class Collector(Worker):
     async def watch_disks(self) -> None:
         """Start a cycle as soon as a disk fills up, because writers may be fast."""
         while True:
-            await trio.sleep(LOOK)
+            await trio.sleep(POLL_INTERVAL)
             if not self._volumes.leads(SYSTEM_VOLUME) or self.report.get("need"):
                 continue
             if self.state != RUNNING and await self._filling_up():
@@ -144,7 +144,7 @@ class Collector(Worker):
                         "gc.round",
                         # a known cycle, so the call changes nothing
                         (self.report.get("round", 0),),
-                        timeout=LOOK_TIMEOUT,
+                        timeout=POLL_TIMEOUT,
                         priority=Priority.BACKGROUND,
                     )
                     if level:

@@ -70,7 +70,7 @@ JOURNALS = (
         "ended", GAUGE, "journal_ended", "Deleted volumes whose journals have been discarded"
     ),
 )
-HOMES = (
+VOLUME_METRICS = (
     MetricSpec("volumes", GAUGE, "volumes", "Volumes that have a replica on this node"),
     MetricSpec("owned", GAUGE, "volumes_owned", "Volumes that this node is the leader of"),
     MetricSpec(
@@ -189,7 +189,7 @@ def measure(
     page.gauge("redundancy_waits", text, waits)
     page.table(STORE, store)
     page.table(JOURNALS, journals)
-    page.table(HOMES, homes)
+    page.table(VOLUME_METRICS, homes)
     page.table(INTENTS, intents or {})
     page.table(KV, kv or {})
     page.table(COLLECTOR, collector or {})

@@ -17,7 +17,7 @@ LINKS = {
     "root": "has its root directory in",
     "exe": "runs a program from",
 }
-MOST = 5  # phrases shown in a message
+MAX_PHRASES = 5  # phrases shown in a message
 
 
 class MountCopy(NamedTuple):
@@ -67,8 +67,8 @@ def users(mount: MountEntry) -> list[str]:
 
 def summarize(found: list[str]) -> str:
     """Join the first few phrases into one line."""
-    more = len(found) - MOST
-    return "; ".join(found[:MOST]) + (f"; and {more} more" if more > 0 else "")
+    more = len(found) - MAX_PHRASES
+    return "; ".join(found[:MAX_PHRASES]) + (f"; and {more} more" if more > 0 else "")
 
 
 def copies(mount: MountEntry) -> list[MountCopy]:

@@ -34,14 +34,14 @@ from dfs.errors import (
     WrongCluster,
 )
 from dfs.rpc.endpoint import RpcEndpoint
-from dfs.rpc.latency import LONGEST, SLOW
+from dfs.rpc.latency import MAX_TIMEOUT, SLOW
 from dfs.volume.entries import GENESIS, encode
 
 log = logging.getLogger(__name__)
 
 PING_TIMEOUT = 2.0  # seconds
 JOURNAL_TIMEOUT = 10.0  # seconds; the answer waits for the daemon's start and for a disk sync
-_AGAIN = 0.05  # seconds between attempts to reach a starting daemon
+_RETRY_DELAY = 0.05  # seconds between attempts to reach a starting daemon
 
 
 @contextlib.asynccontextmanager
@@ -133,7 +133,7 @@ async def _until_answered(ask: Callable[..., Awaitable[None]], timeout: float) -
         except (Unreachable, DeadlineExceeded, Busy):
             if trio.current_time() >= give_up:
                 raise
-            await trio.sleep(_AGAIN)
+            await trio.sleep(_RETRY_DELAY)
         else:
             return
 
@@ -192,7 +192,7 @@ async def statuses(
     async with trio.open_nursery() as nursery:
         for node, role in daemons:
             if slow and isinstance(found[node.number, role], DeadlineExceeded):
-                nursery.start_soon(ask, node, role, LONGEST)
+                nursery.start_soon(ask, node, role, MAX_TIMEOUT)
     return found
 
 
@@ -248,7 +248,7 @@ async def bootstrap(rpc: Rpc, cluster: ClusterMap, *, timeout: float) -> bool:
                 present[number] = await has_journal(rpc, address, SYSTEM_VOLUME)
             except DfsError as e:
                 why[number] = e
-                await trio.sleep(_AGAIN)
+                await trio.sleep(_RETRY_DELAY)
             else:
                 return
 

@@ -84,7 +84,7 @@ __all__ = [
 ]
 
 LEVEL = 1  # zstd level: the one that keeps up with a network
-GIVE_UP = 4  # incompressible blocks after which the rest of a chunk is stored raw
+MAX_INCOMPRESSIBLE = 4  # incompressible blocks after which the rest of a chunk is stored raw
 MAX_ENCODED = MAX_CHUNK + header_size(MAX_CHUNK) + block_count(MAX_CHUNK) * OVERHEAD
 
 
@@ -158,7 +158,7 @@ def encode(
                 squeezed = True
                 continue
             failures += 1
-            if not squeezed or failures >= GIVE_UP:
+            if not squeezed or failures >= MAX_INCOMPRESSIBLE:
                 compressor = None
         stored += LENGTH.pack(size)
         out += block
@@ -188,7 +188,7 @@ def _encode_sealed(
                 block, flag = packed, COMPRESSED
             else:
                 failures += 1
-                if failures >= GIVE_UP:
+                if failures >= MAX_INCOMPRESSIBLE:
                     compressor = None
         sealed = sealer.seal(i, block, compressed=bool(flag))
         stored += LENGTH.pack(len(sealed) | flag)

@@ -36,14 +36,14 @@ log = logging.getLogger(__name__)
 MAP_INTERVAL = 5.0  # seconds between polls for a newer map
 SPACE_INTERVAL = 30.0  # seconds between polls of the free space
 NEAR_INTERVAL = 1.0  # the same while a disk is near its limit
-SELDOM = 4  # while nodes are slow, the first two intervals grow by up to this factor
+MAX_SLOWDOWN = 4  # while nodes are slow, the first two intervals grow by up to this factor
 TIMEOUT = 5.0
 STALL_TIMEOUT = 0.5  # seconds for a volume's replicas to report whether they can write
-LOOK_PATIENCE = 0.5  # seconds that `tell_now` waits for the first poll
+FIRST_POLL_TIMEOUT = 0.5  # seconds that `tell_now` waits for the first poll
 # Fields of `node.space`: whether the node's garbage collector is freeing space (None: it runs on
 # another node), and (GC cycles started, the last cycle that found nothing).
 GIVES_BACK, SEARCHED = "gives_back", "searched"
-ENOUGH = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
+MIN_FREE_BYTES = 4 << 20  # bytes: a chunkserver with less free space may refuse the next chunk
 
 
 class Refuse(Protocol):
@@ -115,7 +115,7 @@ class ClusterWatch:
     async def tell_now(self, volume: bytes, refuse: Refuse) -> None:
         """`tell`, then briefly wait for the first poll, so that even the first write is checked."""
         self.tell(volume, refuse)
-        with trio.move_on_after(LOOK_PATIENCE):
+        with trio.move_on_after(FIRST_POLL_TIMEOUT):
             await self._polled.wait()
 
     async def wait_looked(self) -> None:
@@ -142,7 +142,7 @@ class ClusterWatch:
 
     async def _sleep(self, seconds: float, wanted: trio.Event) -> None:
         """Sleep between two polls, or until `wanted` is set; longer while the nodes are slow."""
-        for _ in range(SELDOM):
+        for _ in range(MAX_SLOWDOWN):
             with trio.move_on_after(seconds):
                 await wanted.wait()
             if wanted.is_set() or not latencies_of(self._cluster.rpc, self._cluster.clock).slow:
@@ -338,6 +338,6 @@ async def watching(cluster: Cluster) -> AsyncIterator[ClusterWatch]:
 
 def is_full(role: str, status: dict[str, Any]) -> bool:
     """Whether a server with this status accepts no data from clients, or almost none."""
-    if role == CHUNK and status.get("disk_room", ENOUGH) < ENOUGH:
+    if role == CHUNK and status.get("disk_room", MIN_FREE_BYTES) < MIN_FREE_BYTES:
         return True
     return bool(status.get("disk_level") == DiskLevel.FULL.label)

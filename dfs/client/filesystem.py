@@ -49,7 +49,7 @@ from dfs.volume.view import Txn
 T = TypeVar("T")
 
 ROOT = Caller(0, 0)
-ROOM_INTERVAL = 0.5  # seconds between the attempts of an unmount that waits for free space
+SPACE_RETRY_DELAY = 0.5  # seconds between the attempts of an unmount that waits for free space
 NEWS = 1_500_000_000  # COMPAT(0.3): nanoseconds by which a view may lag
 HELD = 4096  # open orphans that are listed to the leader; with more, it must assume any
 SCAN = 256  # directory entries per read
@@ -190,7 +190,7 @@ class FileSystem:
                 disks_full = e.errno == errno.ENOSPC and self.session.disk_full_reason
                 if not disks_full or clock.monotonic() > self._shutdown_deadline:
                     raise
-                await trio.sleep(ROOM_INTERVAL)
+                await trio.sleep(SPACE_RETRY_DELAY)
             else:
                 return
 

@@ -51,7 +51,7 @@ MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
-ATTEMPT = 1.5  # seconds to wait for the first coordinator before asking another
+ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 
@@ -293,7 +293,7 @@ class KV:
             node = order[tried % len(order)]
             try:
                 # the timeout doubles only after every node has been tried
-                limit = ATTEMPT * 2.0 ** (attempt // len(order))
+                limit = ATTEMPT_TIMEOUT * 2.0 ** (attempt // len(order))
                 return await self._send(node, call, min(left, limit))
             except (NoQuorum, DiskFull) as e:
                 if isinstance(e, DiskFull) and not e.details:  # Nothing was written.

@@ -18,7 +18,7 @@ from dfs.volume import items
 from dfs.volume.check import Findings, Range
 
 PAGE = 4000  # items per page
-ASKED = 100_000  # chunks that are collected before the servers are queried
+BATCH_CHUNKS = 100_000  # chunks that are collected before the servers are queried
 REPORTED = 2000  # lost chunks of a volume that are reported to the chunkservers
 SHOWN = 5  # servers named in a message
 
@@ -115,7 +115,7 @@ async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_
     async for page in _pages(session):
         for chunk_id, use in chunk_uses(page):
             uses.setdefault(chunk_id, []).append(use)
-        if len(uses) >= ASKED:
+        if len(uses) >= BATCH_CHUNKS:
             await ask()
     await ask()
     return {ino: sorted(ranges) for ino, ranges in gone.items()}

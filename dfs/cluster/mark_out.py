@@ -23,9 +23,9 @@ from dfs.cluster.stripes import refusal_of_change
 Member = tuple[int, str]  # number, role
 GONE, HERE = frozenset({"dead", "left"}), frozenset({"alive"})
 OUT_AFTER = 900.0  # default seconds of downtime before a node is marked out
-MOMENT = 0.2  # fraction of that time below which a node may just be restarting
-STEADY = 1 / 15  # fraction of that time for which a node must be up to come back in
-LONGER = 8.0  # the factor by which that wait grows each further time
+RESTART_FRACTION = 0.2  # fraction of that time below which a node may just be restarting
+UPTIME_FRACTION = 1 / 15  # fraction of that time for which a node must be up to come back in
+BACKOFF_FACTOR = 8.0  # the factor by which that wait grows each further time
 DAY = 86400.0  # seconds for which it is remembered that a node was out; also the longest wait
 
 
@@ -60,11 +60,11 @@ class MarkOutRules:
 
     def moment(self, after: float) -> float:
         """The grace period in seconds for another node that has only just gone down."""
-        return MOMENT * after
+        return RESTART_FRACTION * after
 
     def steady(self, after: float, times: int) -> float:
         """The uptime in seconds that a node needs to come back in after being out `times` times."""
-        return min(DAY, after * STEADY * LONGER ** max(0, times - 1))
+        return min(DAY, after * UPTIME_FRACTION * BACKOFF_FACTOR ** max(0, times - 1))
 
 
 RULES = MarkOutRules()

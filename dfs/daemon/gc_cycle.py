@@ -22,9 +22,9 @@ log = logging.getLogger(__name__)
 
 FILE = "round"
 VERSION = 1
-ASK = 5.0  # seconds for another daemon to answer
-AGAIN = 1.0  # before the others are asked again, twice as long each time
-SELDOM = 30.0  # the longest pause; the collector also announces each cycle
+REPLY_TIMEOUT = 5.0  # seconds for another daemon to answer
+RETRY_DELAY = 1.0  # before the others are asked again, twice as long each time
+MAX_RETRY_DELAY = 30.0  # the longest pause; the collector also announces each cycle
 
 
 class GcCycleKeeper:
@@ -84,14 +84,18 @@ class GcCycleKeeper:
 
     async def ask(self, rpc: Rpc, others: Callable[[], Collection[str]]) -> None:
         """Learn the cycle from the addresses in `others()`; retry until at least half reply."""
-        wait = AGAIN
+        wait = RETRY_DELAY
         while True:
             addresses = tuple(others())
             answers = 0
             for address in addresses:
                 try:
                     (number, _), _ = await rpc.call(
-                        address, "gc.round", (0,), timeout=ASK, priority=Priority.BACKGROUND
+                        address,
+                        "gc.round",
+                        (0,),
+                        timeout=REPLY_TIMEOUT,
+                        priority=Priority.BACKGROUND,
                     )
                 except UnknownMethod:
                     number = 0  # a release without GC cycles
@@ -103,7 +107,7 @@ class GcCycleKeeper:
             if 2 * answers >= len(addresses):
                 return
             await trio.sleep(wait)
-            wait = min(2 * wait, SELDOM)
+            wait = min(2 * wait, MAX_RETRY_DELAY)
 
     async def _save(self, number: int, announced: int) -> None:
         data = pack((VERSION, number, announced))

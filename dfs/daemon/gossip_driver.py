@@ -22,7 +22,7 @@ from dfs.gossip.swim import Swim
 log = logging.getLogger(__name__)
 
 METHOD = "swim"
-LONELY = 30.0  # seconds without any answer after which that is logged
+ISOLATION_WARNING_AFTER = 30.0  # seconds without any answer after which that is logged
 BOOT_FILE = "boot"  # in the data directory
 _DONE: Reply = ((), b"")
 
@@ -124,14 +124,14 @@ class GossipDriver:
         core.start(start)
         self._configure(start)
         task_status.started()
-        lonely = start + LONELY
+        lonely = start + ISOLATION_WARNING_AFTER
         try:
             while not self._duplicate:
                 now = self._now()
                 self._refresh(now)
                 self._apply(core.tick(now))
                 if not core.joined and now >= lonely and len(self._map.nodes) > 1:
-                    lonely = now + LONELY
+                    lonely = now + ISOLATION_WARNING_AFTER
                     self._warn_isolated(now - start)
                 with trio.CancelScope() as self._scope:
                     self._set_alarm()

@@ -21,7 +21,7 @@ log = logging.getLogger(__name__)
 
 ENDED = "ended"  # in the data directory: when and why the daemon last exited on a fault
 FORMAT = 1
-REMEMBERED = 7 * 86400 * 10**9  # ns for which the exit reason is reported
+EXIT_REASON_LIFETIME = 7 * 86400 * 10**9  # ns for which the exit reason is reported
 MAP_FETCH_GRACE = 30.0  # seconds in which a node may fetch a map that it has heard of
 FAILURES = 10  # rounds in a row after which a background loop counts as broken
 
@@ -137,7 +137,7 @@ def read_exit_reason(disk: Disk, clock: Clock) -> str:
     finally:
         file.close()
     ago = (clock.time_ns() - at) / 1e9
-    if version != FORMAT or ago * 1e9 > REMEMBERED:
+    if version != FORMAT or ago * 1e9 > EXIT_REASON_LIFETIME:
         return ""
     when = f"{ago / 3600:.1f} h" if ago >= 3600 else f"{max(1, round(ago / 60))} min"
     return f"its process exited {when} ago and was restarted: {reason}"

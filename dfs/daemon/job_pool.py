@@ -1,9 +1,10 @@
 """A pool of child processes that run CPU-heavy jobs; it implements `dfs.env.Processes`.
 
-Children start on demand, and each runs one job at a time. After `REST` idle seconds only one child
-is kept. A child that has grown large exits after its job, because Python releases little memory. A
-child that dies fails its job. Cancelling a job kills the child, since Python code cannot be stopped
-otherwise. Children exit when their input ends, and the kernel kills them if the parent dies.
+Children start on demand, and each runs one job at a time. After `IDLE_TIMEOUT` idle seconds only
+one child is kept. A child that has grown large exits after its job, because Python releases little
+memory. A child that dies fails its job. Cancelling a job kills the child, since Python code cannot
+be stopped otherwise. Children exit when their input ends, and the kernel kills them if the parent
+dies.
 
 Children run at nice 10 and with a low CPU share (`cpu_share.py`), so that they do not delay the
 event loop. They use the parent's `sys.path`, whatever the working directory is.
@@ -25,7 +26,8 @@ from dfs.errors import DfsError, InvalidArgument, from_wire
 
 CHECK = 0.5  # seconds between checks of a running job's CPU share
 LARGE = 64 << 20  # bytes of memory that a child may keep
-REST = 30.0  # seconds without a job after which only one child is kept: a start takes 0.3 s of work
+# seconds without a job after which only one child is kept: a start takes 0.3 s of work
+IDLE_TIMEOUT = 30.0
 _PIECE = 1 << 20  # bytes of a job that are sent at a time
 
 
@@ -82,8 +84,11 @@ class WorkerProcesses:
     async def tidy(self) -> None:
         """Periodically end all idle children but one, until cancelled."""
         while True:
-            await trio.sleep(REST / 2)
-            while len(self._idle) > 1 and self._idle[0].idle_since <= trio.current_time() - REST:
+            await trio.sleep(IDLE_TIMEOUT / 2)
+            while (
+                len(self._idle) > 1
+                and self._idle[0].idle_since <= trio.current_time() - IDLE_TIMEOUT
+            ):
                 await self._discard(self._idle.pop(0))
 
     async def close(self) -> None:

@@ -26,9 +26,9 @@ from dfs.gossip.rumours import Rumours
 GOSSIP_EVERY = 0.25  # seconds between rounds of gossip while there is news
 FANOUT = 3  # peers per round of gossip
 CERTAINTY = 9  # each member sends a claim ln(n) + this many times; e^-9 of claims miss a member
-VITALS_TOLD = 4  # sends per member; 98 % of members get the vitals, the rest the next ones
-ROOM = 1200  # bytes of updates in a message other than TABLE
-TABLE_ROOM = 32 << 10  # bytes of claims in one TABLE message
+VITALS_SENDS = 4  # sends per member; 98 % of members get the vitals, the rest the next ones
+MAX_UPDATE_BYTES = 1200  # bytes of updates in a message other than TABLE
+MAX_TABLE_BYTES = 32 << 10  # bytes of claims in one TABLE message
 
 
 class Disseminator:
@@ -80,7 +80,7 @@ class Disseminator:
         limit = self.rule_limit()
         sent = False
         for member in self.table.sample(FANOUT):
-            claims = self._claims.take(ROOM, limit, member.claim.key)
+            claims = self._claims.take(MAX_UPDATE_BYTES, limit, member.claim.key)
             if claims or self._burst > 0:
                 sent = True
                 self._burst -= 1
@@ -95,7 +95,7 @@ class Disseminator:
         recipient = self.table.members.get(to.key)
         size = 0
         for member in self.table.of_buckets(wanted):
-            if size > TABLE_ROOM:
+            if size > MAX_TABLE_BYTES:
                 parts.append(([], []))
                 size = 0
             if member is recipient and member.raw == heard:
@@ -124,7 +124,7 @@ class Disseminator:
         to: Member | None = None,
         first: bytes = b"",
         avoid: int = NOBODY,
-        room: int = ROOM,
+        room: int = MAX_UPDATE_BYTES,
     ) -> None:
         """Send a message with piggybacked updates; an accusation against the recipient is first."""
         if to is not None:
@@ -140,7 +140,7 @@ class Disseminator:
             claims += sent
             if kind in (PING, ACK):
                 room -= sum(map(len, sent)) + 3 * len(sent)
-                others = self._others.take(room, VITALS_TOLD, avoid)
+                others = self._others.take(room, VITALS_SENDS, avoid)
         self._post(address, kind, serial, subject, claims, others)
 
     def _post(

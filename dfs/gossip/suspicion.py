@@ -9,7 +9,7 @@ further independent accusers, out of k expected:
 from math import log, log10
 
 MULTIPLE = 4.0  # seconds of the shortest suspicion, per decade of members
-LONGEST = 6.0  # the longest suspicion, in shortest ones
+MAX_TIMEOUT_FACTOR = 6.0  # the longest suspicion, in shortest ones
 ACCUSERS = 3  # independent accusers, after the first, that make it shortest
 
 
@@ -29,7 +29,7 @@ class Suspicion:
         # Neither the suspect nor the first accuser can confirm.
         self.k = max(0, min(ACCUSERS, members - 2))
         self.low = low
-        self.high = low * LONGEST if self.k else low
+        self.high = low * MAX_TIMEOUT_FACTOR if self.k else low
         self.accusers: dict[int, None] = {by: None}  # in order of arrival
         self.deadline = now + self.high
 

@@ -20,7 +20,7 @@ from collections.abc import Iterable
 from math import inf
 
 from dfs.errors import RemoteProtocolError
-from dfs.gossip.dissemination import FANOUT, ROOM, Disseminator
+from dfs.gossip.dissemination import FANOUT, MAX_UPDATE_BYTES, Disseminator
 from dfs.gossip.effects import (
     DuplicateNodeSeen,
     Effect,
@@ -63,13 +63,13 @@ NACK_AFTER = 0.4  # seconds after which a relay reports that it got no reply
 RELAYS = 3  # members that are asked for an indirect probe
 SYNC_EVERY = 30.0  # seconds between comparisons of tables
 JOIN_EVERY = 1.0  # seconds between attempts to join; doubled up to SYNC_EVERY
-SELDOM = 10.0  # seconds between attempts to contact a dead member
+DEAD_PROBE_INTERVAL = 10.0  # seconds between attempts to contact a dead member
 DEAD_KEEP = 3600.0  # seconds a dead member is remembered that the map does not name
 VITALS_EVERY = 10.0  # seconds between vitals, in clusters of up to 50
 VITALS_RATE = 5.0  # vitals per second in the whole of a larger cluster
 AWARE_MAX = 8
-PAUSE = 0.5  # seconds late from which a tick means that this process was not running
-EPOCH_AGAIN = 1.0  # seconds after which the same foreign map is reported again
+STALL_THRESHOLD = 0.5  # seconds late from which a tick means that this process was not running
+EPOCH_REPORT_INTERVAL = 1.0  # seconds after which the same foreign map is reported again
 FORWARDS_MAX = 1024  # PING_REQs under way for others
 
 
@@ -123,7 +123,7 @@ class Swim(Disseminator):
         """Begin; the first effects come from `tick(now)`."""
         self._probe_at = now + PROBE * self._chance.random()
         self._sync_at = now
-        self._contact_dead_at = now + SELDOM * self._chance.random()
+        self._contact_dead_at = now + DEAD_PROBE_INTERVAL * self._chance.random()
         self.refresh_at = now
         self._announce_self()
 
@@ -229,7 +229,7 @@ class Swim(Disseminator):
         if self.stopped:
             return out
         late = now - self._watch_at()
-        if late > PAUSE:
+        if late > STALL_THRESHOLD:
             self._slept(late)
         self._beat_at = now + PROBE
         probe = self._probe
@@ -446,7 +446,7 @@ class Swim(Disseminator):
         if theirs.epoch == mine.epoch and theirs.digest == mine.digest:
             return
         epoch, digest, when = self._reported_map
-        if (epoch, digest) == (theirs.epoch, theirs.digest) and now - when < EPOCH_AGAIN:
+        if (epoch, digest) == (theirs.epoch, theirs.digest) and now - when < EPOCH_REPORT_INTERVAL:
             return
         self._reported_map = (theirs.epoch, theirs.digest, now)
         self._out.append(OtherMapSeen(address, theirs.epoch, theirs.digest))
@@ -556,12 +556,14 @@ class Swim(Disseminator):
     def _send_sync(self, member: Member) -> None:
         self.counts["syncs"] += 1
         sums = self.table.sums()
-        self._send(member.claim.address, SYNC, 0, sums, to=member, room=ROOM - len(sums))
+        self._send(
+            member.claim.address, SYNC, 0, sums, to=member, room=MAX_UPDATE_BYTES - len(sums)
+        )
 
     def _contact_dead(self, now: float) -> None:
         """Possibly contact a dead member; the whole cluster contacts each about once a second."""
-        self._contact_dead_at = now + SELDOM * (0.8 + 0.4 * self._chance.random())
+        self._contact_dead_at = now + DEAD_PROBE_INTERVAL * (0.8 + 0.4 * self._chance.random())
         some = self.table.some_dead()
-        share = SELDOM * len(self.table.dead) / (len(self.table.peers) + 1)
+        share = DEAD_PROBE_INTERVAL * len(self.table.dead) / (len(self.table.peers) + 1)
         if some is not None and self._chance.random() < share:
             self._send_sync(some)

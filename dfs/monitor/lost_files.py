@@ -17,7 +17,8 @@ from dfs.errors import DfsError
 from dfs.monitor.replicas import ReplicaPosition, peek
 from dfs.volume.check import Findings
 
-REST = 10  # a changed volume is scanned again after this many times the duration of its scan
+# a changed volume is scanned again after this many times the duration of its scan
+RESCAN_FACTOR = 10
 REST_IF_INTACT = 600.0  # seconds, at least; only a restore can bring a lost chunk back into use
 
 
@@ -59,7 +60,7 @@ class _VolumeScan:
     def _result(self, links: Links) -> _ScanResult:
         names, now = Findings(links=links), trio.current_time()
         files = {names.path(ino): size for ino, size in self._lost.items() if ino in links}
-        rest = max(REST * (now - self._began), 0 if files else REST_IF_INTACT)
+        rest = max(RESCAN_FACTOR * (now - self._began), 0 if files else REST_IF_INTACT)
         return _ScanResult(self._session.view.seq, self._chunks, now + rest, files)
 
 

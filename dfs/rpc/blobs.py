@@ -39,7 +39,7 @@ from dfs.rpc.unresponsive import unresponsive_nodes_of
 PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024
 GET_COUNT = 256
-ATTEMPT = 2.0  # seconds for the first request to a node; each failure doubles it
+ATTEMPT_TIMEOUT = 2.0  # seconds for the first request to a node; each failure doubles it
 HEDGE = 0.5  # seconds after which the next node is asked as well
 _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
@@ -146,7 +146,7 @@ class _Batch:
         client = self.client
         cluster = client.get_map()
         # A lost message must not cost the whole deadline, a slow node must get the time it needs.
-        timeout = ATTEMPT * 2.0 ** min(self.attempts.get(node, 0), 10)
+        timeout = ATTEMPT_TIMEOUT * 2.0 ** min(self.attempts.get(node, 0), 10)
 
         def receive(answer: _Answer) -> None:
             if isinstance(answer, DfsError):

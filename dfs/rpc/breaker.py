@@ -18,7 +18,7 @@ ERRORS = 10
 WINDOW = 60.0  # seconds
 PAUSE = (1.0, 5.0)  # seconds: first and longest
 PROBE = 1.0  # seconds between requests let through while half open
-BRIEF = 0.25  # seconds; a shorter timeout does not count as an error
+MIN_COUNTED_TIMEOUT = 0.25  # seconds; a shorter timeout does not count as an error
 
 CLOSED, OPEN, HALF_OPEN = "closed", "open", "half open"
 

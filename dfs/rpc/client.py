@@ -35,7 +35,7 @@ from dfs.errors import (
     WrongCluster,
     WrongVersion,
 )
-from dfs.rpc.breaker import BRIEF, CLOSED, CircuitBreaker
+from dfs.rpc.breaker import CLOSED, MIN_COUNTED_TIMEOUT, CircuitBreaker
 from dfs.rpc.bulk_tls import BulkTlsChannel
 from dfs.rpc.timers import Timer, Timers
 from dfs.rpc.tls import DoesNotEncrypt, TlsChannel
@@ -49,7 +49,7 @@ log = logging.getLogger(__name__)
 CONNECT_TIMEOUT = 3.0  # seconds for connecting and greeting
 QUEUE_LIMIT = 64 << 20  # bytes in the send queue before requests are held back
 BACKLOG_LIMIT = 256 << 20  # bytes held back before requests are refused with `Busy`
-STUCK = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
+ACK_TIMEOUT = 1.0  # seconds without a TCP acknowledgement before a connection may be aborted
 _JIFFIES = 0.01  # seconds; the resolution of the kernel's figure
 _BACKOFF = (0.05, 1.0)  # seconds: first and longest pause after a failed connect
 
@@ -115,7 +115,8 @@ class PendingRequest:
 
 
 INTERRUPTED = "interrupted"  # a detail of `Unreachable`; see `was_interrupted`
-FEW = 3  # with at most this many requests in flight, each is sent at once instead of batched
+# with at most this many requests in flight, each is sent at once instead of batched
+MAX_UNBATCHED = 3
 
 
 class Link:
@@ -210,7 +211,9 @@ class Link:
             and not self._backlog
             and channel.connection.queue.size < QUEUE_LIMIT
         ):
-            self._send(channel, pending, now, at_once=len(self._streams) + wants_reply <= FEW)
+            self._send(
+                channel, pending, now, at_once=len(self._streams) + wants_reply <= MAX_UNBATCHED
+            )
             if wants_reply:
                 pending.timer = self._timers.at(deadline, self._expire, pending)
             return
@@ -285,7 +288,7 @@ class Link:
             )
         )
         self.forget(pending)
-        if pending.timeout >= BRIEF:
+        if pending.timeout >= MIN_COUNTED_TIMEOUT:
             self._breaker.failed(self._now())
         if pending.stream and self._channel is not None:
             self._abort_if_stuck(pending.deadline - pending.timeout, self._channel)
@@ -307,8 +310,8 @@ class Link:
         silent = unacknowledged(channel.sock)
         if silent + _JIFFIES < now - since:
             return
-        if silent < STUCK:
-            again = now + STUCK - silent + _JIFFIES
+        if silent < ACK_TIMEOUT:
+            again = now + ACK_TIMEOUT - silent + _JIFFIES
             self._timers.at(again, self._abort_if_stuck, since, channel)
             return
         log.info("%s acknowledged nothing for %.1f s", self.address, silent)

@@ -17,7 +17,7 @@ from dfs.errors import DfsError, Forbidden, Unreachable
 
 log = logging.getLogger(__name__)
 
-FRESH = 10.0  # seconds after which a record is read again
+REFRESH_AFTER = 10.0  # seconds after which a record is read again
 TIMEOUT = 2.0  # seconds for a lookup; a connecting client waits for 3
 HEAD_START = 0.3  # seconds before the next metadata node is asked as well
 UNKNOWN = "unknown user"  # error detail: this node is up, but could not read the grants
@@ -55,7 +55,7 @@ class GrantCache:
     async def run(self, connected: Callable[[], set[str]], changed: Callable[[], None]) -> None:
         """Periodically reload the records of the connected users, until cancelled."""
         while True:
-            await trio.sleep(FRESH * self._random.uniform(0.75, 1.0))
+            await trio.sleep(REFRESH_AFTER * self._random.uniform(0.75, 1.0))
             names = {who.rpartition("/")[0] for who in connected()}
             self._known = {name: grants for name, grants in self._known.items() if name in names}
             for name in names:

@@ -22,7 +22,8 @@ from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 HALF_LIFE = 5.0  # seconds after which a slow answer counts half
 SLOW = 0.25  # seconds; with more, two watches in a row take longer than a view is fresh
 MARGIN = 4  # a timeout is so many times the estimate
-LONGEST = 10.0  # seconds that a timeout grows to; operations give up after twice as long or more
+# seconds that a timeout grows to; operations give up after twice as long or more
+MAX_TIMEOUT = 10.0
 PASSES = 3  # a ping waits in one queue; a commit at the leader, a follower, and the leader again
 
 
@@ -45,7 +46,7 @@ class Latency:
     def note(self, seconds: float) -> None:
         """An answer has just arrived after so many seconds."""
         if seconds > self.seconds:
-            self._peak, self._at = min(seconds, LONGEST / MARGIN), self._now()
+            self._peak, self._at = min(seconds, MAX_TIMEOUT / MARGIN), self._now()
 
     def stretch(self, timeout: float) -> float:
         """How long to wait now for an answer that normally arrives well within `timeout` s."""
@@ -93,7 +94,9 @@ class Latencies:
             if not isinstance(answer, Unreachable):
                 self.of(address).note(PASSES * (self._now() - sent))
 
-        rpc.request(address, "ping", (), timeout=LONGEST, on_reply=answered, priority=Priority.HIGH)
+        rpc.request(
+            address, "ping", (), timeout=MAX_TIMEOUT, on_reply=answered, priority=Priority.HIGH
+        )
 
 
 _of_endpoints: "WeakKeyDictionary[Rpc, Latencies]" = WeakKeyDictionary()

@@ -32,11 +32,11 @@ from dfs.errors import Busy, DfsError, ForkedMap, StaleEpoch, WrongCluster
 log = logging.getLogger(__name__)
 
 CATCH_UP = 2.0  # seconds a request waits for the map it was made with
-ASK_EVERY = 0.25  # seconds between two rounds of asking others for the map
-ASK_COUNT = 3  # of them at once
+FETCH_INTERVAL = 0.25  # seconds between two rounds of asking others for the map
+FETCH_FANOUT = 3  # of them at once
 FETCH_TIMEOUT = 3.0
-POLL = 5.0  # seconds between polls of a random member, as a fallback for gossip
-REMEMBERED = 64  # digests of recent epochs, to notice a fork in the past
+POLL_INTERVAL = 5.0  # seconds between polls of a random member, as a fallback for gossip
+MAX_DIGESTS = 64  # digests of recent epochs, to notice a fork in the past
 
 Subscriber = Callable[[ClusterMap, ClusterMap], None]
 
@@ -117,7 +117,7 @@ class MapKeeper:
         self.current = new
         self._digests[new.epoch] = new.digest
         self._digests.setdefault(new.epoch - 1, new.prev_hash)
-        while len(self._digests) > REMEMBERED:
+        while len(self._digests) > MAX_DIGESTS:
             del self._digests[min(self._digests)]
         log.info("cluster map of epoch %d (was %d)", new.epoch, old.epoch)
         switched, self._switched = self._switched, trio.Event()
@@ -232,7 +232,7 @@ class MapKeeper:
                 self._ask(first)
                 first = []
                 switched = self._switched
-                with trio.move_on_after(ASK_EVERY):
+                with trio.move_on_after(FETCH_INTERVAL):
                     await switched.wait()
         if self.current.epoch < epoch:
             raise Busy(
@@ -245,10 +245,10 @@ class MapKeeper:
         if self._rpc is None or self._clock is None or self._random is None:
             return
         now = self._clock.monotonic()
-        if now < self._asked_at + ASK_EVERY and not first:
+        if now < self._asked_at + FETCH_INTERVAL and not first:
             return
         self._asked_at = now
-        for address in (first + self._others())[: max(ASK_COUNT, len(first))]:
+        for address in (first + self._others())[: max(FETCH_FANOUT, len(first))]:
             self._rpc.request(
                 address,
                 "map.get",
@@ -266,7 +266,7 @@ class MapKeeper:
         rest += self.seeds
         self._random.shuffle(voters)
         self._random.shuffle(rest)
-        found = dict.fromkeys((*voters[: ASK_COUNT - 1], *rest))
+        found = dict.fromkeys((*voters[: FETCH_FANOUT - 1], *rest))
         found.pop(self.own, None)
         return list(found)
 
@@ -279,7 +279,7 @@ class MapKeeper:
         except (DfsError, IndexError, TypeError) as e:
             log.warning("a fetched cluster map is not usable: %s", e)
 
-    async def poll(self, every: float = POLL) -> None:
+    async def poll(self, every: float = POLL_INTERVAL) -> None:
         """Until cancelled: ask a random member for its map now and then."""
         assert self._random is not None  # noqa: S101 - required for polling
         while True:

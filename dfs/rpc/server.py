@@ -49,7 +49,7 @@ from dfs.errors import (
     to_wire,
 )
 from dfs.rpc.budget import ConnectionShare, RequestBudget
-from dfs.rpc.client import FEW, first_error
+from dfs.rpc.client import MAX_UNBATCHED, first_error
 from dfs.rpc.grant_cache import GrantCache
 from dfs.rpc.message_batch import MessageBatch
 from dfs.rpc.tls import HANDSHAKE, TlsChannel
@@ -474,7 +474,7 @@ class _ServerConnection:
         self._uncharge(charge)
         if (latency := self._server.latencies.get(method)) is not None:
             latency.observe(self._server.clock.monotonic() - received)
-        if self._tasks < FEW:
+        if self._tasks < MAX_UNBATCHED:
             self._channel.flush()
         else:
             self._channel.wake()
@@ -507,7 +507,7 @@ class _ServerConnection:
             counts[2] += ended - began
             if (latency := self._server.latencies.get(method)) is not None:
                 latency.observe(ended - received)
-        if self._tasks <= FEW:
+        if self._tasks <= MAX_UNBATCHED:
             self._channel.flush()
         else:
             self._channel.wake()

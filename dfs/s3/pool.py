@@ -13,7 +13,7 @@ from dfs.s3.failures import as_s3_error
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-IDLE = 60.0  # seconds
+IDLE_TIMEOUT = 60.0  # seconds
 
 
 @dataclass(slots=True)
@@ -31,7 +31,7 @@ class IdlePool(Generic[T]):
     """Runs each resource in a task of its own, so that it outlives the request that opened it.
 
     A *retired* resource gets no new users, and closes when its last user has left. A resource
-    retires after `IDLE`, or as the least recently used one when the pool exceeds `limit`.
+    retires after `IDLE_TIMEOUT`, or as the least recently used one when the pool exceeds `limit`.
     """
 
     def __init__(self, nursery: trio.Nursery, limit: int) -> None:
@@ -66,7 +66,7 @@ class IdlePool(Generic[T]):
         if len(self._entries) > self._limit:
             self.retire(next(iter(self._entries)))
         if renew:
-            entry.lifetime.deadline = trio.current_time() + IDLE
+            entry.lifetime.deadline = trio.current_time() + IDLE_TIMEOUT
         with trio.CancelScope() as user:
             entry.users.add(user)
             try:

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 WATCHED = 4  # descriptors that a leader waits for: poll(2) pays for each, every time
 STREAK = 4
-_LONGEST = 3600.0  # seconds of one poll
+_MAX_TIMEOUT = 3600.0  # seconds of one poll
 
 
 class _Reader:
@@ -134,7 +134,7 @@ class Poller:
                 break
             readable = served = False
             streak = 0
-            for ready, _ in self._poll.poll(1000 * min(left, _LONGEST)):
+            for ready, _ in self._poll.poll(1000 * min(left, _MAX_TIMEOUT)):
                 if ready == fd:
                     readable = True
                 elif ready == epoll:

@@ -15,12 +15,12 @@ from dfs.system.python_gc import freeze_startup_objects
 _PYTHON_SIZES = range(512, 0, -16)  # the size classes of Python's allocator, in bytes
 _C_SIZES = (2040, *range(1032, 8, -16))  # those of glibc's, apart from the large ones
 _CONTIGUOUS = 3 * resource.getpagesize()  # bytes in a row that show that the gaps are used up
-_MOST = 1 << 20  # bytes to allocate of one size, if the allocator never gets that far
+_MAX_BYTES = 1 << 20  # bytes to allocate of one size, if the allocator never gets that far
 
 
 def _fill_gaps(allocate: Callable[[int], int], size: int) -> None:
     start = last = 0
-    for _ in range(_MOST // size):
+    for _ in range(_MAX_BYTES // size):
         address = allocate(size)
         if not 0 < address - last <= size + 16:
             start = address

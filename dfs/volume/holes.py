@@ -9,7 +9,7 @@ count is reported as having no holes.
 
 _FLAGS = 0xF
 _VERSIONS = 0xFFF
-_MOST = (1 << 48) - 1
+_MAX_HOLES = (1 << 48) - 1
 
 
 def plain(flags: int) -> int:
@@ -25,4 +25,4 @@ def known(flags: int, dataver: int) -> int:
 def noted(flags: int, dataver: int, holes: int) -> int:
     """The flags with a hole count that is valid for this `dataver`."""
     flags &= _FLAGS
-    return holes << 16 | (dataver & _VERSIONS) << 4 | flags if 0 < holes <= _MOST else flags
+    return holes << 16 | (dataver & _VERSIONS) << 4 | flags if 0 < holes <= _MAX_HOLES else flags

@@ -65,7 +65,11 @@ class LocalTxn(Txn):
     def _scan(
         self, group: bytes, start: bytes, end: bytes, limit: int | None
     ) -> list[tuple[bytes, bytes]]:
-        ahead = tree.AHEAD if limit is None else min(limit // 50 + 1, tree.AHEAD)
+        ahead = (
+            tree.PREFETCH_CHILDREN
+            if limit is None
+            else min(limit // 50 + 1, tree.PREFETCH_CHILDREN)
+        )
         found = self.view.scan(start, end, ahead)
         if self.ranges or any(start <= key < end for key in self.changes):
             own = Overlay(self.view.get)

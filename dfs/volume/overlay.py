@@ -14,7 +14,7 @@ from dfs.volume.items import GROUP_SIZE, group_end
 Item = tuple[bytes, bytes]
 Range = tuple[bytes, bytes, int]  # start, end, seq
 
-AT_ONCE = 64  # items that `merge` looks up together where the base has none
+LOOKUP_BATCH = 64  # items that `merge` looks up together where the base has none
 
 
 class Overlay:
@@ -188,8 +188,8 @@ class Overlay:
                 at += 1
             else:
                 yield pair
-        for i in range(at, count, AT_ONCE):
-            part = keys[i : i + AT_ONCE]
+        for i in range(at, count, LOOKUP_BATCH):
+            part = keys[i : i + LOOKUP_BATCH]
             yield from [(k, v) for k in part if (v := items[k][1]) is not None]
 
     def __len__(self) -> int:

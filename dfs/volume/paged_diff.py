@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from dfs.volume.node import GetNode, Missing
-from dfs.volume.tree import AHEAD, Difference
+from dfs.volume.tree import PREFETCH_CHILDREN, Difference
 
 ITEM = -1  # the level of what a leaf holds
 
@@ -36,8 +36,8 @@ def changes(
 ) -> list[Difference]:
     """The first `limit` differences with a key above `after`; a shorter list is the last.
 
-    `Missing` also names up to `AHEAD` nodes that will be needed next. `get_new` reads the new
-    tree, if its nodes come from elsewhere.
+    `Missing` also names up to `PREFETCH_CHILDREN` nodes that will be needed next. `get_new` reads
+    the new tree, if its nodes come from elsewhere.
     """
     getters = get_node, get_new or get_node
     sides = (_root(getters[0], old), _root(getters[1], new))
@@ -85,8 +85,8 @@ def _open(
 
 def _ahead(get_node: GetNode, side: _Side, other: _Side) -> Iterator[bytes]:
     """The uncached nodes that come next on one side, without later ones that both sides share."""
-    known = {head.value for head in other[-2 * AHEAD :]} - {side[-1].value}
-    for head in side[: -AHEAD - 1 : -1]:
+    known = {head.value for head in other[-2 * PREFETCH_CHILDREN :]} - {side[-1].value}
+    for head in side[: -PREFETCH_CHILDREN - 1 : -1]:
         if head.level != side[-1].level:
             return
         if head.value not in known:

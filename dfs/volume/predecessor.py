@@ -15,7 +15,7 @@ from dfs.volume.overlay import Item
 from dfs.volume.view import View
 
 MAX_SKIPPED = 16  # deleted tree items that `last_before` skips before it falls back to a scan
-AT_HAND = 64  # keys after one range that are searched first for the next
+NEARBY_KEYS = 64  # keys after one range that are searched first for the next
 SAMPLE = 1024  # items that `KeyRangeIndex.sample` looks at, at most
 
 
@@ -170,7 +170,7 @@ class KeyRangeIndex:
 def _between(keys: Sequence[bytes], low: bytes, high: bytes, start: int) -> tuple[int, int]:
     """Return the indexes [i, j) of the keys in [low, high), searching forward from `start`."""
     count = len(keys)
-    near = min(start + AT_HAND, count)
+    near = min(start + NEARBY_KEYS, count)
     if near < count and keys[near] < low:
         first = bisect_left(keys, low, near)
     else:

@@ -47,7 +47,7 @@ EMPTY = b""
 FOLLOWING = 16  # leaves, at least, that a get asks for at once in a sequence of them
 FURTHEST = 128  # the same, at most
 ABOVE = 4  # the same for nodes of the levels above
-AHEAD = 64  # children of one node that a scan asks for at once
+PREFETCH_CHILDREN = 64  # children of one node that a scan asks for at once
 Difference = tuple[bytes, bytes | None, bytes | None]  # (key, old value, new value)
 
 
@@ -117,7 +117,7 @@ def scan(
     root: bytes,
     start: bytes = b"",
     end: bytes | None = None,
-    ahead: int = AHEAD,
+    ahead: int = PREFETCH_CHILDREN,
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield the items with start <= key < end in key order. An `end` of None means no limit.
 
@@ -133,7 +133,7 @@ def leaves(
     root: bytes,
     start: bytes = b"",
     end: bytes | None = None,
-    ahead: int = AHEAD,
+    ahead: int = PREFETCH_CHILDREN,
 ) -> Iterator[tuple[Sequence[bytes], Sequence[bytes]]]:
     """Like `scan`, but yield the keys and values of one leaf at a time."""
     if not root:

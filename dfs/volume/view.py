@@ -219,7 +219,7 @@ class View:
         return self._overlay.get(key)
 
     def scan(
-        self, start: bytes = b"", end: bytes | None = None, ahead: int = tree.AHEAD
+        self, start: bytes = b"", end: bytes | None = None, ahead: int = tree.PREFETCH_CHILDREN
     ) -> Iterator[Item]:
         """Items with start <= key < end in order; records nothing.  May raise `Missing`."""
         base = tree.scan(self.nodes.get, self.root, start, end, ahead)
@@ -305,7 +305,11 @@ class Txn:
             raise ValueError(f"scan leaves its group {group!r}: {start!r} to {end!r}")
         self.groups[group] = None
         # A leaf holds at least about 50 items. Do not prefetch beyond the limit.
-        ahead = tree.AHEAD if limit is None else min(limit // 50 + 1, tree.AHEAD)
+        ahead = (
+            tree.PREFETCH_CHILDREN
+            if limit is None
+            else min(limit // 50 + 1, tree.PREFETCH_CHILDREN)
+        )
         found = self.view.scan(start, end, ahead)
         own = self._own
         if own is not None:

@@ -17,7 +17,7 @@ from functools import cached_property
 
 import trio
 
-LATE = 0.5  # seconds after which no thread can still apply an old reply
+MAX_REPLY_DELAY = 0.5  # seconds after which no thread can still apply an old reply
 Names = dict[tuple[int, bytes], int]  # (parent, name) or (inode, b"") -> inode, 0 if it is absent
 Expire = Callable[[Mapping[tuple[int, bytes], int]], None]  # see `Invalidator.expire`
 EntryKey = Callable[[int, bytes], bytes]  # the key of the ENTRY item for a parent and a name
@@ -50,7 +50,7 @@ class NameExpiry:
                 await trio.sleep_forever()
             await self._send(names)
         self.pending = False
-        await trio.sleep(LATE)
+        await trio.sleep(MAX_REPLY_DELAY)
         if notify:  # A thread may have applied its reply late. The kernel ignores late attributes.
             with trio.move_on_at(self.valid_until):
                 await self._send(names)
@@ -65,7 +65,7 @@ class NameExpiry:
         """Return when the kernel has no name of this directory that is known to have changed."""
         if names := set(self._outdated.get(directory, ())):
             with trio.move_on_at(
-                max(self.valid_until if self.pending else 0, trio.current_time() + LATE)
+                max(self.valid_until if self.pending else 0, trio.current_time() + MAX_REPLY_DELAY)
             ):
                 await self._send({(directory, name): 0 for name in names})
             self._outdated[directory] -= names

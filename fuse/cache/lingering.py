@@ -25,10 +25,11 @@ from dfs.fuse.cache.invalidator import Invalidator
 
 log = logging.getLogger(__name__)
 
-PAUSE = 0.02  # seconds between purges, so that one wake-up serves many removals
+PURGE_INTERVAL = 0.02  # seconds between purges, so that one wake-up serves many removals
 PROMPT = 0.1  # seconds after a removal in which the FORGET of an unused inode is waited for
-BRIEF = 0.5  # seconds of pinning that do not delay the purge by the removing client
-AGAIN = 1.0  # seconds between requests to the kernel to drop the inodes that it no longer uses
+SHORT_PIN_TIME = 0.5  # seconds of pinning that do not delay the purge by the removing client
+# seconds between requests to the kernel to drop the inodes that it no longer uses
+PRUNE_INTERVAL = 1.0
 
 
 class _Pin(NamedTuple):
@@ -98,19 +99,21 @@ class LingeringFiles:
         if pin is not None:
             if self._on_pin:
                 self._on_pin(ino, None)
-            self._due.append((pin.file, pin.ours or trio.current_time() > pin.since + BRIEF))
+            self._due.append(
+                (pin.file, pin.ours or trio.current_time() > pin.since + SHORT_PIN_TIME)
+            )
             self._wake.set()
 
     async def run(self) -> None:
         """Purge the files that are released; until cancelled."""
-        ask_at = trio.current_time() + AGAIN
+        ask_at = trio.current_time() + PRUNE_INTERVAL
         while True:
-            with trio.move_on_after(AGAIN if self._pins else float("inf")):
+            with trio.move_on_after(PRUNE_INTERVAL if self._pins else float("inf")):
                 await self._wake.wait()
-            await trio.sleep(PAUSE)
+            await trio.sleep(PURGE_INTERVAL)
             self._wake = trio.Event()
             if trio.current_time() >= ask_at:
-                ask_at = trio.current_time() + AGAIN
+                ask_at = trio.current_time() + PRUNE_INTERVAL
                 self._prune_unused()
             await self._close()
 
@@ -143,7 +146,7 @@ class LingeringFiles:
             if pin.ours and pin.since > recent and pin.file.handles == 1:
                 with trio.move_on_at(pin.since + PROMPT):
                     while ino in self._pins:  # noqa: ASYNC110 - rare, and an event would cost each removal
-                        await trio.sleep(PAUSE / 20)
+                        await trio.sleep(PURGE_INTERVAL / 20)
         if self._due or self._closing.locked():
             await self._close()
 

@@ -23,7 +23,7 @@ from dfs.errors import DfsError, FsError
 log = logging.getLogger(__name__)
 
 PIN_SECONDS = 1.0  # the lifetime of a pin, within which the kernel retries
-LATE = 0.25  # seconds of timer delay that indicate a pause of this process
+STALL_THRESHOLD = 0.25  # seconds of timer delay that indicate a pause of this process
 MAX_PINS = 1000  # beyond this, the oldest pins are released early
 
 
@@ -106,7 +106,7 @@ class OpenRetryPins:
                 with trio.move_on_at(until) as scope:
                     await self._wake.wait()
                 if scope.cancelled_caught:
-                    if (now := trio.current_time()) <= until + LATE:
+                    if (now := trio.current_time()) <= until + STALL_THRESHOLD:
                         break
                     least = now + PIN_SECONDS
             await self._unpin_oldest()

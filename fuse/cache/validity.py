@@ -20,12 +20,12 @@ from dfs.base.ids import HISTORY_INO
 from dfs.client.filesystem import Attr
 from dfs.client.session.session import Session
 from dfs.client.session.write_lease import LEASE_SECONDS
-from dfs.fuse.cache.expiry import LATE, Expire, NameExpiry, Names
+from dfs.fuse.cache.expiry import MAX_REPLY_DELAY, Expire, NameExpiry, Names
 from dfs.volume import items
 
 SHORT = 1.0  # seconds
 TICK = 0.02  # seconds by which the kernel may round a validity up
-LONGEST = 3600.0  # for what never changes
+MAX_VALIDITY = 3600.0  # for what never changes
 MAX_NAMES = 10_000  # the most names that are remembered in a period, which bounds a recall
 MARGIN = 1.0  # seconds that a listing and the use of its entries may take
 Entries = Sequence[tuple[bytes, int, Attr]]  # of a directory, as `FileSystem.readdir` has them
@@ -198,22 +198,22 @@ class CacheValidity:
 
     def _seconds(self, *inos: int) -> float:
         left = self._session.lease_remaining_for(*inos)
-        if left < SHORT + LATE or self.expiring:
+        if left < SHORT + MAX_REPLY_DELAY or self.expiring:
             return 0.0
         if self._only_writer:
-            return SHORT if self._brief else min(left, LONGEST) // 1
+            return SHORT if self._brief else min(left, MAX_VALIDITY) // 1
         self._start_period()
         return left // 1 if self._lasting else SHORT
 
     def _is_on_path(self, ino: int) -> bool:
         self._start_period()
-        return not self.expiring and self._session.place_remaining(ino) >= SHORT + LATE
+        return not self.expiring and self._session.place_remaining(ino) >= SHORT + MAX_REPLY_DELAY
 
     def _start_period(self) -> None:
         """Forget the names that have timed out, if it is time for that."""
         if (now := self._now()) >= self._period_end:
             self._lasting = not self._brief and self.can_expire()
-            self._period_end = now + (LEASE_SECONDS if self._lasting else SHORT + LATE)
+            self._period_end = now + (LEASE_SECONDS if self._lasting else SHORT + MAX_REPLY_DELAY)
             self._previous, self._current = self._current, _CachedNames()
 
     # ------------------------------------------------------------------ the end of a lease
@@ -284,7 +284,7 @@ class CacheValidity:
         names = self._previous.all() | self._current.all()
         self._previous, self._current = _CachedNames(), _CachedNames()
         self._listed.clear()
-        if names and self._now() < self._valid_until + LATE:
+        if names and self._now() < self._valid_until + MAX_REPLY_DELAY:
             expiry = self._new_expiry(names, self._valid_until + TICK)
             await expiry.expire_attributes()
             self._start(expiry)

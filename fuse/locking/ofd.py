@@ -15,7 +15,7 @@ import trio
 
 from dfs.errors import FsError
 
-PAUSE = 0.05  # seconds between attempts
+RETRY_DELAY = 0.05  # seconds between attempts
 LOOKS = 20  # checks of a thread that has sent its request but is not asleep yet
 
 
@@ -29,7 +29,7 @@ async def wait_for_lock(attempt: Callable[[], Awaitable[None]], thread: int) -> 
                 raise
         else:
             return
-        await trio.sleep(PAUSE)
+        await trio.sleep(RETRY_DELAY)
 
 
 async def _waits_for_ofd_lock(thread: int) -> bool:
@@ -41,5 +41,5 @@ async def _waits_for_ofd_lock(thread: int) -> bool:
             return False
         if call != ["running"]:
             return call[2:3] == [hex(fcntl.F_OFD_SETLKW)]  # number, descriptor, command
-        await trio.sleep(PAUSE)
+        await trio.sleep(RETRY_DELAY)
     return False

@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 PAGE = 1000  # volumes in one request
 REQUEST = 30.0  # seconds for one: a node may have to read that many journals
 SETTLING = 5.0  # seconds for replicas to decide entries that were undecided when they started
-AT_ONCE = 16  # volumes that are asked for that
+PARALLEL_VOLUMES = 16  # volumes that are asked for that
 
 
 class Names(Protocol):
@@ -67,7 +67,7 @@ async def forget(cluster: Cluster, names: Names) -> int:
 
 async def _decide_last_entries(cluster: Cluster, volumes: Collection[bytes]) -> None:
     """Make a replica decide each last entry, which may be undecided since all restarted."""
-    slots = trio.Semaphore(AT_ONCE)
+    slots = trio.Semaphore(PARALLEL_VOLUMES)
 
     async def one(volume: bytes) -> None:
         async with slots:

@@ -19,7 +19,7 @@ from dfs.volume.view import Txn
 
 GROUP = items.group(items.ADMIN_INO, items.ORPHAN)
 TIMEOUT = 10.0  # seconds
-AT_ONCE = 200  # in one transaction
+BATCH_SIZE = 200  # in one transaction
 
 
 async def left_in(cluster: Cluster, root: bytes) -> list[int]:
@@ -42,7 +42,7 @@ async def purge(cluster: Cluster, info: VolumeInfo, inos: list[int]) -> int:
         namespace = Namespace(session.params["salt"], quota=Quota(session.params, session))
         free = await _free(session, inos)
         while free:
-            part, free = free[:AT_ONCE], free[AT_ONCE:]
+            part, free = free[:BATCH_SIZE], free[BATCH_SIZE:]
 
             def remove(txn: Txn, part: Sequence[int] = part) -> int:
                 return sum([namespace.purge(txn, ino) for ino in part])

@@ -26,7 +26,7 @@ KEY = b"gc/clock"
 FORMAT = 1
 STEP = 600 * 10**9  # ns by which the retention clock advances in one round at most
 DOUBT = 24 * 3600 * 10**9  # ns for which a jump is not believed at most
-ASK = 5.0  # seconds for a node to report its time
+REPLY_TIMEOUT = 5.0  # seconds for a node to report its time
 
 
 class Reading(NamedTuple):
@@ -88,7 +88,7 @@ async def _time_of_majority(cluster: Cluster) -> int:
     """The latest time that a majority of the metadata nodes that report theirs has reached."""
 
     async def ask(address: str) -> int | None:
-        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=ASK)
+        (status,), _ = await cluster.rpc.call(address, "node.status", timeout=REPLY_TIMEOUT)
         reported: int | None = status.get("time_ns")  # COMPAT(0.2): older nodes report none
         return reported
 

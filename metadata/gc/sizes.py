@@ -13,8 +13,8 @@ from dfs.metadata.gc.refcounts import RefCounts
 from dfs.volume.items import EXTENT, F_KIND, F_SIZE, GROUP_SIZE, INODE, REG
 from dfs.volume.node import TreeNode, decode
 
-AT_ONCE = 256  # nodes in memory, for each level
-MOST = 1 << 62  # users put any number into an inode
+BATCH_NODES = 256  # nodes in memory, for each level
+MAX_SIZE = 1 << 62  # users put any number into an inode
 
 Fetch = Callable[[Sequence[bytes]], Awaitable[dict[bytes, bytes]]]
 
@@ -40,8 +40,8 @@ async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: 
     known = counts.sizes_of(names)
     found = [Size(*size) for size in known.values()]
     absent = [name for name in names if name not in known]
-    for start in range(0, len(absent), AT_ONCE):
-        page = absent[start : start + AT_ONCE]
+    for start in range(0, len(absent), BATCH_NODES):
+        page = absent[start : start + BATCH_NODES]
         blobs = await fetch(page)
         new: dict[bytes, Size] = {}
         for name in page:
@@ -56,7 +56,7 @@ async def _sum(counts: RefCounts, fetch: Fetch, names: Sequence[bytes], copies: 
 
 
 def _total(sizes: Iterable[Size]) -> Size:
-    return Size(*(min(sum(column), MOST) for column in zip(Size(), *sizes, strict=True)))
+    return Size(*(min(sum(column), MAX_SIZE) for column in zip(Size(), *sizes, strict=True)))
 
 
 def _leaf(node: TreeNode, copies: int) -> Size:
@@ -71,4 +71,4 @@ def _leaf(node: TreeNode, copies: int) -> Size:
         elif key[8] == EXTENT:
             length, kind, chunk_id, *_ = unpack(value)[1:]
             stored += int(length * ((kind and expansion_of(redundancy_of(chunk_id))) or copies))
-    return Size(min(files, MOST), inodes, stored, size)
+    return Size(min(files, MAX_SIZE), inodes, stored, size)

@@ -22,8 +22,8 @@ from dfs.metadata.leader.session_owners import RestrictedUser, user_of
 
 log = logging.getLogger(__name__)
 
-POLL = 1.0  # seconds between checks; intents that survive two checks are replayed
-ASK = 1.0  # seconds for a member to show that it supports intents
+POLL_INTERVAL = 1.0  # seconds between checks; intents that survive two checks are replayed
+REPLY_TIMEOUT = 1.0  # seconds for a member to show that it supports intents
 MAX_PERMITS = 256  # of one volume; a holder whose permit was dropped asks again
 ROOM = 8  # times the size of a ring that must be free for one to be made
 
@@ -144,7 +144,9 @@ class Witness:
                 current = self._get_map()
                 address = current.address(METADATA, member)
                 try:
-                    await self._env.rpc.call(address, "intent.seal", (volume, 0), timeout=ASK)
+                    await self._env.rpc.call(
+                        address, "intent.seal", (volume, 0), timeout=REPLY_TIMEOUT
+                    )
                 except UnknownMethod:
                     raise Busy(
                         f"{current.name_of(member)} runs a version that cannot replay intents"
@@ -198,7 +200,8 @@ class Witness:
                 await self._intent_stored.wait()
             written = ring.frames
             before = {holder: its[-1] for holder, its in ring.intents.items()}
-            await trio.sleep(self._volumes.quorum.stretch(POLL))  # under load commits are late
+            # under load commits are late
+            await trio.sleep(self._volumes.quorum.stretch(POLL_INTERVAL))
             for holder, last in before.items():
                 if last.volume and holder not in asking:
                     asking.add(holder)

@@ -24,7 +24,7 @@ from dfs.metadata.journal.messages import (
 from dfs.metadata.journal.records import JournalBase, chain
 from dfs.metadata.journal.replica_state import ReplicaState
 
-NEED_AGAIN = 0.1  # seconds between two requests for the same missing entries
+REQUEST_INTERVAL = 0.1  # seconds between two requests for the same missing entries
 DOUBTS = 10  # queries about the last entry after a restart, with backoff: 100 s in total
 FILL_BYTES = 256 << 10  # payload of one FILL; a replica that lacks more asks again
 ANNOUNCE_AFTER = 0.2  # seconds of idleness before the last chosen entry is announced; doubles
@@ -75,10 +75,10 @@ class Learner:
         return False
 
     def request_entries(self, sender: int, seq: int) -> None:
-        """Ask `sender` for the entries up to `seq`, at most once per `NEED_AGAIN`."""
+        """Ask `sender` for the entries up to `seq`, at most once per `REQUEST_INTERVAL`."""
         now = self.step.now
         if self.behind is None or now >= self.need_at:
-            self.need_at = now + NEED_AGAIN
+            self.need_at = now + REQUEST_INTERVAL
             self.need_left = 20
             self.in_doubt = False
             self.behind = (sender, seq)
@@ -102,7 +102,7 @@ class Learner:
         others = [m for m in state.members if m != state.me] or [self.behind[0]]
         self.need_left -= 1
         pause = 2 ** (DOUBTS - 1 - self.need_left) if self.in_doubt else 1
-        self.need_at = now + pause * NEED_AGAIN
+        self.need_at = now + pause * REQUEST_INTERVAL
         self.step.out.append((SEND, others[self.need_left % len(others)], (NEED, state.chosen)))
 
     def on_fill(

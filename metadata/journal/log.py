@@ -38,7 +38,7 @@ from dfs.metadata.journal.index import JournalIndex, JournalSegment
 from dfs.metadata.journal.records import ENDED, ENTRY, PROMISED, Record, RecoveredState, replay
 
 SEGMENT_BYTES = 64 << 20
-AHEAD = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
+PREALLOCATED_BYTES = 1 << 20  # bytes of zeros after the last record, at most 1/4 of a segment
 STEPS = 4  # the zeros are written in small steps, because a concurrent sync waits for one
 OFFSET_BITS = 32  # of a position, below the number of the segment
 RETRY_FULL = 0.5  # seconds between attempts to write to a full disk
@@ -63,7 +63,7 @@ class JournalLog:
         self._disk = disk
         self._prefix = prefix
         self._limit = segment_bytes
-        self._step = bytes(min(AHEAD, segment_bytes // 4) // STEPS)
+        self._step = bytes(min(PREALLOCATED_BYTES, segment_bytes // 4) // STEPS)
         self._ahead = len(self._step) * STEPS
         self._segments: dict[int, JournalSegment] = {}  # oldest first; the last one is active
         self._index: dict[bytes, JournalIndex] = {}

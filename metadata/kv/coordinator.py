@@ -8,8 +8,8 @@ Every method that takes `now` (monotonic seconds) returns effects to execute:
     (OFFER, map bytes)                     give the map to the keeper; call `on_map` if it is new
 
 The driver calls `tick` at `next_tick`, keeps `wall_us` within a few seconds of the wall clock, and
-reports latencies with `observe`. It answers a request with an error after `ATTEMPT` seconds. The
-local replica replies to a write, including MINT, when it is durable.
+reports latencies with `observe`. It answers a request with an error after `ATTEMPT_TIMEOUT`
+seconds. The local replica replies to a write, including MINT, when it is durable.
 
 A resent put (`QuorumOptions.request`) is the same write. It joins the running operation, or gets
 the remembered answer, or after a failure sends the identical register again. Across
@@ -31,10 +31,10 @@ from dfs.metadata.kv.replica import Request, partition_of_row
 SEND, DONE, OFFER = range(3)
 Effect = tuple[Any, ...]
 
-ATTEMPT = 2.0  # seconds after which the driver gives up on one request
+ATTEMPT_TIMEOUT = 2.0  # seconds after which the driver gives up on one request
 TICK = 0.01  # seconds: how exact times are
 HEDGE = (0.01, 0.5)  # bounds of the hedge delay, in seconds
-_LOOK = 0.5  # seconds until an operation that waits for the own replica is looked at
+_POLL_INTERVAL = 0.5  # seconds until an operation that waits for the own replica is looked at
 _ORDER_AGE = 0.5  # seconds that an order of nodes is kept
 MEMORY_AGE = 600.0  # seconds a put is remembered
 MEMORY_COUNT = 100_000
@@ -154,7 +154,7 @@ class KvCoordinator:
             operation.read(now)
         else:
             operation.mint()
-            self.wake(operation, min(deadline, now + _LOOK))
+            self.wake(operation, min(deadline, now + _POLL_INTERVAL))
         return self._effects()
 
     def on_reply(self, now: float, ticket: Ticket, answer: Any) -> list[Effect]:

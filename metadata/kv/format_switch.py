@@ -26,7 +26,7 @@ ROW = b"nformat"
 PLAIN, RECEIPTS = 1, 2
 NEWEST = RECEIPTS
 TIMEOUT = 2.0  # seconds for one node's reply
-PAUSE = (0.1, 60.0)  # seconds between the first surveys, and between later ones
+SURVEY_INTERVAL = (0.1, 60.0)  # seconds between the first surveys, and between later ones
 
 _Formats = tuple[int, int, int]  # of a node: in use, at its creation, and the newest that it knows
 
@@ -47,7 +47,7 @@ class RegisterFormatSwitch:
 
     async def run(self) -> None:
         """Ask the other nodes until the newest format is in use."""
-        pause, longest = PAUSE
+        pause, longest = SURVEY_INTERVAL
         if self.in_use < NEWEST and self._created_with < NEWEST:
             log.warning(
                 "a resent write can bring back a deleted key until you upgrade all metadata nodes"

@@ -31,7 +31,7 @@ from dfs.metadata.kv.replica import GET, HINT, MERGE, MINT, Request
 
 READING, MINTING, WRITING, OVER = range(4)
 TRIES = 3  # requests to one node for one step before it counts as failed
-PAUSE = 0.05  # seconds before the second; each later one doubles it
+RETRY_DELAY = 0.05  # seconds before the second; each later one doubles it
 TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _WORDS: dict[type[DfsError], str] = {
     Unreachable: "unreachable",
@@ -332,7 +332,7 @@ class KvOperation:
             elif core.changed_since(self):
                 self.replan(now)
             else:
-                self.retry_at[node] = when = now + PAUSE
+                self.retry_at[node] = when = now + RETRY_DELAY
                 core.wake(self, when)
             return
         if kind == HINT:
@@ -343,7 +343,7 @@ class KvOperation:
         self.failures[node] = error
         tries = self.asked[node]
         if isinstance(error, TRANSIENT) and tries < TRIES and not self.done:
-            self.retry_at[node] = when = now + PAUSE * 2.0 ** (tries - 1)
+            self.retry_at[node] = when = now + RETRY_DELAY * 2.0 ** (tries - 1)
             core.wake(self, when)
         if kind == GET:
             self._ask_more(now)

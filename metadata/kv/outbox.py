@@ -18,7 +18,7 @@ from dfs.base.clock import Clock
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Rpc
 from dfs.errors import Busy, DfsError, ProtocolError, from_wire
-from dfs.metadata.kv.coordinator import ATTEMPT
+from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT
 from dfs.metadata.kv.operation import Ticket
 from dfs.metadata.kv.replica import GET, Request
 from dfs.rpc.budget import WriteBudget, WriteCharge
@@ -152,7 +152,7 @@ class Outbox:
             self._get_map().address(METADATA, node),
             "reg.batch",
             (self._number, requests),
-            timeout=ATTEMPT,
+            timeout=ATTEMPT_TIMEOUT,
             on_reply=done,
             epoch=epoch,
         )

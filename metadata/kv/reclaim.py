@@ -18,9 +18,10 @@ from dfs.metadata.store.engine import Store
 log = logging.getLogger(__name__)
 
 ROW = b"ndead"
-LEAST = 1 << 20  # bytes that are worth a compaction
+MIN_BYTES = 1 << 20  # bytes that are worth a compaction
 SAVE_STEP = 1 << 16  # bytes by which the stored sum may be wrong
-LOOK = 5.0  # seconds between checks, which also lets a series of deletes share one compaction
+# seconds between checks, which also lets a series of deletes share one compaction
+POLL_INTERVAL = 5.0
 
 
 class SpaceReclaimer:
@@ -45,13 +46,13 @@ class SpaceReclaimer:
     def stored(self, freed: int) -> None:
         """Count the bytes of a batch that is in the store."""
         self.dead += freed
-        if self.dead >= LEAST and not self._watching:
+        if self.dead >= MIN_BYTES and not self._watching:
             self._watching = True
             self._spawn(self._watch)
 
     async def _watch(self) -> None:
-        while self.dead >= LEAST:
-            await trio.sleep(LOOK)
+        while self.dead >= MIN_BYTES:
+            await trio.sleep(POLL_INTERVAL)
             dead = self.dead
             try:
                 if self._store.is_worth_compacting(dead):

@@ -20,7 +20,7 @@ from dfs.metadata.digests import Op, OrderedRows
 
 ROW = b"nheld"
 FORMAT = 1
-AT_ONCE = 64  # partitions that are cleared in one batch besides those it touches
+BATCH_PARTITIONS = 64  # partitions that are cleared in one batch besides those it touches
 
 
 def stored_current(table: OrderedRows) -> set[int] | None:
@@ -60,7 +60,7 @@ class RegainedPartitions:
             return []
         chosen = [p for p in dict.fromkeys(touched) if p in self.pending]
         for p in self.pending:
-            if len(chosen) >= AT_ONCE:
+            if len(chosen) >= BATCH_PARTITIONS:
                 break
             if p not in chosen:
                 chosen.append(p)

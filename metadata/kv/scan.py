@@ -29,9 +29,9 @@ from dfs.metadata.kv.replica import MAX_KEY, PREFIX, KvReplica
 WINDOW = 256  # partitions asked for at first
 MAX_LIMIT = 1000  # keys in a page
 PAGE_BYTES = 4 << 20  # of registers in one node's answer
-ATTEMPT = 5.0  # seconds for one node's answer
+REPLY_TIMEOUT = 5.0  # seconds for one node's answer
 PAGE_TIME = 0.5  # seconds
-AT_ONCE = 32  # rows that are read again in parallel
+PARALLEL_READS = 32  # rows that are read again in parallel
 RETRIES = 5  # of a window, when nodes fail or the map changes
 _YIELD = 64  # partitions that are listed without yielding to other tasks
 
@@ -90,8 +90,8 @@ class Scanner:
             rows = sorted(answers)
             # The rows of a slow window get some time too, or they would be fetched many times.
             cut_at = max(until, trio.current_time() + PAGE_TIME / 2)
-            for start in range(0, len(rows), AT_ONCE):
-                batch = {found: answers[found] for found in rows[start : start + AT_ONCE]}
+            for start in range(0, len(rows), PARALLEL_READS):
+                batch = {found: answers[found] for found in rows[start : start + PARALLEL_READS]}
                 agreed = await self._agree(batch, options, deadline)
                 for found in batch:
                     values, context = agreed[found]
@@ -100,7 +100,7 @@ class Scanner:
                         size += len(found) + sum(len(value) for value in values)
                         if len(items) == limit:
                             return tuple(items), found[1:]
-                if start + AT_ONCE < len(rows) and trio.current_time() >= cut_at:
+                if start + PARALLEL_READS < len(rows) and trio.current_time() >= cut_at:
                     return tuple(items), max(batch)[1:]
             window *= 2
         return tuple(items), row[1:]
@@ -151,7 +151,7 @@ class Scanner:
             cluster.address(METADATA, self._core.order(readers)[0]),
             "kv.get",
             (row[3], row[4:], given),
-            timeout=ATTEMPT,
+            timeout=REPLY_TIMEOUT,
             epoch=cluster.epoch,
         )
         return reply
@@ -219,7 +219,7 @@ class Scanner:
         replies: dict[int, tuple[Rows, bytes]],
         failed: dict[int, DfsError],
     ) -> None:
-        left = max(min(deadline - trio.current_time(), ATTEMPT), 0.001)
+        left = max(min(deadline - trio.current_time(), REPLY_TIMEOUT), 0.001)
         try:
             (rows, upto), _ = await self._rpc.call(
                 cluster.address(METADATA, node), "reg.scan", args, timeout=left, epoch=cluster.epoch

@@ -51,7 +51,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LONGEST = 30.0  # seconds an operation may take, whatever its caller is ready to wait
+MAX_TIMEOUT = 30.0  # seconds an operation may take, whatever its caller is ready to wait
 MARGIN = (0.25, 0.2)  # seconds, share of the time given: what an answer needs to get back in time
 _REMOTE = frozenset((GET, MERGE, HINT))
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy)
@@ -207,7 +207,7 @@ class KvService:
         cluster = self._get_map()
         error: DfsError = Unreachable("no replica of the partition is known")
         for tried, node in enumerate(core.order(tuple(replicas))):
-            left = min(ctx.deadline - clock.monotonic(), LONGEST)
+            left = min(ctx.deadline - clock.monotonic(), MAX_TIMEOUT)
             if left <= 0:
                 break
             try:
@@ -246,7 +246,7 @@ class KvService:
 
     async def _scan(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         space, prefix, after, limit, given = args
-        deadline = min(ctx.deadline, self._env.clock.monotonic() + LONGEST)
+        deadline = min(ctx.deadline, self._env.clock.monotonic() + MAX_TIMEOUT)
         options = _options(given)
         items, cursor = await self._scanner.page(space, prefix, after, limit, options, deadline)
         return (items, cursor), b""
@@ -391,7 +391,7 @@ class KvService:
 def _answer_by(now: float, deadline: float) -> float:
     """The deadline of an operation, early enough for its error to reach the caller."""
     left = deadline - now
-    return now + min(left - min(MARGIN[0], left * MARGIN[1]), LONGEST)
+    return now + min(left - min(MARGIN[0], left * MARGIN[1]), MAX_TIMEOUT)
 
 
 def _options(given: Any) -> QuorumOptions:

@@ -28,9 +28,9 @@ from dfs.volume.leases import Lease, LeaseNeed
 log = logging.getLogger(__name__)
 
 RECALL_WAIT = 1.0  # seconds that a request waits; shorter than a forwarding replica's timeout
-POLL = 1.0  # seconds between checks of a recalled lease
-RETRY = 1.0  # seconds after a revocation that failed
-REMEMBERED = 100  # succeeded sessions; their requests wait for only a few seconds
+POLL_INTERVAL = 1.0  # seconds between checks of a recalled lease
+RETRY_DELAY = 1.0  # seconds after a revocation that failed
+MAX_SUCCEEDED = 100  # succeeded sessions; their requests wait for only a few seconds
 
 Need = tuple[Ino, Ino, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
 
@@ -65,7 +65,7 @@ class LeaseRecall:
         self._submit = submit
         self._alert = alert
         self._waiting: dict[AnswerWaiter, None] = {}
-        self._succeeded: deque[SessionId] = deque(maxlen=REMEMBERED)
+        self._succeeded: deque[SessionId] = deque(maxlen=MAX_SUCCEEDED)
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
         self._ended = False
@@ -303,7 +303,7 @@ class LeaseRecall:
                 due = timers.revoke_delay(holder, self._progress(holder), now)
                 if due > 0:
                     # The minimum ensures that the clock advances, or this loop would spin.
-                    await trio.sleep(min(max(due, 0.001), POLL))
+                    await trio.sleep(min(max(due, 0.001), POLL_INTERVAL))
                     continue
                 whole = holder == core.holder and ROOT_INO in recall.roots
                 log.warning(
@@ -320,6 +320,6 @@ class LeaseRecall:
                     log.info("cannot revoke a lease now: %s", e)
                     # The journal accepts nothing, so the holder could not commit either.
                     timers.restart_recall(holder, self._clock.monotonic())
-                    await trio.sleep(RETRY)
+                    await trio.sleep(RETRY_DELAY)
         finally:
             self._revoking.discard(holder)

@@ -16,7 +16,8 @@ from dfs.volume.validation import MAX_EFFECTS, validate
 
 MAX_TXNS = 4096  # in one commit
 NONCE_SIZE = 16
-MANY = 512  # effects that are checked without yielding to other tasks: about 2 ms of work
+# effects that are checked without yielding to other tasks: about 2 ms of work
+EFFECTS_PER_YIELD = 512
 
 Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, groups, effects)
 
@@ -210,18 +211,18 @@ def check_commit(args: tuple[Any, ...]) -> int:
 
 
 def check_effects(args: tuple[Any, ...], *, system: bool) -> Iterator[None]:
-    """Check the effects after `check_commit`, yielding after about `MANY` of them.
+    """Check the effects after `check_commit`, yielding after about `EFFECTS_PER_YIELD` of them.
 
     `system` allows the items of the system volume. Raises `InvalidArgument`.
     """
-    left = MANY
+    left = EFFECTS_PER_YIELD
     for _, _, effects in args[4]:
-        for at in range(0, len(effects), MANY):
-            part = effects[at : at + MANY]
+        for at in range(0, len(effects), EFFECTS_PER_YIELD):
+            part = effects[at : at + EFFECTS_PER_YIELD]
             validate(part, system=system, leased=args[6] > 0)
             left -= len(part)
             if left <= 0:
-                left = MANY
+                left = EFFECTS_PER_YIELD
                 yield
 
 

@@ -25,7 +25,7 @@ from dfs.metadata.leader.lock_service import LockService
 from dfs.metadata.leader.recall import RECALL_WAIT, Access
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import (
-    MANY,
+    EFFECTS_PER_YIELD,
     Close,
     Commit,
     Delete,
@@ -264,7 +264,7 @@ class VolumeService:
         replica = self.replica
         term = replica.current_term()
         core, recall = term.core, term.recall
-        if check_commit(args) > MANY or not self._checkpoints.unthrottled(core):
+        if check_commit(args) > EFFECTS_PER_YIELD or not self._checkpoints.unthrottled(core):
             return False
         for _, _, effects in args[4]:
             validate(effects, system=replica.volume == SYSTEM_VOLUME, leased=args[6] > 0)

@@ -17,7 +17,7 @@ READ_WRITE, READ_ONLY = "rw", "ro"
 EXCLUSIVE = "rwx"  # the only writer; see `exclusion.py`
 DELETED = "del"  # the marker of a deleted volume; see `deletion.py`
 CONTROL_VERSION = 1
-REMEMBERED = 8  # predecessors of a session whose last outcome is kept
+MAX_PREDECESSORS = 8  # predecessors of a session whose last outcome is kept
 MAX_LABEL = 256  # characters, as in `vol.open`
 _OWNER = "\x1f"  # separates name and owner in a label
 
@@ -86,7 +86,7 @@ class SessionRecord:
     def succeed(self, old: "SessionRecord") -> None:
         """Inherit the outcomes of a predecessor; see `session_recovery.py`."""
         known = [*old.predecessors.items(), (old.nonce, old.outcome)]
-        self.predecessors = dict([*self.predecessors.items(), *known][-REMEMBERED:])
+        self.predecessors = dict([*self.predecessors.items(), *known][-MAX_PREDECESSORS:])
 
     def encode(self) -> tuple[Any, ...]:
         """As a codec value, in the order of the constructor."""

@@ -8,7 +8,7 @@ the rate of recent checkpoints. RocksDB's "delayed write rate" works in the same
 
 THROTTLE_AT = 2.0  # backlog, in checkpoints' worth of journal, at which commits slow down
 STALL_AT = 3.0  # backlog at which commits wait for a checkpoint
-RETRY = (1.0, 30.0)  # first and longest pause after a failed checkpoint, in seconds
+RETRY_DELAY = (1.0, 30.0)  # first and longest pause after a failed checkpoint, in seconds
 
 
 class CommitThrottle:
@@ -30,7 +30,7 @@ class CommitThrottle:
 
     def checkpoint_failed(self, now: float) -> float:
         """Record a failure, and return the seconds until the next attempt."""
-        pause = min(RETRY[1], RETRY[0] * 2.0 ** min(self._failures, 10))
+        pause = min(RETRY_DELAY[1], RETRY_DELAY[0] * 2.0 ** min(self._failures, 10))
         self._failures += 1
         self.retry_at = now + pause
         return pause

@@ -14,7 +14,7 @@ from dfs.volume.leases import LeaseNeed
 
 MAX_WATCH = 0.5  # seconds that a long poll waits
 PACE = 0.25  # seconds for which entries accumulate for a passive watch while write leases exist
-BEHIND = 8  # entries that a session may lack and still be paced
+MAX_PACED_LAG = 8  # entries that a session may lack and still be paced
 LONG_WATCH = 3.0  # seconds that a watch may wait; sessions request it from a slow leader
 
 
@@ -70,7 +70,7 @@ class WatchService:
                 await recall.satisfy(sid, needs, self._clock.monotonic() + RECALL_WAIT)
             # Holders commit in a steady stream, and a reply for each entry would cost every mount
             # more CPU time than its own work.
-            paced = wait > PACE and core.leases.writers and core.seq - have < BEHIND
+            paced = wait > PACE and core.leases.writers and core.seq - have < MAX_PACED_LAG
             if paced and not recall.has_notice(sid):
                 await self._replica.wait_for_notice(sid, PACE)
                 have, wait = max(have, self._holder_has.get(sid, 0)), wait - PACE

@@ -36,10 +36,11 @@ from dfs.volume.leases import MAX_LEASES, Lease, LeaseStep, LeaseTable
 SESSION_TIMEOUT = 15.0  # seconds without a request after which a session's view has expired
 NO_PROGRESS = 30.0  # seconds of a recall without a commit, before the lease is revoked
 RECALL_MAX = 120.0  # seconds of a recall, whatever the holder commits
-QUIET = 1.0  # seconds without a commit or a lock request, before another session is granted `/`
+# seconds without a commit or a lock request, before another session is granted `/`
+IDLE_BEFORE_GRANT = 1.0
 BACKOFF_MIN = 1.0  # seconds after a recall until the lease is granted again
 BACKOFF_MAX = 60.0
-CALM = 60.0  # seconds without a recall, after the backoff, that reset the backoff
+BACKOFF_RESET_AFTER = 60.0  # seconds without a recall, after the backoff, that reset the backoff
 
 
 class Delegated(Busy):
@@ -199,7 +200,7 @@ class LeaseTimers:
             if other == sid:
                 continue
             if not exclusive and (active_at := self._passive.get(other)) is not None:
-                wait = max(wait, active_at + QUIET - now)
+                wait = max(wait, active_at + IDLE_BEFORE_GRANT - now)
             else:
                 wait = max(wait, SESSION_TIMEOUT - self.idle_time(other, now))
         return max(0.0, wait)
@@ -261,7 +262,7 @@ class LeaseTimers:
         again = now < self._calm_at
         self._backoff = min(2 * self._backoff, BACKOFF_MAX) if again else BACKOFF_MIN
         self._not_before = now + self._backoff
-        self._calm_at = self._not_before + CALM
+        self._calm_at = self._not_before + BACKOFF_RESET_AFTER
 
     def restart_recall(self, holder: SessionId, now: float) -> None:
         """Give a holder the full time to commit again. An unresponsive holder gains nothing."""

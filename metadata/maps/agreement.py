@@ -43,11 +43,11 @@ from dfs.volume import entries
 log = logging.getLogger(__name__)
 
 KEPT = 8  # maps that stay in the journal
-LOOK = 1.0  # seconds between checks that the members are the voters
+POLL_INTERVAL = 1.0  # seconds between checks that the members are the voters
 LEADER_TIMEOUT = (
     3.0  # seconds, times its rank, that a voter waits for the leader to change the members
 )
-ATTEMPT = 2.0
+ATTEMPT_TIMEOUT = 2.0
 MAX_HANDLING = 30.0
 _ELSEWHERE = (Unreachable, DeadlineExceeded, NotHome, NoQuorum, DiskFull, StoreFailed, NotFound)
 _KIND = "map"
@@ -178,7 +178,7 @@ class MapService:
             await self._journals.sync()
         task_status.started()
         while True:
-            await trio.sleep(LOOK)
+            await trio.sleep(POLL_INTERVAL)
             try:
                 await self._look()
             except DfsError as e:
@@ -214,7 +214,7 @@ class MapService:
         rank = journal.members.index(self._number)
         if journal.is_leader or now - self._waiting_since > LEADER_TIMEOUT * (1 + rank):
             async with self._lock:
-                await journal.acquire(ATTEMPT)
+                await journal.acquire(ATTEMPT_TIMEOUT)
                 await self._configure(journal)
 
     async def _configure(self, journal: JournalHandle) -> None:
@@ -225,7 +225,7 @@ class MapService:
         entry = entries.encode(
             entries.CONFIG, self._env.clock.time_ns(), journal.config_version + 1, newest.voters
         )
-        await journal.propose(entry, ATTEMPT)
+        await journal.propose(entry, ATTEMPT_TIMEOUT)
 
     # ----------------------------------------------------------------------------------- proposing
 
@@ -234,7 +234,7 @@ class MapService:
         journal = self._find()
         if journal is not None and journal.has_pending and not journal.is_leader:
             async with self._lock:
-                await journal.acquire(ATTEMPT)
+                await journal.acquire(ATTEMPT_TIMEOUT)
 
     async def propose(self, new: ClusterMap, note: str = "", *, timeout: float = 10.0) -> int:
         """Make `new` the next map; returns its epoch.
@@ -277,7 +277,7 @@ class MapService:
                 left = deadline - clock.monotonic()
                 if left <= 0:
                     raise NoQuorum("the voters did not agree on the map in time")
-                await journal.acquire(min(left, ATTEMPT))
+                await journal.acquire(min(left, ATTEMPT_TIMEOUT))
                 newest = self.newest
                 if newest is None:
                     raise NotHome("the map journal here is not filled yet", *journal.members)
@@ -295,7 +295,7 @@ class MapService:
                     await self._configure(journal)
                     continue
                 entry = encode_entry(clock.time_ns(), note, new.encode())
-                await journal.propose(entry, min(left, ATTEMPT))
+                await journal.propose(entry, min(left, ATTEMPT_TIMEOUT))
 
     async def _forward(self, new: ClusterMap, note: str, deadline: float) -> int | DfsError | None:
         """Ask the other voters in turn, and return the epoch or the last error."""
@@ -312,7 +312,7 @@ class MapService:
                     current.address(METADATA, target),
                     "map.propose",
                     (new.epoch - 1, new.encode(), note, 1),
-                    timeout=min(left, 2 * ATTEMPT),
+                    timeout=min(left, 2 * ATTEMPT_TIMEOUT),
                     priority=Priority.HIGH,
                 )
             except _ELSEWHERE as e:

@@ -41,12 +41,12 @@ FILE = "life"
 ROW = b"nboot/"
 FORMAT = 1
 NONCE = 16  # bytes
-ASK = 2.0  # seconds a node may take to note a number
-AGAIN = 0.5  # seconds between attempts to report the number
-TELL = 10.0  # seconds between log lines while waiting, and between questions while running
-ASK_AGAIN = 3  # nodes that are asked every `TELL` whether they know of another process
+REPLY_TIMEOUT = 2.0  # seconds a node may take to note a number
+RETRY_DELAY = 0.5  # seconds between attempts to report the number
+LOG_INTERVAL = 10.0  # seconds between log lines while waiting, and between questions while running
+RECHECK_NODES = 3  # nodes that are asked every `LOG_INTERVAL` whether they know of another process
 BUMP = 600.0  # seconds between numbers while running
-WAIT = 10.0  # seconds a request waits for the node to be admitted
+ADMISSION_TIMEOUT = 10.0  # seconds a request waits for the node to be admitted
 
 Seen = tuple[int, bytes]  # number, nonce
 
@@ -156,7 +156,7 @@ class BootGuard:
             if len(noted) + 1 >= needed:
                 return
             now = self._env.clock.monotonic()
-            if now > logged_at + TELL:
+            if now > logged_at + LOG_INTERVAL:
                 logged_at = now
                 why = "; ".join(f"{current.node(n).name}: {e}" for n, e in failures.items())
                 log.warning(
@@ -168,7 +168,7 @@ class BootGuard:
                     why,
                     self.waits_for(),
                 )
-            await trio.sleep(AGAIN * self._env.random.uniform(0.5, 1.5))
+            await trio.sleep(RETRY_DELAY * self._env.random.uniform(0.5, 1.5))
 
     def needed(self, current: ClusterMap) -> int:
         """How many metadata nodes, this one included, must run before this one is admitted."""
@@ -240,7 +240,7 @@ class BootGuard:
             current.address(METADATA, number),
             "node.boot",
             (self._number, self._node.node_id, *life),
-            timeout=ASK,
+            timeout=REPLY_TIMEOUT,
             priority=Priority.HIGH,
             epoch=current.epoch,
         )
@@ -271,7 +271,7 @@ class BootGuard:
             nursery.start_soon(self.lineage.run)
             taken = self._env.clock.monotonic()
             while True:
-                with trio.move_on_after(TELL):  # report to new members at once
+                with trio.move_on_after(LOG_INTERVAL):  # report to new members at once
                     await self._keeper.wait_for(self._keeper().epoch + 1)
                 if self._env.clock.monotonic() > taken + BUMP:
                     taken = self._env.clock.monotonic()
@@ -279,7 +279,7 @@ class BootGuard:
                 current = self._keeper()
                 others = self._others(current)
                 # A running copy of this directory has reported to the peers, so ask some again.
-                self.noted -= set(self._env.random.sample(others, min(ASK_AGAIN, len(others))))
+                self.noted -= set(self._env.random.sample(others, min(RECHECK_NODES, len(others))))
                 await self._report_to_all(current, others)
 
     async def _watch(self) -> None:
@@ -328,7 +328,7 @@ class BootGuard:
 
     def _gated(self, name: str) -> Handler:
         async def wait(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-            timeout = min(WAIT, ctx.deadline - self._env.clock.monotonic())
+            timeout = min(ADMISSION_TIMEOUT, ctx.deadline - self._env.clock.monotonic())
             with trio.move_on_after(timeout):
                 await self.admitted.wait()
             if not self.admitted.is_set():

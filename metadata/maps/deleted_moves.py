@@ -19,7 +19,7 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LOOK = 0.5  # seconds between checks while replicas move
+POLL_INTERVAL = 0.5  # seconds between checks while replicas move
 PAGE = 1000  # volumes per request, and per step without yielding to other tasks
 TIMEOUT = 10.0  # seconds for a request
 
@@ -70,7 +70,7 @@ class DeletedVolumeMoves:
                             nursery.start_soon(self._send, current, share, replica)
             else:
                 self._shares = {}
-            with trio.move_on_after(LOOK if current.phase(METADATA) else float("inf")):
+            with trio.move_on_after(POLL_INTERVAL if current.phase(METADATA) else float("inf")):
                 await self._keeper.wait_for(current.epoch + 1)
 
     async def _assign(self, current: ClusterMap) -> None:

@@ -29,12 +29,13 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LOOK = (0.05, 1.0)  # seconds between polls: at the beginning of an epoch, when nothing happens
+# seconds between polls: at the beginning of an epoch, when nothing happens
+POLL_INTERVAL = (0.05, 1.0)
 SLOWER = 0.1  # of the age of the epoch: how the first becomes the second
-ASK = (1.0, 4.0)  # seconds a node may take to report, in each attempt
+REPLY_TIMEOUT = (1.0, 4.0)  # seconds a node may take to report, in each attempt
 FOLLOW = 0.5  # seconds a node may take to get the map that it is asked about
 LEADER_TIMEOUT = 10.0  # seconds without a step until the next voter acts as well
-TELL = 10.0  # seconds between log lines that say the same
+LOG_INTERVAL = 10.0  # seconds between log lines that say the same
 
 Report = Callable[[], Awaitable[MetadataProgress]]
 
@@ -104,7 +105,9 @@ class MapDriver:
             else:
                 self.waiting = ()
             age = self._env.clock.monotonic() - self._since[1]
-            pause = min(LOOK[1], LOOK[0] + SLOWER * age) * self._env.random.uniform(0.8, 1.2)
+            pause = min(
+                POLL_INTERVAL[1], POLL_INTERVAL[0] + SLOWER * age
+            ) * self._env.random.uniform(0.8, 1.2)
             with trio.move_on_after(pause):
                 await self._keeper.wait_for(current.epoch + 1)
 
@@ -144,7 +147,7 @@ class MapDriver:
     def _log_waiting(self) -> None:
         text = "; ".join(self.waiting[:5])
         now = self._env.clock.monotonic()
-        if text != self._logged[0] or now > self._logged[1] + TELL:
+        if text != self._logged[0] or now > self._logged[1] + LOG_INTERVAL:
             self._logged = (text, now)
             log.info("the transition is waiting: %s", text)
 
@@ -159,7 +162,7 @@ class MapDriver:
     async def _ask(self, node: ClusterNode, role: str, epoch: int, found: dict[int, Any]) -> None:
         method = "map.progress" if role == METADATA else "chunk.progress"
         decode = MetadataProgress.from_fields if role == METADATA else ChunkProgress.from_fields
-        for timeout in ASK:
+        for timeout in REPLY_TIMEOUT:
             try:
                 answer, _ = await self._env.rpc.call(
                     node.address(role), method, timeout=timeout, priority=Priority.HIGH, epoch=epoch

@@ -29,11 +29,11 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-LOOK = 0.5  # seconds between checks
+POLL_INTERVAL = 0.5  # seconds between checks
 HAND_OVER = 2.0  # seconds between announcements to the new members
 LEADER_TIMEOUT = 3.0  # seconds a member waits for those before it to move a volume
-AGAIN = (0.3, 2.0)  # seconds after a failed attempt: first, longest
-AT_ONCE = 8  # volumes moved at the same time
+RETRY_DELAY = (0.3, 2.0)  # seconds after a failed attempt: first, longest
+PARALLEL_MOVES = 8  # volumes moved at the same time
 PING = 1.0
 
 
@@ -70,7 +70,7 @@ class JournalMoves:
                     seen = self._keeper().epoch
                     schedule.visit_all()
                 self._look(nursery, schedule)
-                with trio.move_on_after(LOOK):
+                with trio.move_on_after(POLL_INTERVAL):
                     await self._keeper.wait_for(seen + 1)
 
     def _look(self, nursery: trio.Nursery, schedule: VolumeSchedule) -> None:
@@ -99,7 +99,7 @@ class JournalMoves:
             if (
                 mine
                 and volume not in self._moving
-                and len(self._moving) < AT_ONCE
+                and len(self._moving) < PARALLEL_MOVES
                 and self._due.get(volume, 0.0) <= now
             ):
                 self._moving.add(volume)
@@ -136,8 +136,8 @@ class JournalMoves:
 
     def _later(self, volume: bytes, why: str) -> None:
         self.waiting[volume] = why
-        pause = self._pause.get(volume, AGAIN[0])
-        self._pause[volume] = min(2 * pause, AGAIN[1])
+        pause = self._pause.get(volume, RETRY_DELAY[0])
+        self._pause[volume] = min(2 * pause, RETRY_DELAY[1])
         self._due[volume] = self._env.clock.monotonic() + pause
         log.info("volume %s cannot move yet: %s", volume.hex(), why)
 

@@ -33,9 +33,9 @@ log = logging.getLogger(__name__)
 
 KEY = b"nrebalance"
 FORMAT = 1
-LOOK = 0.05  # seconds between checks whether this node is fenced
-SAVE_EVERY = 5.0  # seconds between notes of what was pushed
-AGAIN = (0.2, 5.0)  # seconds after a failed push: first, longest
+POLL_INTERVAL = 0.05  # seconds between checks whether this node is fenced
+SAVE_INTERVAL = 5.0  # seconds between notes of what was pushed
+RETRY_DELAY = (0.2, 5.0)  # seconds after a failed push: first, longest
 STREAMS = 4  # concurrent batches per new replica
 RATE = 64 << 20  # bytes per second and new replica
 BATCH = (1, 64, 1024)  # partitions: least, at first, most
@@ -92,7 +92,7 @@ class Rebalance:
             elif self.rule_fenced(began):
                 await self._push_all(current, began)
             else:
-                await trio.sleep(LOOK)
+                await trio.sleep(POLL_INTERVAL)
 
     def rule_fenced(self, began: int) -> bool:
         """A push counts only if no request admitted by an older map runs when it begins."""
@@ -202,7 +202,7 @@ class Rebalance:
 
     async def _save(self, *, now: bool = False) -> None:
         time = self._env.clock.monotonic()
-        if self._dirty and (now or time >= self._saved_at + SAVE_EVERY):
+        if self._dirty and (now or time >= self._saved_at + SAVE_INTERVAL):
             self._dirty, self._saved_at = False, time
             value = pack((FORMAT, self._epoch, tuple(sorted(self.pushed.items()))))
             await self._store.batch([(KEY, value)])
@@ -220,16 +220,16 @@ class _PushTarget:
         self.queue = queue
         self.under_way = 0  # batches
         self.batch = BATCH[1]
-        self.pause = AGAIN[0]
+        self.pause = RETRY_DELAY[0]
         self.news = trio.Event()
 
     def took(self, seconds: float, size: int, failed: bool) -> None:
         """Adapt the batch size and the pause to the result of a batch of `size` partitions."""
         least, _, most = BATCH
         if failed:
-            self.pause = min(2 * self.pause, AGAIN[1])
+            self.pause = min(2 * self.pause, RETRY_DELAY[1])
         else:
-            self.pause = AGAIN[0]
+            self.pause = RETRY_DELAY[0]
         if seconds > SLOW or failed:
             self.batch = max(least, min(self.batch, size // 2))
         elif seconds < QUICK and size >= self.batch:

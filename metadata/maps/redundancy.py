@@ -42,11 +42,11 @@ from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
 
-EVERY = 5.0  # seconds between checks while all nodes are up
-OFTEN = 0.1  # the interval while a node is down, as a fraction of `out_after`
-LEAST, SELDOM = 0.5, 30.0  # bounds of that
+POLL_INTERVAL = 5.0  # seconds between checks while all nodes are up
+DOWN_POLL_FRACTION = 0.1  # the interval while a node is down, as a fraction of `out_after`
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.5, 30.0  # bounds of that
 LEADER_TIMEOUT = 30.0  # seconds that a voter leaves to each of those before it in line
-ASK = 2.0  # seconds a node may take to answer
+REPLY_TIMEOUT = 2.0  # seconds a node may take to answer
 MAKE = "dfs.cluster.mark_out:with_out"
 
 
@@ -65,7 +65,7 @@ class Redundancy(Worker):
         members: Callable[[], Iterable[MemberSnapshot]],
     ) -> None:
         """`members` returns gossip's view of all other daemons."""
-        super().__init__(env, EVERY)
+        super().__init__(env, POLL_INTERVAL)
         self._number = number
         self._keeper = keeper
         self._maps = maps
@@ -97,10 +97,14 @@ class Redundancy(Worker):
                 {},
                 "no node is down" if not away else "handled by the voters",
             )
-            self._interval = EVERY
+            self._interval = POLL_INTERVAL
             return 0
         after = (await self._settings(current)).out_after
-        self._interval = min(SELDOM, max(LEAST, OFTEN * after)) if after else SELDOM
+        self._interval = (
+            min(MAX_POLL_INTERVAL, max(MIN_POLL_INTERVAL, DOWN_POLL_FRACTION * after))
+            if after
+            else MAX_POLL_INTERVAL
+        )
         due = [s - after for m, s in away.items() if m not in out and self.rules.due(s, after)]
         back = {m: view[m].seconds for m in sorted(out & view.keys()) if m not in away}
         waits = max((0.0, *(due if after else ()), *back.values()))
@@ -146,7 +150,7 @@ class Redundancy(Worker):
                 current.address(METADATA, self._number),
                 "kv.get",
                 (CLUSTER_SPACE, KEY, {}),
-                timeout=2 * ASK,
+                timeout=2 * REPLY_TIMEOUT,
                 epoch=current.epoch,
             )
             self._known = decode(values)
@@ -165,7 +169,7 @@ class Redundancy(Worker):
                 (rows,), _ = await self._env.rpc.call(
                     current.address(METADATA, number),
                     "node.members",
-                    timeout=ASK,
+                    timeout=REPLY_TIMEOUT,
                     priority=Priority.HIGH,
                 )
                 found.append(
@@ -242,7 +246,7 @@ class Redundancy(Worker):
         async def ask(number: int) -> None:
             try:
                 (answer,), _ = await self._env.rpc.call(
-                    current.address(role, number), "node.status", timeout=ASK
+                    current.address(role, number), "node.status", timeout=REPLY_TIMEOUT
                 )
                 found[number] = answer
             except DfsError as e:

@@ -30,7 +30,7 @@ from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
-LOOK = 600.0  # seconds after which to look whether time alone has made work
+POLL_INTERVAL = 600.0  # seconds after which to look whether time alone has made work
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
 LIMITS = DiskLimits()  # from the first level on less may be dead
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
@@ -95,7 +95,7 @@ class Maintenance:
                 continue
             pause = 0.0
             if not busy:
-                with trio.move_on_after(LOOK if self._time_matters() else math.inf):
+                with trio.move_on_after(POLL_INTERVAL if self._time_matters() else math.inf):
                     await self._s.wait_work()
 
     def _time_matters(self) -> bool:

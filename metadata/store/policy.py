@@ -17,7 +17,7 @@ DEAD = 0.25  # of all bytes
 DEAD_IN_NEED = 0.1  # the same when the disk is filling up
 DEAD_WHEN_FULL = 0.01  # the same on a full disk, for dead bytes that are known exactly
 DELETIONS = 0.5  # of all entries: reads of ranges have to pass them
-FEW = 1000  # deletions that are not worth a merge
+MIN_DELETIONS = 1000  # deletions that are not worth a merge
 MUCH = 16 << 20  # dead bytes that are worth one, however few the deletions are
 
 
@@ -77,7 +77,7 @@ def pick(runs: Sequence[Sized], fanout: int, *, need: bool = False) -> MergePlan
     shares = add_up(s for r in runs for s in r.shares)
     deletions = sum(s.deletions for s in shares)
     dead = dead_bytes(shares)
-    if (deletions > FEW or dead > MUCH) and (
+    if (deletions > MIN_DELETIONS or dead > MUCH) and (
         is_wasteful(dead, sum(s.bytes for s in shares), need=need)
         or deletions > DELETIONS * (deletions + sum(s.values for s in shares))
     ):

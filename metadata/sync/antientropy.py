@@ -42,8 +42,8 @@ from dfs.metadata.sync.steps import Call, Item, Merge, Steps
 GROUP = 32  # partitions compared at once
 SCAN_ROWS = 2000  # looked at for one answer
 SCAN_BYTES = 8 << 20  # of values read and hashed for one answer
-FRESH = 30_000_000  # us: a younger register may still be on its way to the other replicas
-AHEAD = 3600_000_000  # us: a register from further in the future is not called fresh
+IN_FLIGHT_AGE = 30_000_000  # us: a younger register may still be on its way to the other replicas
+MAX_CLOCK_SKEW = 3600_000_000  # us: a register from further in the future is not called fresh
 OLDEST = 3 * 3600_000_000  # us: a push that was sent longer ago is refused
 
 
@@ -265,7 +265,7 @@ class AntiEntropy:
         return value_digest(table, row, value)
 
     def _fresh(self, register: bytes, now: int) -> bool:
-        return now - FRESH < self.newest(register) < now + AHEAD
+        return now - IN_FLIGHT_AGE < self.newest(register) < now + MAX_CLOCK_SKEW
 
     def holds_back(self, table: int, row: bytes, value: bytes, now: int) -> bool:
         """Whether a row may be a purged entry (a *ghost*), and must not be sent or merged."""

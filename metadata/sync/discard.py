@@ -30,7 +30,7 @@ from dfs.metadata.sync.synchronise import Synchroniser
 INTERVAL = 600.0
 FIRST = 60.0  # seconds after the start
 ROWS = 256  # looked at in one step
-ASK_TIMEOUT = 10.0  # seconds; the replica reads each blob to verify it
+REPLY_TIMEOUT = 10.0  # seconds; the replica reads each blob to verify it
 PUSH_BYTES = 4 << 20  # of blobs in one request
 RATE = 32 << 20  # bytes a second, of rows looked at
 
@@ -220,7 +220,7 @@ class Discard(Worker):
             method,
             args,
             data,
-            timeout=ASK_TIMEOUT,
+            timeout=REPLY_TIMEOUT,
             priority=Priority.BACKGROUND,
             epoch=cluster.epoch,
         )

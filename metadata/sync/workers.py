@@ -38,8 +38,8 @@ SLICE = 256  # partitions exchanged under one time stamp
 JITTER = 10.0  # seconds within which a node that came back gets its hints
 _FIRST_BYTE = {REGISTERS: b"r", BLOBS: b"b"}
 CHECK = b"ndigestcheck"  # row: (format, when the last check ended, table, partition to go on with)
-AGAIN = 45.0  # seconds until rows that were too young to compare are compared
-PULL_AGAIN = 3.0  # seconds until partitions that could not be compared yet are tried again
+RECHECK_DELAY = 45.0  # seconds until rows that were too young to compare are compared
+PULL_RETRY_DELAY = 3.0  # seconds until partitions that could not be compared yet are tried again
 AFTER_ERROR = 10.0  # seconds until a repair that failed is tried again
 SNAPSHOT_USES = 64  # partitions recomputed on one snapshot
 ACCEPTANCES = 8  # of losses in one round: the first finds more, later ones what reads just met
@@ -125,7 +125,7 @@ class AntiEntropyWorker(SyncWorker):
                 young = True
                 self._urgent[peer] = None
         # Rows that were too recent to compare are compared in a later run.
-        self._interval = min(AGAIN, self._usual) if young else self._usual
+        self._interval = min(RECHECK_DELAY, self._usual) if young else self._usual
         done = self.total
         self.progress = f"{done.pulled} pulled, {done.pushed} pushed in total"
         if problems:
@@ -343,7 +343,7 @@ class StorageRepair(SyncWorker):
                 f"{left} partitions are waiting for their other replicas" if left else ""
             )
         if left:  # while they wait they are a copy less for every reader
-            self._interval = min(PULL_AGAIN, self._usual)
+            self._interval = min(PULL_RETRY_DELAY, self._usual)
         elif rebuilt:
             self._interval = self._usual
         return done

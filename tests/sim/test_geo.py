@@ -207,7 +207,7 @@ async def test_a_fetch_continues_after_a_power_cut_and_garbage_collection(role, 
 @full
 async def test_a_partial_fetch_from_a_site_that_never_returns_is_dropped(monkeypatch):
     monkeypatch.setattr(fetch, "BATCH_CHUNKS", 1)
-    monkeypatch.setattr(replicator, "ABANDON", 20 * 10**9)
+    monkeypatch.setattr(replicator, "ABANDON_AFTER", 20 * 10**9)
     async with linked() as (a, b):
         await interrupt_a_fetch(a, b)
         assert ".from-a" in await b.operate(named_trees)

@@ -102,7 +102,7 @@ async def test_a_source_node_that_stops_replying_costs_one_timeout(seed):
     async with copying(files, seed=seed) as (a, _, slow):
         await slow.carried(random.randrange(MIB // 2, 2 * MIB) if seed % 2 else 1)
         slow.hung.add(slow.replies[-1][0])  # a chunkserver, or at first a metadata node
-        await sent(a, MIRROR, 25 + line.PATIENCE)
+        await sent(a, MIRROR, 25 + line.STALL_TIMEOUT)
         # Only the incomplete chunks of the silent node are sent again.
         from_others = [data for sender, data in slow.replies if sender not in slow.hung]
         repeated = len(from_others) - len(set(from_others))
@@ -116,7 +116,7 @@ async def test_a_line_that_suddenly_becomes_slow_repeats_nothing():
         slow.rate = 1000 * RATE
         await slow.carried(15 * MIB)
         slow.rate = RATE
-    assert slow.longest_queue > line.PATIENCE
+    assert slow.longest_queue > line.STALL_TIMEOUT
     assert slow.bytes < 1.03 * 24 * MIB
 
 

@@ -119,7 +119,7 @@ async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
             await trio.sleep(poller.SEARCH)
         raise AssertionError(found)
 
-    monkeypatch.setattr(lost_files, "REST", 0)
+    monkeypatch.setattr(lost_files, "RESCAN_FACTOR", 0)
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with world.filesystem(world.connect("writer"), "v") as fs:

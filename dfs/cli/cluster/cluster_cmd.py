@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from dfs.cluster.map import ClusterMap
 
 DEFAULT_DIR = ".demo"
-LONGEST = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
+MAX_LIFETIME = 7 * 86400.0  # maximum lifetime of an invitation, as in `dfs.metadata.admission`
 
 
 @click.group(cls=CommandGroup)
@@ -347,9 +347,9 @@ def rotate(cluster_path: str | None, output: Path | None) -> JsonObject:
 
 
 def _check_lifetime(_ctx: click.Context, _param: click.Parameter, value: float) -> float:
-    if not 0 < value <= LONGEST:
+    if not 0 < value <= MAX_LIFETIME:
         raise click.BadParameter(
-            f"an invitation can be valid for at most {format_duration(LONGEST)}"
+            f"an invitation can be valid for at most {format_duration(MAX_LIFETIME)}"
         )
     return value
 

@@ -11,7 +11,7 @@ from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import InvalidArgument
 
 T = TypeVar("T")
-LONGEST = 200 * durations.YEAR  # times are stored as 64 bits of nanoseconds
+MAX_DURATION = 200 * durations.YEAR  # times are stored as 64 bits of nanoseconds
 
 
 def parse_value(parse: Callable[[str], T], text: str) -> T:
@@ -37,7 +37,7 @@ def duration(text: str) -> float:
     if text.strip().lower() == "never":
         return 0.0
     seconds = parse_value(durations.parse, text).total()
-    if not 0 < seconds <= LONGEST:
+    if not 0 < seconds <= MAX_DURATION:
         raise click.BadParameter(f"{text!r} must be more than 0 and at most 200y, or never")
     return float(seconds)
 

@@ -21,7 +21,7 @@ from dfs.errors import InvalidArgument
 from dfs.system.durable import errors_named
 
 PIPE = 1 << 20  # requested size of a pipe's buffer, in bytes
-AHEAD = 256 << 10  # bytes read at once
+READ_BYTES = 256 << 10  # bytes read at once
 
 
 @contextmanager
@@ -92,13 +92,13 @@ class BackupInput:
         data = bytearray(length)
         view, at = memoryview(data), 0
         while at < length:
-            if not self._ahead and length - at < AHEAD:
-                self._ahead = memoryview(self._file.read(AHEAD))
+            if not self._ahead and length - at < READ_BYTES:
+                self._ahead = memoryview(self._file.read(READ_BYTES))
             if self._ahead:
                 found = self._take(length - at)
                 view[at : at + len(found)] = found
                 at += len(found)
-            elif length - at >= AHEAD and (count := self._file.readinto(view[at:])):
+            elif length - at >= READ_BYTES and (count := self._file.readinto(view[at:])):
                 at += count
             elif (file := next(self._files, None)) is not None:
                 self._file.close()

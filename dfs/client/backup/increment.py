@@ -42,7 +42,7 @@ from dfs.volume.tree import EMPTY
 from dfs.volume.view import Txn
 
 SUFFIX = ".receiving"
-LONGEST = 63  # letters of a volume's name
+MAX_NAME_LENGTH = 63  # letters of a volume's name
 _NO_FILES = KINDS | {items.ORPHAN, items.USAGE}  # item types that change without any file changing
 
 Fill = Callable[[VolumeInfo], Awaitable[ReceiveResult]]  # receives the stream into a volume
@@ -50,9 +50,9 @@ Fill = Callable[[VolumeInfo], Awaitable[ReceiveResult]]  # receives the stream i
 
 def staging_name(name: str, suffix: str = SUFFIX) -> str:
     """Return the name of the staging volume that receives the increments of `name`."""
-    if len(name) + len(suffix) > LONGEST:
+    if len(name) + len(suffix) > MAX_NAME_LENGTH:
         mark = f"-{digest(name.encode()).hex()[:8]}"
-        name = name[: LONGEST - len(suffix) - len(mark)] + mark
+        name = name[: MAX_NAME_LENGTH - len(suffix) - len(mark)] + mark
     return name + suffix
 
 

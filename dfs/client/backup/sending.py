@@ -1,8 +1,8 @@
 """Encodes the difference between two trees of a volume as a backup stream.
 
 One task walks the difference in key order and starts fetching the chunks. Another task writes the
-results in the same order. At most `AHEAD` pieces are queued between them, so memory use is bounded
-and a slow consumer slows the sender.
+results in the same order. At most `PREFETCH_CHUNKS` pieces are queued between them, so memory use
+is bounded and a slow consumer slows the sender.
 """
 
 import os
@@ -23,11 +23,11 @@ from dfs.volume.node import Missing
 from dfs.volume.paged_diff import changes
 from dfs.volume.tree import EMPTY, Difference
 
-AT_ONCE = 1024  # items looked at in one go
+BATCH_ITEMS = 1024  # items looked at in one go
 ITEMS = 800  # in one frame, which becomes a transaction
 ITEM_BYTES = 256 << 10
 CHUNK_BYTES = 32 << 20  # before the items that name them
-AHEAD = 8  # chunks that are fetched while others are written
+PREFETCH_CHUNKS = 8  # chunks that are fetched while others are written
 MAX_REMEMBERED = 100_000  # ids of chunks that are remembered: they are not sent again
 
 
@@ -107,7 +107,7 @@ class StreamSender:
     async def run(self, head: StreamHead) -> SendResult:
         """Send everything after the key `head.after`. Errors of reads and writes propagate."""
         error: Exception | None = None
-        pieces, ahead = trio.open_memory_channel[_Piece](AHEAD)
+        pieces, ahead = trio.open_memory_channel[_Piece](PREFETCH_CHUNKS)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._produce, head, pieces, nursery)
             try:
@@ -234,7 +234,7 @@ async def differences(
     """Return the next differing items of two trees after a key; empty at the end."""
     while True:
         try:
-            return changes(there.nodes.get, old, new, after, AT_ONCE)
+            return changes(there.nodes.get, old, new, after, BATCH_ITEMS)
         except Missing as e:
             await there.fetch(e.hashes)
 

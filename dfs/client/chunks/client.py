@@ -61,9 +61,9 @@ IN_FLIGHT = 256 << 20  # bytes of puts that some server has not answered yet
 PER_SERVER = 64 << 20  # the same for one server; a server with such a backlog is skipped
 KEEP = 64 << 20  # unsynced bytes that start a barrier; at twice as many, puts wait for it
 WRITE_TIMEOUT = 60.0  # seconds for a put with all its attempts
-PATIENCE = 2.0  # seconds without a reply before another server stands in
+REPLY_TIMEOUT = 2.0  # seconds without a reply before another server stands in
 SYNC_TIMEOUT = 20.0
-AGAIN = 8  # concurrent puts when a barrier has to send chunks again
+PARALLEL_RESENDS = 8  # concurrent puts when a barrier has to send chunks again
 WARN_EVERY = 600.0  # seconds between warnings that chunks are replicated instead of erasure-coded
 
 Offload = Callable[..., Awaitable[Any]]
@@ -324,7 +324,7 @@ class ChunkClient:
         A healthy server often lags by a small allowance, and skipping it would cost a replica.
         """
         while slow := self._above_allowance():
-            with trio.move_on_after(PATIENCE) as silence:
+            with trio.move_on_after(REPLY_TIMEOUT) as silence:
                 await self._budget_freed.park()
             if silence.cancelled_caught:
                 self._stalled |= slow & self._above_allowance()
@@ -336,7 +336,7 @@ class ChunkClient:
         deadline = self.clock.monotonic() + WRITE_TIMEOUT
         retries = 0
         while not put.has_quorum():
-            with trio.move_on_after(PATIENCE):
+            with trio.move_on_after(REPLY_TIMEOUT):
                 await put.changed.wait()
             put.changed = trio.Event()
             if put.has_quorum():
@@ -422,8 +422,8 @@ class ChunkClient:
     async def _sync_servers(self, puts: list[ChunkPut]) -> set[bytes]:
         """Ask the acknowledging servers to sync, and return the IDs that fewer than W proved.
 
-        Returns as soon as every chunk is proven, all servers have replied, or `PATIENCE` passes
-        without a reply.
+        Returns as soon as every chunk is proven, all servers have replied, or `REPLY_TIMEOUT`
+        passes without a reply.
         """
         cluster = self.get_map()
         # The replies cover only the acknowledgements that arrived before the requests.
@@ -458,7 +458,7 @@ class ChunkClient:
             }
             if not left or not waiting:
                 return left
-            with trio.move_on_after(PATIENCE) as scope:
+            with trio.move_on_after(REPLY_TIMEOUT) as scope:
                 await changed.wait()
             if scope.cancelled_caught:
                 return left
@@ -494,7 +494,7 @@ class ChunkClient:
                     return
 
         async with trio.open_nursery() as nursery:
-            for _ in range(min(AGAIN, len(puts))):
+            for _ in range(min(PARALLEL_RESENDS, len(puts))):
                 nursery.start_soon(send)
         if errors:
             raise errors[0]

@@ -41,7 +41,7 @@ LOCATE_TIMEOUT = 1.0
 CONNECT_TIMEOUT = 5.0
 REFUSED_DELAY = 60.0  # seconds before a server that offers no socket is asked again
 RECONNECT_DELAY = 2.0  # the same for a server that disconnected or did not reply
-LONG = 256 << 10  # bytes of a range that is read past the kernel's cache
+UNCACHED_READ_BYTES = 256 << 10  # bytes of a range that is read past the kernel's cache
 THREADS = 3
 SHORT = 64 << 10  # bytes of a range that may be read in the loop
 READS = 16  # recent short reads whose median is compared with `QUICK_READ`
@@ -372,7 +372,7 @@ def _read_range(location: _Location, offset: int, length: int, flags: int) -> Bu
     start = header.offsets[first]
     size = header.offsets[chunks.block_count(offset + length)] - start
     start += location.base
-    if size >= LONG and location.file.direct >= 0 and not flags:
+    if size >= UNCACHED_READ_BYTES and location.file.direct >= 0 and not flags:
         stored = _read_direct(location.file.direct, start, size)
     else:
         stored = memoryview(allocate(size))

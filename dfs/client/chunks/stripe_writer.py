@@ -35,7 +35,7 @@ from dfs.errors import (
 )
 from dfs.rpc.client import was_interrupted
 
-PATIENCE = 10.0  # seconds without any reply, after which a stripe is replicated instead
+REPLY_TIMEOUT = 10.0  # seconds without any reply, after which a stripe is replicated instead
 PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is back
 RETRIES = 10  # after a map change or a connection reset
 
@@ -76,7 +76,7 @@ class StripeWriter:
             if stand_ins:
                 stored = await attempt.run_with_stand_ins(await self._down(client, attempt.quorum))
             else:
-                stored = await attempt.run(PATIENCE if stripe.fallback_id else TIMEOUT)
+                stored = await attempt.run(REPLY_TIMEOUT if stripe.fallback_id else TIMEOUT)
             if stored:
                 return attempt.quorum.gc_epoch(attempt.gc_cycles)
             errors = attempt.errors.values()

@@ -22,7 +22,7 @@ from dfs.errors import DfsError
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 
 TIMEOUT = 20.0
-PATIENCE = 2.0  # seconds without a reply after which the remaining servers are given up
+REPLY_TIMEOUT = 2.0  # seconds without a reply after which the remaining servers are given up
 GRACE = 0.1  # the same if their replies could only improve the GC epoch
 
 
@@ -92,7 +92,7 @@ class ChunkTouch:
             len(self._pending) == asked or not all(avoids(CHUNK, node) for node in self._pending)
         ):
             undecided = self._is_undecided(cluster, wanted)
-            with trio.move_on_after(PATIENCE if undecided else GRACE) as scope:
+            with trio.move_on_after(REPLY_TIMEOUT if undecided else GRACE) as scope:
                 await self._replied.wait()
             if scope.cancelled_caught and len(self._pending) < asked:
                 for node in self._pending:

@@ -17,7 +17,7 @@ from dfs.client.data.tasks import BackgroundTasks
 from dfs.errors import DfsError
 
 LARGE, SMALL = 1 << 20, 64 << 10  # bytes of a part
-TOGETHER = 4  # the most parts in one read-ahead fetch
+MAX_FETCH_PARTS = 4  # the most parts in one read-ahead fetch
 BUDGET = 64 << 20
 
 Key = tuple[bytes, int, int]  # (chunk id, part size, part number)
@@ -127,7 +127,7 @@ class ChunkCache:
             )
             if absent:
                 run.append(key)
-            if run and (not absent or len(run) == TOGETHER):
+            if run and (not absent or len(run) == MAX_FETCH_PARTS):
                 self._start_adjacent(run, chunk_length)
                 run = []
         if run:

@@ -25,7 +25,7 @@ READERS = 8  # threads
 TIMEOUT = 3.0  # seconds for a lookup, and for the last writes at shutdown
 BYPASS = 30.0  # seconds without lookups after a timeout
 BACKLOG = 32 << 20  # bytes that wait to be written
-RETRY = 1.0  # seconds without writes after one has failed
+RETRY_DELAY = 1.0  # seconds without writes after one has failed
 WARN_EVERY = 600.0  # seconds
 
 Fetch = Callable[[bytes, int, int], Awaitable[Buffer]]  # (chunk ID, offset, length), verified
@@ -144,7 +144,7 @@ class DiskCache:
             except ConfigError as e:
                 self._dropped_bytes += size
                 self._note_failure(e.__cause__)
-                await trio.sleep(RETRY)
+                await trio.sleep(RETRY_DELAY)
             self._backlog -= size
             self._changed.unpark_all()
             while not self._fills:

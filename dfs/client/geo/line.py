@@ -21,8 +21,9 @@ from dfs.rpc.client import was_interrupted
 MIN_REQUEST, MAX_REQUEST = 128 << 10, 1 << 20  # bytes that one request asks for
 MAX_IN_FLIGHT = 32 << 20  # bytes
 QUEUE_DELAY = 0.75  # seconds that a reply may wait behind others before the window shrinks
-PATIENCE = 15.0  # seconds without progress after which a server counts as silent
-RPC_TIMEOUT = 3600.0  # seconds; only a backstop, because `PATIENCE` ends a request much earlier
+STALL_TIMEOUT = 15.0  # seconds without progress after which a server counts as silent
+# seconds; only a backstop, because `STALL_TIMEOUT` ends a request much earlier
+RPC_TIMEOUT = 3600.0
 
 
 class LineWindow:
@@ -117,7 +118,7 @@ class PeerLine:
     async def _call(self, address: str, method: str, args: tuple[Any, ...]) -> tuple[Any, Buffer]:
         if address not in self._silent:
             sent, epoch = trio.current_time(), self.peer.get_map().epoch
-            with trio.move_on_at(sent + PATIENCE) as scope:
+            with trio.move_on_at(sent + STALL_TIMEOUT) as scope:
                 self._running[scope] = address
                 try:
                     result, data = await self.peer.rpc.call(
@@ -134,14 +135,14 @@ class PeerLine:
                 self.window.measured(len(data), trio.current_time() - sent)
                 self._count(len(data))
                 return result, data
-            self._silent[address] = f"{address} has sent no reply for {PATIENCE:g} s"
+            self._silent[address] = f"{address} has sent no reply for {STALL_TIMEOUT:g} s"
             self.window.size = MIN_REQUEST
         self._probe(address)
         raise Unreachable(self._silent[address])
 
     def _note_progress(self, answered: trio.CancelScope) -> None:
         """Give more time to the requests that may have been waiting behind this reply."""
-        deadline, is_later = trio.current_time() + PATIENCE, False
+        deadline, is_later = trio.current_time() + STALL_TIMEOUT, False
         for scope, address in self._running.items():
             is_later |= scope is answered
             if is_later or address == self._running[answered]:
@@ -158,5 +159,5 @@ class PeerLine:
         if address not in self._probed:
             self._probed.add(address)
             self.peer.rpc.request(
-                address, "ping", timeout=PATIENCE, on_reply=answered, priority=Priority.BULK
+                address, "ping", timeout=STALL_TIMEOUT, on_reply=answered, priority=Priority.BULK
             )

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 CYCLE = 1.5  # seconds between cycles, unless an offer has been fetched
 POLL, POLL_PAUSED, POLL_FETCHING = 0.5, 3.0, 2.0  # seconds between requests for a peer's offer
 RETRY, RETRY_REFUSED = 2.0, 15.0  # seconds after a failure of a link
-ABANDON = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
+ABANDON_AFTER = 7 * 24 * 3600 * 10**9  # ns without progress after which a partial fetch is dropped
 
 
 class ClusterAccess(NamedTuple):
@@ -145,7 +145,7 @@ class VolumeReplicator:
                 note_error(self._report, store.info.name, name, text)
                 await trio.sleep(RETRY_REFUSED if refused or isinstance(e, DiskFull) else RETRY)
             begun = store.rows.get(fetcher.name)
-            if begun and self._cluster.clock.time_ns() > begun.time + ABANDON:
+            if begun and self._cluster.clock.time_ns() > begun.time + ABANDON_AFTER:
                 await store.commit({}, {fetcher.name: EMPTY})
 
     def _count(self, name: str, size: int) -> None:

@@ -31,7 +31,7 @@ from dfs.wire.geo_report import GeoReport
 
 T = TypeVar("T")
 LINGER = 30.0  # seconds for which an unused session stays open; each open recalls the lease on `/`
-FLUSH_PATIENCE = 1.0  # seconds that mounts have to commit; also how long a flush counts
+FLUSH_TIMEOUT = 1.0  # seconds that mounts have to commit; also how long a flush counts
 
 
 class SiteRole(VolumeRole):
@@ -139,9 +139,9 @@ class _SessionVolume:
 
     async def flush_mounts(self) -> None:
         session = await self._open()
-        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_PATIENCE:
+        if not session.is_only_writer and trio.current_time() > self._flushed_at + FLUSH_TIMEOUT:
             await flush_sessions(
-                session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_PATIENCE
+                session.cluster, session.volume, deadline=session.deadline, patience=FLUSH_TIMEOUT
             )
             self._flushed_at = trio.current_time()
 

@@ -15,7 +15,7 @@ from dfs.client.states import State
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-FEW = 10_000  # mappings that are kept without pruning
+PRUNE_THRESHOLD = 10_000  # mappings that are kept without pruning
 
 
 class HistoryInode(NamedTuple):
@@ -36,7 +36,7 @@ class HistoryInodeNumbers:
         self._salt = salt
         self._errno = errno
         self._places: dict[int, HistoryInode] = {}
-        self._look_at = FEW
+        self._look_at = PRUNE_THRESHOLD
 
     def __len__(self) -> int:
         return len(self._places)
@@ -61,7 +61,7 @@ class HistoryInodeNumbers:
         """
         if self.held is not None and len(self._places) > self._look_at:
             self._places = {n: place for n, place in self._places.items() if self.held(n)}
-            self._look_at = 2 * len(self._places) + FEW
+            self._look_at = 2 * len(self._places) + PRUNE_THRESHOLD
 
     def resolve(self, number: int) -> HistoryInode:
         """Return the inode that a number stands for."""

@@ -32,7 +32,7 @@ from dfs.volume.view import Txn
 LIST_TTL = 5.0  # seconds for which the list is cached
 LIST_TIMEOUT = 3.0  # seconds after which the previous list is used
 MAX_IDLE = 4  # file systems that are kept besides those in use
-IDLE = 300.0  # seconds after which they are closed, too
+IDLE_TIMEOUT = 300.0  # seconds after which they are closed, too
 CACHE = 16 << 20  # bytes of file data, for each of them
 NODES = 32 << 20  # bytes of tree nodes, for all
 
@@ -81,8 +81,8 @@ class RestorePointPool:
         async with trio.open_nursery() as self._nursery:
             task_status.started()
             while True:
-                await trio.sleep(IDLE)
-                before = self._clock.monotonic() - IDLE
+                await trio.sleep(IDLE_TIMEOUT)
+                before = self._clock.monotonic() - IDLE_TIMEOUT
                 for state, opened in [*self._opened.items()]:
                     if not opened.users and opened.last < before:
                         self._close(state)

@@ -23,7 +23,7 @@ from dfs.client.states import State
 from dfs.errors import InUse, NotFound
 from dfs.volume.view import Txn
 
-AT_ONCE = 256  # restore points that expire in one transaction
+BATCH_SIZE = 256  # restore points that expire in one transaction
 
 
 class PurgeResult(NamedTuple):
@@ -73,8 +73,8 @@ async def purge(volumes: Registry, info: VolumeInfo, path: bytes) -> PurgeResult
 
 
 async def _expire(volumes: Registry, info: VolumeInfo, gone: Sequence[State]) -> None:
-    for start in range(0, len(gone), AT_ONCE):
-        part = gone[start : start + AT_ONCE]
+    for start in range(0, len(gone), BATCH_SIZE):
+        part = gone[start : start + BATCH_SIZE]
 
         def drop(txn: Txn, part: Sequence[State] = part) -> None:
             for state in part:

@@ -14,7 +14,8 @@ from dfs.errors import DeadlineExceeded, DfsError, NotFound, UnknownMethod
 
 log = logging.getLogger(__name__)
 
-BRIEF = 1.0  # seconds to wait for a withdrawal; the leader completes it without the client
+# seconds to wait for a withdrawal; the leader completes it without the client
+WITHDRAWAL_TIMEOUT = 1.0
 
 
 async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
@@ -27,14 +28,14 @@ async def close(router: VolumeRouter, volume: bytes, sid: int) -> None:
 
 async def fence(router: VolumeRouter, volume: bytes, sid: int) -> None:
     """End a session unless it has ended. Raises `DfsError` if it may still commit."""
-    await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + BRIEF)
+    await _ask(router, "vol.close", (volume, sid), ATTEMPT_TIMEOUT + WITHDRAWAL_TIMEOUT)
 
 
 async def withdraw(router: VolumeRouter, volume: bytes, mode: str, nonce: bytes) -> None:
     """End the session that an open request with this nonce has created or may still create."""
     try:
         try:
-            await _ask(router, "vol.withdraw", (volume, nonce), BRIEF)
+            await _ask(router, "vol.withdraw", (volume, nonce), WITHDRAWAL_TIMEOUT)
         except UnknownMethod:  # An older leader reveals the session ID if the open is repeated.
             sid, *_ = await _ask(router, "vol.open", (volume, mode, nonce, ""), ATTEMPT_TIMEOUT)
             await close(router, volume, sid)

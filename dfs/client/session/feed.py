@@ -16,7 +16,8 @@ from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, View
 
 LOOK_AHEAD = 256  # pending entries whose tree nodes are fetched together
-AT_ONCE = 16  # missing nodes that a caller waits for; the rest are fetched in the background
+# missing nodes that a caller waits for; the rest are fetched in the background
+MAX_AWAITED_NODES = 16
 
 Entries = Iterable[tuple[int, bytes]]  # (seq, encoded entry)
 OnApplied = Callable[[entries.JournalEntry, list[bytes]], None]
@@ -132,8 +133,12 @@ class JournalFeed:
 
     async def fetch(self, hashes: Sequence[bytes], *, ahead: bool = False) -> None:
         """Cache tree nodes, sharing concurrent fetches; `ahead` marks a speculative fetch."""
-        if not ahead and len(hashes) > AT_ONCE and self.warmup.follow(hashes[AT_ONCE:]):
-            hashes = hashes[:AT_ONCE]
+        if (
+            not ahead
+            and len(hashes) > MAX_AWAITED_NODES
+            and self.warmup.follow(hashes[MAX_AWAITED_NODES:])
+        ):
+            hashes = hashes[:MAX_AWAITED_NODES]
         wanted = [h for h in hashes if h not in self._fetching]
         others = [self._fetching[h] for h in hashes if h in self._fetching]
         if wanted:

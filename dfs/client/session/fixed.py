@@ -16,7 +16,7 @@ from dfs.volume.tree import Missing
 from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
-AHEAD = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
+MAX_PREFETCH_NODES = 1000  # tree nodes of 8 KiB that `prefetch` requests at most
 
 
 class FixedSession(Session):
@@ -80,10 +80,10 @@ class FixedSession(Session):
                 await self.fetch(e.hashes)
 
     async def prefetch(self, hashes: Sequence[bytes]) -> None:
-        """Fetch up to `AHEAD` tree nodes that will be read soon, in one request."""
+        """Fetch up to `MAX_PREFETCH_NODES` tree nodes that will be read soon, in one request."""
         wanted = [name for name in dict.fromkeys(hashes) if name and name not in self.nodes]
         if wanted:
-            await self.fetch(wanted[:AHEAD])
+            await self.fetch(wanted[:MAX_PREFETCH_NODES])
 
     async def fetch(self, hashes: Sequence[bytes]) -> None:
         """See `Session.fetch`."""

@@ -22,7 +22,7 @@ from dfs.errors import DfsError, Fenced
 
 log = logging.getLogger(__name__)
 
-ASK_AGAIN = 1.0  # seconds from returning the lease until it may be requested again
+REACQUIRE_DELAY = 1.0  # seconds from returning the lease until it may be requested again
 ASK_AFTER = 3  # round trips after which the lease is requested
 
 # (epoch, the holder's session ID, wanted). For the holder, `wanted` is a recall. For any other
@@ -148,7 +148,7 @@ class LeaseHolder:
         while not lease.epoch and (left := give_up - clock.monotonic()) > 0:
             self.round_trips = ASK_AFTER
             self.commit_wakeup.unpark_all()
-            with trio.move_on_after(min(left, ASK_AGAIN)):
+            with trio.move_on_after(min(left, REACQUIRE_DELAY)):
                 await lease.wait_change()
 
     async def request(self) -> None:
@@ -211,7 +211,7 @@ class LeaseHolder:
         if state.is_current(generation):
             state.freshness.invalidate()  # Other sessions may already have changed the volume.
             state.freshness.request_refresh()
-            self._request_at = state.clock.monotonic() + ASK_AGAIN
+            self._request_at = state.clock.monotonic() + REACQUIRE_DELAY
             self.unclaimed_epoch = 0
             self._lease.end()
             log.info("volume %s: returned the write lease", state.volume.hex())

@@ -27,7 +27,7 @@ READ_AFTER = 8  # reads within `BUSY`; a program that polls gets no lease that w
 PASSES = 32  # steps through directories in quick succession that are no longer part of one path
 PASS_GAP = 0.5  # seconds without such a step after which they are counted anew
 BUSY = 2.0  # seconds
-REMEMBERED = 12.0  # seconds for which a round trip counts towards a write lease
+ACTIVITY_WINDOW = 12.0  # seconds for which a round trip counts towards a write lease
 FOREIGN = 1.0  # seconds for which a commit of another session keeps its directories from leases
 SAMPLE = 4  # inodes that are looked at in each such commit
 SCANNED = 32  # effects among which they are sought
@@ -116,7 +116,9 @@ class LeasePlanner:
         if len(self._demands) < WRITE_AFTER or len(self._table.of(sid)) >= MAX_LEASES:
             return None
         path = self._demands[-1].ancestry
-        recent = [demand for demand in self._demands if demand.at >= now - max(REMEMBERED, window)]
+        recent = [
+            demand for demand in self._demands if demand.at >= now - max(ACTIVITY_WINDOW, window)
+        ]
         for write in (True, False):
             if write and not any(demand.wrote for demand in recent):
                 continue

@@ -25,7 +25,7 @@ from dfs.volume.tree import Missing
 
 log = logging.getLogger(__name__)
 
-IDLE = 12.0  # seconds without use after which a lease is returned
+IDLE_TIMEOUT = 12.0  # seconds without use after which a lease is returned
 UNSUPPORTED = 10.0  # seconds until a leader of an older release is asked again
 SLOW_READS = 40  # round trips in which a busy reader gets through `READ_AFTER` reads
 WHOLE_VOLUME = Wish(ROOT_INO, True)
@@ -155,7 +155,7 @@ class SubtreeLeases:
             elif need == LeaseNeed.SHARE:
                 give_up()
         for own in self.own.values():
-            if now - own.used_at > IDLE and not self._reads_alone:
+            if now - own.used_at > IDLE_TIMEOUT and not self._reads_alone:
                 self.release(own)
 
     def _ancestry(self, ino: Ino) -> tuple[Ino, ...]:

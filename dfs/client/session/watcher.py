@@ -51,7 +51,7 @@ FRAME = 0.02  # seconds between watches that bring new entries
 DENIED_PAUSE = 3.0  # seconds between attempts after access was denied
 NO_FOLLOW_SECONDS = 10.0  # seconds until a request that the leader did not know is tried again
 HOLDER_WAIT = 1.0  # seconds for which the leader may hold a look, until lease holders answer
-QUIET = 0.05  # seconds between watches whose entries the view already had
+REDUNDANT_WATCH_DELAY = 0.05  # seconds between watches whose entries the view already had
 MAX_LAST_COMMITS = 1000  # ended sessions; a commit of an older one has an unknown outcome
 
 Need = tuple[Ino, Ino, int]  # see `vol.tail`
@@ -235,10 +235,11 @@ class Watcher:
         if idle and latency > (SLOW if reply.received else VERY_SLOW):
             await self._yield_to_others()
         elif not state.recovery.redone and state.leases.writers:
-            await trio.sleep(QUIET)  # The leader repeats its notices until they are answered.
+            # The leader repeats its notices until they are answered.
+            await trio.sleep(REDUNDANT_WATCH_DELAY)
         elif reply.received and not (reply.passive and state.leases.writers):  # or the leader paces
             # Let entries accumulate, for longer if commit replies had already brought them all.
-            await trio.sleep(QUIET if reply.known >= reply.seq else FRAME)
+            await trio.sleep(REDUNDANT_WATCH_DELAY if reply.known >= reply.seq else FRAME)
 
     async def _yield_to_others(self) -> None:
         """Pause for at most 5 s to relieve a slow leader, which expires a session after 15 s."""

@@ -47,7 +47,7 @@ MAX_PENDING = 8 << 20  # bytes in all batches above which operations wait
 # Every batch must fit into one commit. These are the sizes from which an operation is measured
 # exactly, and from which it starts a new batch.
 MEASURED, LARGE = 32 << 10, 128 << 10
-RECENT = 1.0  # seconds for which committed batches count as this session's current work
+ACTIVITY_WINDOW = 1.0  # seconds for which committed batches count as this session's current work
 PER_ITEM = 48  # estimated bytes of a range, or of an item without its value
 
 
@@ -304,7 +304,7 @@ class WriteLease:
 
     def recently_changed(self, now: float) -> set[int]:
         """The inodes of the pending batches, and of the last ones that were committed."""
-        recent = [batch for batch in self._committed if batch.since > now - RECENT]
+        recent = [batch for batch in self._committed if batch.since > now - ACTIVITY_WINDOW]
         return {int.from_bytes(key[:8]) for b in (*recent, *self.batches) for key in b.keys}
 
     def close_oldest(self, view: View) -> LeaseBatch:

@@ -40,8 +40,8 @@ from dfs.volume import entries, tree
 from dfs.volume.conflict_window import ConflictWindow
 from dfs.volume.validation import validate
 
-HOMES = (1, 2, 3)
-ON_THE_WAY = 60 * 10**9  # maximum age of a commit on arrival, in ns
+REPLICAS = (1, 2, 3)
+MAX_COMMIT_AGE = 60 * 10**9  # maximum age of a commit on arrival, in ns
 RECALL_WAIT = 0.5  # seconds that a request waits for the return of the write lease
 
 
@@ -62,7 +62,7 @@ class FakeMap:
     nodes: tuple[Any, ...] = ()
 
     def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
-        return HOMES
+        return REPLICAS
 
     def old_replicas(self, role: str, partition: int) -> tuple[int, ...]:
         return ()
@@ -128,7 +128,7 @@ class FakeLeader:
 
     def create(self, volume: bytes, params: dict[str, Any]) -> None:
         """Make an empty volume, as `jrnl.genesis` does."""
-        self.genesis(volume, entries.encode(entries.GENESIS, 1, params, 1, HOMES))
+        self.genesis(volume, entries.encode(entries.GENESIS, 1, params, 1, REPLICAS))
 
     def genesis(self, volume: bytes, entry: bytes) -> int:
         if volume not in self.volumes:
@@ -211,7 +211,7 @@ class FakeLeader:
 
     def _check_disks(self) -> None:
         """Raise `DiskFull` if a majority cannot store an entry."""
-        if len(self.full) > len(HOMES) // 2:
+        if len(self.full) > len(REPLICAS) // 2:
             raise DiskFull(f"the disks of nodes {sorted(self.full)} are full")
 
     async def _open(self, v: FakeVolume, mode: str, nonce: bytes, name: str) -> Any:
@@ -322,7 +322,7 @@ class FakeLeader:
         now = self.chunks.clock.elapsed_ns()
         for chunk_id in named - v.named:
             age = now - self.chunks.stamps.get(chunk_id, now)
-            if chunk_id in self.chunks.stamps and not age - ON_THE_WAY <= -oldest != 0:
+            if chunk_id in self.chunks.stamps and not age - MAX_COMMIT_AGE <= -oldest != 0:
                 raise AssertionError(
                     f"chunk {chunk_id.hex()[:16]} is {age} ns old, and its commit says {-oldest}"
                 )

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 NAME = "appends"
 VOLUME = "v"
 SECONDS = 30.0  # virtual, with faults
-PATIENCE = 2.0  # virtual seconds after which a commit times out
+COMMIT_TIMEOUT = 2.0  # virtual seconds after which a commit times out
 SETTLE = 20.0
 
 MUTANTS = {
@@ -128,7 +128,7 @@ async def _client(world: WholeCluster, name: str, log: _Log) -> None:
         with suppress(DfsError):
             async with world.filesystem(world.connect(name), VOLUME) as fs:
                 handle = await fs.open((await fs.lookup(ROOT_INO, b"log")).ino, writable=True)
-                fs.session._state.deadline = fs.session.deadline = PATIENCE
+                fs.session._state.deadline = fs.session.deadline = COMMIT_TIMEOUT
                 while True:
                     await trio.sleep(random.uniform(0, 0.2))
                     await _write(fs, handle, random, lines, log, name)

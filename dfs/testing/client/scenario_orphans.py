@@ -32,7 +32,7 @@ from dfs.volume import items
 NAME = "orphans"
 VOLUME = "v"
 SECONDS = 40.0  # virtual, with faults
-SILENT = 20.0  # virtual, after which a client counts as dead
+DEAD_AFTER = 20.0  # virtual, after which a client counts as dead
 SETTLE = 75.0  # virtual, without faults
 NAMES = [b"%d" % n for n in range(4)]
 
@@ -191,7 +191,7 @@ def _exchanged(where: Any, name: str, value: Any) -> Iterator[None]:
 @contextmanager
 def _hurried() -> Iterator[None]:
     with ExitStack() as stack:
-        stack.enter_context(_exchanged(open_orphans, "REPORT_TIMEOUT", SILENT))
+        stack.enter_context(_exchanged(open_orphans, "REPORT_TIMEOUT", DEAD_AFTER))
         stack.enter_context(_exchanged(orphans, "INTERVAL", 5.0))
         stack.enter_context(_exchanged(orphans, "BATCH_DELAY", 0.1))
         yield

@@ -50,7 +50,7 @@ NAME = "subtrees"
 WRITERS = 3
 SECONDS = 18.0  # virtual, with faults
 SETTLE = 18.0  # virtual, until lost sessions are open again
-PATIENCE = 5.0  # virtual seconds that an operation may take without faults
+OPERATION_TIMEOUT = 5.0  # virtual seconds that an operation may take without faults
 EXPECTED = (errno.ENOENT, errno.EEXIST, errno.EINVAL, errno.ESTALE, errno.EAGAIN)
 
 
@@ -200,7 +200,7 @@ class _Client:
                 if e.errno not in EXPECTED and not run.faulty:
                     run.found.violations.append(f"S6: {step.__name__} failed: {e}")
             took = trio.current_time() - began
-            if took > PATIENCE and not run.faulty:
+            if took > OPERATION_TIMEOUT and not run.faulty:
                 run.found.violations.append(f"S6: {step.__name__} took {took:.1f} s")
             run.found.local += not took and len(self.fs.session._state.leases.writers) > 1
             await trio.sleep(random.choice((0, 0.005, 0.05)))

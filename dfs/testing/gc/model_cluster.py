@@ -33,7 +33,7 @@ CHUNK_METHODS = [f"chunk.{name}" for name in ("put", "touch", "sync", "get", "de
 NODES = 4
 ACTS = 10  # maximum number of actions between two GC cycles
 WAY = 0.01  # seconds that a message takes, at most
-LATE = 3600.0  # the same for a late message, in some runs
+MAX_LATE_DELAY = 3600.0  # the same for a late message, in some runs
 Answer = tuple[Any, Buffer] | DfsError
 
 
@@ -238,7 +238,7 @@ class SweepCluster:
         self.bell = Event()  # set when the next GC cycle begins
         self.deaf = ""  # address of a server that misses announcements of GC cycles
         self.hearing = WAY  # maximum seconds until the other servers receive them
-        self.latest = LATE
+        self.latest = MAX_LATE_DELAY
         self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
         self.made: dict[bytes, bytes] = {}  # every blob ever stored, by its hash
         self.others: dict[str, Handler] = {}  # further methods of metadata nodes

@@ -42,7 +42,7 @@ from dfs.volume.view import Txn, View
 
 T = TypeVar("T")
 NODE = 400  # bytes of a tree node: a small volume has a tree of several levels
-ASK = 3.0  # seconds that the leader has to reply
+REPLY_TIMEOUT = 3.0  # seconds that the leader has to reply
 
 
 class SweepVolume:
@@ -446,7 +446,7 @@ class SweepSession:
         while True:
             try:
                 (_, verdicts), _ = await self.cluster.rpc.call(
-                    current.address(METADATA, node), "vol.commit", args, timeout=ASK
+                    current.address(METADATA, node), "vol.commit", args, timeout=REPLY_TIMEOUT
                 )
             except (DeadlineExceeded, Unreachable):
                 node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))

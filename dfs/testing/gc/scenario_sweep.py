@@ -49,7 +49,7 @@ from dfs.metadata.leader import checkpointer, core
 from dfs.rpc import hedging
 from dfs.testing.gc import fast_loop
 from dfs.testing.gc.fast_loop import Loop, Task, sleep
-from dfs.testing.gc.model_cluster import LATE, SweepCluster, SweepServer, maps
+from dfs.testing.gc.model_cluster import MAX_LATE_DELAY, SweepCluster, SweepServer, maps
 from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
 from dfs.testing.gc.model_machines import SmallIndex
 from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
@@ -77,7 +77,7 @@ _WAIT = (  # modules whose coroutines run in `fast_loop`
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out
     (selector, "HEAD_START", inf), (hedging, "STRAGGLER_TIMEOUT", inf),
-    (touch, "PATIENCE", inf), (touch, "GRACE", inf),
+    (touch, "REPLY_TIMEOUT", inf), (touch, "GRACE", inf),
 ]  # fmt: skip
 
 
@@ -108,7 +108,7 @@ class SweepWorld:
         cluster.loss = random.choice((0.0, 0.01, 0.05))
         cluster.hearing = random.choice((0.0, 4.0))
         self.deaf = random.choice((0.0, 0.7))
-        cluster.latest = random.choice((LATE, 8 * cluster.every))
+        cluster.latest = random.choice((MAX_LATE_DELAY, 8 * cluster.every))
         self.homes.slow_folds = random.choice((0.0, 0.0, 0.1))
         self.homes.slow_clients = random.choice((0.0, 0.1))
         every = cluster.every
@@ -233,7 +233,7 @@ class SweepWorld:
             if number and cluster.begun != known and random.random() < 0.9:
                 continue
             if random.random() < 0.05:
-                cluster.quiet = self.loop.now + random.choice((1, 9)) * LATE
+                cluster.quiet = self.loop.now + random.choice((1, 9)) * MAX_LATE_DELAY
                 await sleep(cluster.quiet - self.loop.now)
             urgent, cluster.level = random.random() < hurry, int(random.random() < full)
             cluster.begin()
@@ -272,7 +272,7 @@ class SweepWorld:
         for server in cluster.servers:
             if not server.up:
                 self.start(server)
-        await sleep(LATE + 60)  # until all late messages have arrived
+        await sleep(MAX_LATE_DELAY + 60)  # until all late messages have arrived
         program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
         while cluster.map.transition is not None:
             await self.move()

@@ -10,7 +10,7 @@ from random import Random
 
 from dfs.gossip.effects import MemberChanged
 from dfs.gossip.messages import ACK, NACK, Message
-from dfs.gossip.suspicion import LONGEST, shortest
+from dfs.gossip.suspicion import MAX_TIMEOUT_FACTOR, shortest
 from dfs.testing.gossip.mutants import MUTANTS, core_class
 from dfs.testing.gossip.simulation import GossipProcess, GossipSimulation, address_of, key_of
 
@@ -66,7 +66,7 @@ class GossipWorld:
     def detection(self) -> float:
         """Return the bound on detecting a crash: a probe round plus the longest suspicion."""
         n = len(self.expected)
-        return min(n, 12) + 3.0 + shortest(n) * LONGEST + 5.0
+        return min(n, 12) + 3.0 + shortest(n) * MAX_TIMEOUT_FACTOR + 5.0
 
     def _changed(
         self, sim: GossipSimulation, process: GossipProcess, change: MemberChanged

@@ -16,7 +16,7 @@ from dfs.metadata import digests
 from dfs.metadata.digests import REGISTERS
 from dfs.metadata.kv import replica as registers
 from dfs.metadata.kv import versions
-from dfs.metadata.kv.coordinator import ATTEMPT, DONE, OFFER, SEND
+from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT, DONE, OFFER, SEND
 from dfs.metadata.kv.quorum import QuorumOptions
 from dfs.metadata.sync import hints as hintfile
 from dfs.metadata.sync import steps
@@ -276,7 +276,7 @@ class KvRequestServer:
             for (_, ticket), one in zip(group, reply, strict=True):
                 self._replied(ticket, one)
 
-        self.call(node, epoch, "reg.batch", tuple(r for r, _ in group), replied, ATTEMPT)
+        self.call(node, epoch, "reg.batch", tuple(r for r, _ in group), replied, ATTEMPT_TIMEOUT)
 
     def _replied(self, ticket: Any, reply: Any) -> None:
         if self.alive:

@@ -84,7 +84,7 @@ CORES: dict[str, type[LeaderCore]] = {
     "opens_past": _OpensPast,
 }
 
-STANDINGS: dict[str, type[LeaseTimers]] = {
+TIMER_MUTANTS: dict[str, type[LeaseTimers]] = {
     "hasty_revoke": _Impatient,
     "take_over_revokes": _Unbiased,
     "take_over_grants": _Unbiased,

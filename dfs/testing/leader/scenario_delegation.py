@@ -22,7 +22,7 @@ from dfs.metadata.leader.requests import Commit, GrantLease, Request, ReturnLeas
 from dfs.metadata.leader.tail import kind_of
 from dfs.metadata.leader.write_lease import Delegated, LeaseTimers
 from dfs.testing.leader.journal_model import ModelState, Op, Violation, invent, judged, run_op
-from dfs.testing.leader.lease_mutants import CORES, MUTANTS, STANDINGS
+from dfs.testing.leader.lease_mutants import CORES, MUTANTS, TIMER_MUTANTS
 from dfs.testing.leader.scenario_home import LeaderWorld, ModelClient, ModelReplica
 from dfs.volume import entries
 from dfs.volume.effects import apply
@@ -98,7 +98,7 @@ class LeaseWorld(LeaderWorld):
         """Make a replica the leader, with fresh lease timers."""
         super().takeover(home)
         i = self.homes.index(home)
-        self.standings[i] = STANDINGS.get(self.mutant or "", LeaseTimers)(self.now(home))
+        self.standings[i] = TIMER_MUTANTS.get(self.mutant or "", LeaseTimers)(self.now(home))
 
     def choose(self, payload: bytes) -> None:
         """Check that a chosen entry comes from the holder and keeps its operations in order."""

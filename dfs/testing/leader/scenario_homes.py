@@ -43,7 +43,7 @@ NAME = "homes"
 VOLUME = b"homes of volumes"
 DURATION = 8.0  # virtual seconds of faults
 CLIENTS = 3
-PATIENCE = 60.0  # virtual seconds that anything may take after the faults
+RECOVERY_TIMEOUT = 60.0  # virtual seconds that anything may take after the faults
 CHECKPOINT_BYTES = 2000
 TRANSIENT = (Unreachable, DeadlineExceeded, Busy, NoQuorum, NotHome)
 MUTANTS = {
@@ -241,7 +241,7 @@ class _Run:
 
     def check_progress(self) -> None:
         """Raise `Violation` if a request hangs after the faults have ended."""
-        if trio.current_time() > self.healed + PATIENCE:
+        if trio.current_time() > self.healed + RECOVERY_TIMEOUT:
             raise Violation("a request is not answered although all nodes are well")
 
     def observe(self, node: SimMetadataNode) -> None:

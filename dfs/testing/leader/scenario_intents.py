@@ -52,7 +52,7 @@ from dfs.volume.view import Txn
 
 NAME = "intents"
 SECONDS = 12.0  # virtual, with faults, besides the change of members
-PEACE = 20.0  # virtual seconds in which the witnesses discard their intents
+DISCARD_TIME = 20.0  # virtual seconds in which the witnesses discard their intents
 MUTANTS = {
     "lone": "one witness is enough for the holder",
     "few": "one witness is enough for a replay",
@@ -251,7 +251,7 @@ class IntentsRun(scenario_maps.MapsRun):
             if random.random() < 0.5:
                 await self._blackout()
             await self.heal()
-            await trio.sleep(PEACE)
+            await trio.sleep(DISCARD_TIME)
             await self.check()
             nursery.cancel_scope.cancel()
 

@@ -28,8 +28,8 @@ STEP = 60.0  # seconds between two decisions
 HOUR = 3600.0
 DAY = 24 * HOUR
 SIZES = (5, 8, 12)  # nodes
-OFTEN = 4  # times a day that a node may go out
-SOON = 3 * STEP  # seconds within which a due change must happen
+MAX_OUTS_PER_DAY = 4  # times a day that a node may go out
+CHANGE_TIMEOUT = 3 * STEP  # seconds within which a due change must happen
 
 
 @cache
@@ -153,7 +153,7 @@ class AbsenceWorld:
         """Keep a node down for hours; it must be marked out in time."""
         node = self.random.choice(self.numbers)
         self.lose(node)
-        self.pass_time(OUT_AFTER + SOON)
+        self.pass_time(OUT_AFTER + CHANGE_TIMEOUT)
         if len(self.numbers) > self.map.n and node not in self.map.out(METADATA):
             self.violated(f"nobody takes over from node {node}")
         self.pass_time(self.random.uniform(0, 3 * HOUR))
@@ -183,7 +183,7 @@ class AbsenceWorld:
         end = self.now + DAY / 2
         while self.now < end and not self.violations:
             self.lose(node)
-            self.pass_time(OUT_AFTER + self.random.uniform(SOON, 10 * STEP))
+            self.pass_time(OUT_AFTER + self.random.uniform(CHANGE_TIMEOUT, 10 * STEP))
             self.restore(node)
             self.pass_time(self.random.uniform(3, 15) * STEP)
 
@@ -258,7 +258,7 @@ class AbsenceWorld:
             elif seconds < OUT_AFTER / 5:
                 self.violated(f"node {number} is away for {seconds:.0f} s, and others take over")
             times = sum(n == number and at > self.now - DAY for at, n in self.outs)
-            if times > OFTEN:
+            if times > MAX_OUTS_PER_DAY:
                 self.violated(f"node {number} is out for the {times}th time within a day")
         if away and max(away.values()) < OUT_AFTER:
             self.violated(f"others take over after {max(away.values()):.0f} s")

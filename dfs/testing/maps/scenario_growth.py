@@ -46,7 +46,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
 
 NAME = "growth"
-PATIENCE = 300.0  # seconds for anything that is awaited
+WAIT_TIMEOUT = 300.0  # seconds for anything that is awaited
 OUTAGE = 30.0  # seconds; long enough for gossip to declare a daemon dead
 
 MUTANTS = {
@@ -285,7 +285,7 @@ class GrowthRun(MapsRun):
         await self.until(lambda: all(len(log) > before for log, before in logs), "writes")
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        give_up = trio.current_time() + PATIENCE
+        give_up = trio.current_time() + WAIT_TIMEOUT
         while not condition():
             if trio.current_time() > give_up:
                 raise Violation(f"waited in vain for {what}: {self.why()}")

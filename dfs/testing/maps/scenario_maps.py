@@ -40,7 +40,7 @@ from dfs.volume.items import DIR, Inode, inode_key
 
 NAME = "maps"
 VOLUMES = tuple(bytes([i]) * 16 for i in range(1, 5))
-PATIENCE = 120.0  # virtual seconds that anything may take after the faults
+RECOVERY_TIMEOUT = 120.0  # virtual seconds that anything may take after the faults
 MUTANTS = {
     "phase_early": "reads move before blobs were pushed and before journals moved",
     "wipe_early": "nodes that leave are thrown away when the change begins",
@@ -261,7 +261,7 @@ class MapsRun:
 
     async def stable(self) -> None:
         """Wait until no transition is under way, throwing away what was removed."""
-        deadline = self.cluster.clock.monotonic() + PATIENCE * 2
+        deadline = self.cluster.clock.monotonic() + RECOVERY_TIMEOUT * 2
         while True:
             self.bury()
             if self.cluster.newest.transition is None:
@@ -365,14 +365,14 @@ class MapsRun:
 
     async def settled(self) -> None:
         """Wait until all nodes and journals match the newest map."""
-        deadline = self.cluster.clock.monotonic() + PATIENCE
+        deadline = self.cluster.clock.monotonic() + RECOVERY_TIMEOUT
         while True:
             self.bury()
             wrong = self.unstored()
             if not wrong:
                 return
             if self.cluster.clock.monotonic() > deadline:
-                raise Violation(f"after {PATIENCE:g} s of peace {wrong}; {self.why()}")
+                raise Violation(f"after {RECOVERY_TIMEOUT:g} s of peace {wrong}; {self.why()}")
             await trio.sleep(1)
 
     def unstored(self) -> str:

@@ -34,7 +34,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.seeded import run_judged
 
 NAME = "recovery"
-PATIENCE = 120.0  # seconds for anything that is awaited
+WAIT_TIMEOUT = 120.0  # seconds for anything that is awaited
 
 MUTANTS = {
     "drops_undecided": "the survivor drops the entry that it accepted last",
@@ -122,7 +122,7 @@ class RecoveryRun:
             self.registers.append(key)
 
     async def ask(self, machine: MapClusterHost, method: str, *args: Any) -> Any:
-        give_up = trio.current_time() + PATIENCE
+        give_up = trio.current_time() + WAIT_TIMEOUT
         while True:
             try:
                 answer, _ = await self.operator.call(machine.address, method, args, timeout=5)
@@ -144,7 +144,7 @@ class RecoveryRun:
         self.blobs += [name for client in clients for name in client.stored]
 
     async def until(self, condition: Callable[[], object], what: str) -> None:
-        give_up = trio.current_time() + PATIENCE
+        give_up = trio.current_time() + WAIT_TIMEOUT
         while not condition():
             if trio.current_time() > give_up:
                 raise Violation(f"waited in vain for {what}")

@@ -23,8 +23,8 @@ from dfs.testing.maps import scenario_maps
 from dfs.testing.simulator.seeded import run_judged
 
 NAME = "redundancy"
-AFTER = 60.0  # virtual seconds of downtime before a node is marked out
-SOON = 60.0  # seconds allowed for the detection and the map change
+MARK_OUT_AFTER = 60.0  # virtual seconds of downtime before a node is marked out
+CHANGE_TIMEOUT = 60.0  # seconds allowed for the detection and the map change
 MUTANTS = {
     "hasty": "others take over from who is away for a moment",
     "deaf": "the time that operators set is not looked at",
@@ -82,14 +82,14 @@ class RedundancyRun(scenario_maps.MapsRun):
         await self.operator.call(
             self.cluster.live()[0].address,
             "kv.put",
-            (CLUSTER_SPACE, KEY, ClusterSettings(AFTER).encode(), None, {}),
+            (CLUSTER_SPACE, KEY, ClusterSettings(MARK_OUT_AFTER).encode(), None, {}),
             timeout=30,
         )
         kinds = [self.death, self.restart, self.cut]
         self.random.shuffle(kinds)
         for kind in kinds:
             await kind()
-            await trio.sleep(SOON / 2)  # let the voters see that the nodes are up again
+            await trio.sleep(CHANGE_TIMEOUT / 2)  # let the voters see that the nodes are up again
             self.changes += 1
 
     def judge(self, new: ClusterMap) -> None:
@@ -97,8 +97,8 @@ class RedundancyRun(scenario_maps.MapsRun):
         self.check_phase(new)
         now = self.cluster.clock.monotonic()
         for number in set(new.out(METADATA)).difference(self.cluster.newest.out(METADATA)):
-            if now - self.away.get(number, now) < AFTER:
-                raise Violation(f"node {number} is out, and was not away for {AFTER:g} s")
+            if now - self.away.get(number, now) < MARK_OUT_AFTER:
+                raise Violation(f"node {number} is out, and was not away for {MARK_OUT_AFTER:g} s")
 
     async def until(self, out: tuple[int, ...], within: float) -> None:
         """Wait until exactly these nodes are out and nothing moves."""
@@ -118,10 +118,10 @@ class RedundancyRun(scenario_maps.MapsRun):
         machine = machines[self.random.randrange(len(machines))]
         machine.crash()
         self.away[machine.number] = self.cluster.clock.monotonic()
-        await self.until((machine.number,), AFTER + SOON)
+        await self.until((machine.number,), MARK_OUT_AFTER + CHANGE_TIMEOUT)
         await trio.sleep(self.random.uniform(0, 30))
         await machine.start()
-        await self.until((), SOON)
+        await self.until((), CHANGE_TIMEOUT)
         del self.away[machine.number]
         if self.cluster.newest.tables != self.first.tables:
             raise Violation(f"node {machine.number} is back, and homes are not where they were")
@@ -131,7 +131,7 @@ class RedundancyRun(scenario_maps.MapsRun):
         machines = self.cluster.live()
         machine = machines[self.random.randrange(len(machines))]
         machine.crash()
-        await trio.sleep(AFTER / 2)
+        await trio.sleep(MARK_OUT_AFTER / 2)
         await machine.start()
 
     async def cut(self) -> None:
@@ -139,9 +139,9 @@ class RedundancyRun(scenario_maps.MapsRun):
         names = [f"node{m.number}" for m in self.cluster.live()]
         self.random.shuffle(names)
         self.network.partition([names[:2], names[2:]])
-        await trio.sleep(2 * AFTER)
+        await trio.sleep(2 * MARK_OUT_AFTER)
         self.network.heal()
-        await self.until((), SOON)
+        await self.until((), CHANGE_TIMEOUT)
 
 
 def run(seed: int, *, mutant: str | None = None) -> list[str]:

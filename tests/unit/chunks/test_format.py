@@ -143,7 +143,7 @@ def test_incompressible_data_is_tried_once(monkeypatch):
     assert calls == [chunks.BLOCK]
     calls.clear()
     chunks.encode(b"a" * chunks.BLOCK + RNG.randbytes(1 << 20), SALT)
-    assert len(calls) == 1 + chunks.GIVE_UP
+    assert len(calls) == 1 + chunks.MAX_INCOMPRESSIBLE
 
 
 GOLDEN_PLAIN = bytes(i * 7 % 251 for i in range(70_000))

@@ -355,7 +355,7 @@ async def test_a_silent_server_delays_nobody_for_long():
         began = trio.current_time()
         chunk_id = await client.put(b"z" * 1000)
         await client.sync()
-        assert trio.current_time() - began < 2 * chunkio.PATIENCE + 1
+        assert trio.current_time() - began < 2 * chunkio.REPLY_TIMEOUT + 1
         began = trio.current_time()
         assert bytes(await client.read(chunk_id, 0, 1000)) == b"z" * 1000
         assert trio.current_time() - began < 1
@@ -383,7 +383,7 @@ async def test_a_small_allowance_skips_only_a_silent_server():
             await client.put(cluster.random.randbytes(30_000))
             assert all(map(client.has_room, (1, 2, 3)))
         cluster.network.isolate("n1")
-        with trio.fail_after(3 * chunkio.PATIENCE):
+        with trio.fail_after(3 * chunkio.REPLY_TIMEOUT):
             for _ in range(40):
                 await client.put(cluster.random.randbytes(30_000))
                 assert client.statistics()["in_flight"] < 100_000

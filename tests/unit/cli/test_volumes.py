@@ -8,7 +8,7 @@ import trio
 from dfs.cli.common.lookup import prefix_errors
 from dfs.cli.volumes.volume_cmd import _owner
 from dfs.cli.volumes.volumelist import entry_as_dict, table, usage_as_dict
-from dfs.client.capacity import ENOUGH, watching
+from dfs.client.capacity import MIN_FREE_BYTES, watching
 from dfs.client.posix.attributes import fs_error
 from dfs.client.registry import VolumeInfo
 from dfs.client.usage import VolumeUsage
@@ -78,13 +78,13 @@ class Refusing:
 async def test_a_block_that_adds_knows_from_its_start_that_the_disks_are_full():
     nodes, fs = Nodes(), Refusing()
     for server in ("c1", "c2"):
-        nodes.status[server]["disk_room"] = ENOUGH - 1
+        nodes.status[server]["disk_room"] = MIN_FREE_BYTES - 1
     async with watching(cluster_of(nodes, [Map(2)])) as watch:
         await watch.tell_now(fs.session.volume, fs.refuse)
         ((everything, data),) = fs.told
         assert everything == ""
         assert "1 of 3 chunkservers have free space, but 2 must" in data
-        nodes.status["c2"]["disk_room"] = ENOUGH
+        nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES
         await trio.sleep(60)
         assert fs.told[1:] == [("", "")]
 

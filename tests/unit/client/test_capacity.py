@@ -3,8 +3,8 @@
 import trio
 
 from dfs.client.capacity import (
-    ENOUGH,
     MAP_INTERVAL,
+    MIN_FREE_BYTES,
     NEAR_INTERVAL,
     SPACE_INTERVAL,
     ClusterWatch,
@@ -48,11 +48,11 @@ async def test_too_few_servers_with_room_are_told_and_when_there_are_enough_agai
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
         await trio.sleep(1)
-        nodes.status["c1"]["disk_room"] = ENOUGH - 1  # another and the silent one are left
+        nodes.status["c1"]["disk_room"] = MIN_FREE_BYTES - 1  # another and the silent one are left
         nodes.status["m1"]["disk_level"] = "full"
         await trio.sleep(SPACE_INTERVAL)
         assert told == []
-        nodes.status["c2"]["disk_room"] = ENOUGH - 1
+        nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES - 1
         await trio.sleep(2 * NEAR_INTERVAL)
         (full, data, coming) = told.pop()
         assert (full, coming, told) == ("", False, [])
@@ -61,7 +61,7 @@ async def test_too_few_servers_with_room_are_told_and_when_there_are_enough_agai
         nodes.status["m2"]["disk_level"] = "full"
         await trio.sleep(2 * NEAR_INTERVAL)
         assert "1 of 3 metadata nodes of the volume have free space, but 2 must" in told.pop()[0]
-        nodes.status["c2"]["disk_room"] = ENOUGH
+        nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES
         nodes.status["m2"]["disk_level"] = "ok"
         await trio.sleep(2 * NEAR_INTERVAL)
         assert told == [("", "", False)]

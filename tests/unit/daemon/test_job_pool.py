@@ -130,7 +130,7 @@ async def test_children_wait_for_the_next_jobs_and_after_a_while_only_one_does(
     tmp_path, monkeypatch
 ):
     make_module(tmp_path, monkeypatch)
-    monkeypatch.setattr("dfs.daemon.job_pool.REST", 0.2)
+    monkeypatch.setattr("dfs.daemon.job_pool.IDLE_TIMEOUT", 0.2)
     async with WorkerProcesses(count=2) as processes, trio.open_nursery() as tidying:
         pids = []
 

@@ -9,7 +9,7 @@ import pytest
 from dfs.base import codec
 from dfs.errors import RemoteProtocolError
 from dfs.gossip import swim as m
-from dfs.gossip.dissemination import FANOUT, ROOM
+from dfs.gossip.dissemination import FANOUT, MAX_UPDATE_BYTES
 from dfs.gossip.effects import (
     DuplicateNodeSeen,
     LocalVitals,
@@ -368,9 +368,9 @@ def test_messages_other_than_tables_are_small():
         core.handle(message(GOSSIP, 4, others=[vitals(i)]), 0.1)
     for effect in sends(core.tick(1.5)) + sends(core.handle(message(PING, 1, 5, 0), 1.6)):
         size = len(codec.pack(effect.message))
-        assert size < ROOM + 400
+        assert size < MAX_UPDATE_BYTES + 400
         if effect.message[1] in (PING, ACK, GOSSIP):
-            assert size > ROOM - 200, "there is much to tell"
+            assert size > MAX_UPDATE_BYTES - 200, "there is much to tell"
 
 
 def test_the_dead_of_the_map_are_kept_and_others_forgotten_in_the_end():

@@ -9,7 +9,7 @@ from dfs.auth.authority import FILE, CertificateAuthority, new_key
 from dfs.cluster.map import ClusterMap
 from dfs.disk.real import RealDisk
 from dfs.errors import ConfigError, Forbidden, InvalidArgument
-from dfs.metadata.admission import LONGEST, MOST, Admission
+from dfs.metadata.admission import MAX_INVITATIONS, MAX_LIFETIME, Admission
 from dfs.testing.clusters.chunk_cluster import cluster_map
 
 *_, LAST = cluster_map(4).nodes
@@ -43,7 +43,7 @@ async def test_an_invitation_works_once_and_until_it_ends(admission, clock):
         with pytest.raises(Forbidden, match="dfs cluster invite"):
             await admission.join(used, public)
     longest = admission.invite(node_id, 1e12)
-    clock.now += LONGEST
+    clock.now += MAX_LIFETIME
     with pytest.raises(Forbidden):
         await admission.join(longest, public)
 
@@ -67,7 +67,7 @@ async def test_nonsense_is_refused(admission, tmp_path, clock):
 
 
 def test_open_invitations_are_limited(admission, clock):
-    for _ in range(MOST):
+    for _ in range(MAX_INVITATIONS):
         admission.invite(MAP.nodes[0].node_id, 60)
     with pytest.raises(InvalidArgument, match="wait"):
         admission.invite(MAP.nodes[0].node_id, 60)

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 import trio
 
-from dfs.rpc.latency import HALF_LIFE, LONGEST, MARGIN, PASSES, Latency, latencies_of
+from dfs.rpc.latency import HALF_LIFE, MARGIN, MAX_TIMEOUT, PASSES, Latency, latencies_of
 from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.simulator.network import SimNetwork
 
@@ -22,7 +22,7 @@ async def test_a_timeout_follows_the_slowest_recent_answer():
     await trio.sleep(HALF_LIFE)
     assert latency.stretch(3.0) == pytest.approx(MARGIN * 1.0)
     latency.note(1000.0)
-    assert latency.stretch(3.0) == LONGEST
+    assert latency.stretch(3.0) == MAX_TIMEOUT
     await trio.sleep(2 * HALF_LIFE)
     assert latency.stretch(3.0) == 3.0
 
@@ -40,9 +40,9 @@ async def test_a_ping_tells_a_slow_node_from_a_silent_one():
         latencies = latencies_of(rpc, clock)
         network.isolate("node")
         latencies.probe(rpc, ADDRESS, every=1.0)
-        await trio.sleep(2 * LONGEST)
+        await trio.sleep(2 * MAX_TIMEOUT)
         assert latencies.of(ADDRESS).seconds == 0
-        assert latencies.at_least(ADDRESS) > 2 * LONGEST
+        assert latencies.at_least(ADDRESS) > 2 * MAX_TIMEOUT
         network.heal()
         latencies.probe(rpc, ADDRESS, every=1.0)
         await trio.sleep(0.501)

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from dfs.errors import NoQuorum
 from dfs.s3.errors import S3Error
-from dfs.s3.pool import IDLE, IdlePool
+from dfs.s3.pool import IDLE_TIMEOUT, IdlePool
 
 
 def timeline(*uses, limit=9, fails_after=None):
@@ -55,7 +55,7 @@ def timeline(*uses, limit=9, fails_after=None):
 
 def test_users_share_a_resource_until_it_is_idle():
     uses = ("a", 0, 1), ("a", 0, 1), ("a", 30, 1), ("a", 50, 1, False)
-    assert timeline(*uses) == [(0, "open a"), (30 + IDLE, "close a")]
+    assert timeline(*uses) == [(0, "open a"), (30 + IDLE_TIMEOUT, "close a")]
 
 
 def test_a_resource_outlasts_its_last_user():
@@ -64,7 +64,11 @@ def test_a_resource_outlasts_its_last_user():
 
 def test_the_least_recently_used_resource_makes_room():
     events = timeline(("a", 0, 0), ("b", 2, 7), ("a", 4, 0), ("c", 6, 0), limit=2)
-    assert events[3:] == [(10, "close b"), (4 + IDLE, "close a"), (6 + IDLE, "close c")]
+    assert events[3:] == [
+        (10, "close b"),
+        (4 + IDLE_TIMEOUT, "close a"),
+        (6 + IDLE_TIMEOUT, "close c"),
+    ]
 
 
 @pytest.mark.parametrize("after", [0.5, 5], ids=["opening", "open"])

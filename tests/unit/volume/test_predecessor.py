@@ -111,7 +111,7 @@ def test_a_stretch_is_what_a_scan_finds():
 
 
 def test_keys_far_from_each_other_are_found(monkeypatch):
-    monkeypatch.setattr(predecessor, "AT_HAND", 2)
+    monkeypatch.setattr(predecessor, "NEARBY_KEYS", 2)
     compare_stretches(range(40))
 
 

@@ -36,7 +36,7 @@ full = pytest.mark.full
 @pytest.fixture(autouse=True)
 def small_parts_and_no_threads(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 4)
-    monkeypatch.setattr(sending, "AT_ONCE", 3)
+    monkeypatch.setattr(sending, "BATCH_ITEMS", 3)
     monkeypatch.setattr(parts, "PART_SIZE", 1)
     monkeypatch.setattr(trio.to_thread, "run_sync", inline)
 

@@ -26,8 +26,8 @@ from tests.unit.client.backup.streams import Parts, fill, registry, send, take
 @pytest.fixture(autouse=True)
 def small_frames(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 20)
-    monkeypatch.setattr(sending, "AT_ONCE", 50)
-    monkeypatch.setattr(sending, "AHEAD", 0)
+    monkeypatch.setattr(sending, "BATCH_ITEMS", 50)
+    monkeypatch.setattr(sending, "PREFETCH_CHUNKS", 0)
 
 
 @contextlib.asynccontextmanager

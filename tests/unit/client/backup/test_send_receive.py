@@ -38,7 +38,7 @@ from tests.unit.client.backup.streams import Parts, fill, reading, registry, sen
 def small_frames(monkeypatch):
     """Small volumes have many frames, too."""
     monkeypatch.setattr(sending, "ITEMS", 20)
-    monkeypatch.setattr(sending, "AT_ONCE", 50)
+    monkeypatch.setattr(sending, "BATCH_ITEMS", 50)
 
 
 async def content(world, volume):

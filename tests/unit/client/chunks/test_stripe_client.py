@@ -152,7 +152,7 @@ async def test_writes_are_replicated_only_during_an_outage(fault):
             cluster.network.isolate("n1")
         assert copies_of(await client.put(other(0))) == 3
         client.rpc.take("chunk.put")
-        with trio.fail_after(stripe_writer.PATIENCE):
+        with trio.fail_after(stripe_writer.REPLY_TIMEOUT):
             for i in range(1, 4):
                 assert await client.read(await client.put(other(i)), 0, 8) == other(i)[:8]
         assert {copies_of(args[0]) for args in client.rpc.take("chunk.put")} == {3}

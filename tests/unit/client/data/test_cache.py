@@ -5,7 +5,7 @@ import contextlib
 import pytest
 import trio
 
-from dfs.client.data.cache import LARGE, TOGETHER, ChunkCache, join
+from dfs.client.data.cache import LARGE, MAX_FETCH_PARTS, ChunkCache, join
 from dfs.errors import Corrupt
 
 CHUNK = b"c" * 32
@@ -52,7 +52,7 @@ async def test_parts_that_are_read_ahead_come_together():
         cache.prefetch(CHUNK, LARGE, LARGE, LENGTH)  # on its way
         assert await content(cache, 0, LENGTH) == CONTENT[:LENGTH]
         assert chunks.asked == [(0, LENGTH)]
-        assert cache.statistics()["parts"] == TOGETHER
+        assert cache.statistics()["parts"] == MAX_FETCH_PARTS
         assert cache.statistics()["used"] == LENGTH
         assert cache.statistics()["fetching"] == 0
 
@@ -75,7 +75,7 @@ async def test_one_bad_part_does_not_take_the_others_with_it():
     async with cache_of(chunks) as cache:
         cache.prefetch(CHUNK, 0, LENGTH, LENGTH)
         assert await content(cache, 0, LENGTH) == CONTENT[:LENGTH]
-        assert len(chunks.asked) == 1 + TOGETHER
+        assert len(chunks.asked) == 1 + MAX_FETCH_PARTS
     chunks = Chunks(bad=LARGE + 5, always=True)
     async with cache_of(chunks) as cache:
         cache.prefetch(CHUNK, 0, LENGTH, LENGTH)

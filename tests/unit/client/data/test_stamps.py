@@ -278,7 +278,7 @@ async def test_what_restarted_servers_lost_is_put_again_a_few_at_a_time():
         await client.sync()
         assert client.statistics()["reputs"] == len(ids)
         assert client.statistics()["unsynced"] == client.statistics()["unsynced_bytes"] == 0
-        assert most == chunkio.AGAIN
+        assert most == chunkio.PARALLEL_RESENDS
         stand.crash()
         await stand.restart()  # what the barrier proved survives that
         for chunk_id in ids:

@@ -72,7 +72,7 @@ def test_a_failing_disk_is_logged_once_and_fails_only_a_warmup(code, cache, monk
     def fail(*_):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(module, "RETRY", 0)
+    monkeypatch.setattr(module, "RETRY_DELAY", 0)
     with monkeypatch.context() as patch:
         patch.setattr(cache.directory, "read", fail)
         patch.setattr(cache.directory, "write", fail)

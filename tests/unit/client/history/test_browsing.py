@@ -143,7 +143,7 @@ async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
             await trio.sleep(11)
             await GcCycle(p.cluster, counts, urgent=True).run()
         assert await v.read_bytes(place) == BIG
-        await trio.sleep(2 * pool.IDLE)
+        await trio.sleep(2 * pool.IDLE_TIMEOUT)
         async with open_registry(p.cluster) as volumes:
             assert await list_snapshots(volumes, "v") == []
 
@@ -203,7 +203,7 @@ async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkey
 
 
 def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
-    monkeypatch.setattr(numbers_module, "FEW", 10)
+    monkeypatch.setattr(numbers_module, "PRUNE_THRESHOLD", 10)
     monkeypatch.setattr(numbers_module, "hash64", lambda _, data: data[-1] // 50)  # they collide
     numbers = HistoryInodeNumbers(b"salt", errno.ESTALE)
     numbers._look_at = 10

@@ -8,7 +8,7 @@ import trio.testing
 
 from dfs.cluster.address import is_nowhere
 from dfs.errors import Busy, DeadlineExceeded, Unreachable
-from dfs.metadata.kv.outbox import ATTEMPT, BATCH_BYTES, Outbox
+from dfs.metadata.kv.outbox import ATTEMPT_TIMEOUT, BATCH_BYTES, Outbox
 from dfs.metadata.kv.replica import GET, HINT, MERGE
 from dfs.rpc.budget import WriteBudget
 from dfs.testing.clusters.chunk_cluster import SimClock
@@ -24,7 +24,7 @@ class Rpc:
         self.sent = []
 
     def request(self, address, method, args, *, timeout, on_reply, epoch):
-        assert (method, timeout) == ("reg.batch", ATTEMPT)
+        assert (method, timeout) == ("reg.batch", ATTEMPT_TIMEOUT)
         self.sent.append((address, args[1], on_reply, epoch))
 
     def answer(self, index, error=None):

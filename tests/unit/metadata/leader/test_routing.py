@@ -440,8 +440,8 @@ async def test_what_is_refused():
 
 @pytest.mark.parametrize("many", [4, 1000])
 async def test_a_large_commit_is_checked_between_the_turns_of_others(monkeypatch, many):
-    monkeypatch.setattr(requests, "MANY", many)
-    monkeypatch.setattr(service, "MANY", many)
+    monkeypatch.setattr(requests, "EFFECTS_PER_YIELD", many)
+    monkeypatch.setattr(service, "EFFECTS_PER_YIELD", many)
     turns, seen = Turns(), []
     validate = requests.validate
 

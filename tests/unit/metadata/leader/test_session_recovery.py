@@ -6,7 +6,7 @@ import trio
 from dfs.errors import Fenced, InUse, InvalidArgument
 from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open, Succeed
-from dfs.metadata.leader.sessions import REMEMBERED
+from dfs.metadata.leader.sessions import MAX_PREDECESSORS
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
@@ -113,7 +113,7 @@ def test_what_is_told_of_the_dead_is_bounded_and_outlives_chains_of_them():
         j.commit(sid - 1, sid, j.core.seq, core_txn(put(sid)))
         j.ask(heir(sid, b"%d" % (sid - 1)))
         j.ask(Succeed(sid, b"%d" % (sid - 1)))
-    assert len(j.core.sessions[29].predecessors) == REMEMBERED
+    assert len(j.core.sessions[29].predecessors) == MAX_PREDECESSORS
     assert j.ask(Succeed(29, b"27"))[0] == 28
     j.ask(Checkpoint(j.core.seq, b"r", 0))
     j.core = j.again(j.core.covered)  # a checkpoint does not carry it

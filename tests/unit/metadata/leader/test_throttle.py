@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfs.metadata.leader.throttle import RETRY, STALL_AT, THROTTLE_AT, CommitThrottle
+from dfs.metadata.leader.throttle import RETRY_DELAY, STALL_AT, THROTTLE_AT, CommitThrottle
 
 FOLD = 16 << 20
 
@@ -41,8 +41,8 @@ def test_a_fold_that_failed_waits_longer_each_time_until_one_succeeds():
     pace = CommitThrottle()
     assert pace.retry_at == 0
     assert [pace.checkpoint_failed(100.0) for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]
-    assert pace.retry_at == 100 + RETRY[1]
+    assert pace.retry_at == 100 + RETRY_DELAY[1]
     for _ in range(2000):
-        assert pace.checkpoint_failed(100.0) == RETRY[1]
+        assert pace.checkpoint_failed(100.0) == RETRY_DELAY[1]
     pace.checkpoint_done(100, 1.0)
-    assert pace.checkpoint_failed(200.0) == RETRY[0]
+    assert pace.checkpoint_failed(200.0) == RETRY_DELAY[0]

@@ -220,7 +220,7 @@ async def test_a_twin_that_nobody_talks_to_is_noticed():
             address = cluster.machines[number].address
             await twin.call(address, "node.boot", args, timeout=2)
         assert first.error is None
-        await trio.sleep(2 * module.TELL)
+        await trio.sleep(2 * module.LOG_INTERVAL)
         assert isinstance(refusal(first), ConfigError)
         assert "another process runs as the same node" in str(refusal(first))
 

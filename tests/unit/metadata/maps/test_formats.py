@@ -85,7 +85,7 @@ async def test_the_file_life_is_written_like_that():
 
 
 async def test_what_was_pushed_is_written_like_that(monkeypatch):
-    monkeypatch.setattr(rebalance, "SAVE_EVERY", 0.0)
+    monkeypatch.setattr(rebalance, "SAVE_INTERVAL", 0.0)
     rows = Rows()
     worker = Rebalance(env(None), 1, MapKeeper(MOVING), rows, None, lambda _: True)
     worker._epoch = 2

@@ -7,7 +7,7 @@ from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, InvalidArgument, NotHome, StaleEpoch
 from dfs.metadata.digests import BLOBS, REGISTERS, partition_of_row
 from dfs.metadata.kv.replica import MERGE
-from dfs.metadata.sync.antientropy import FRESH, OLDEST
+from dfs.metadata.sync.antientropy import IN_FLIGHT_AGE, OLDEST
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import affected, rebuild, repair_lost
 from dfs.metadata.sync.steps import Call, WriteLocal
@@ -98,8 +98,8 @@ def test_a_missing_side_of_any_shape():
 
 def test_fresh_registers_are_left_alone_unless_forced():
     nodes, _ = make()
-    put(nodes[1], b"fresh", now=NOW - FRESH // 2)
-    put(nodes[2], b"too", now=NOW - FRESH // 2)
+    put(nodes[1], b"fresh", now=NOW - IN_FLIGHT_AGE // 2)
+    put(nodes[2], b"too", now=NOW - IN_FLIGHT_AGE // 2)
     put(nodes[2], b"future", now=NOW + 2 * 3600_000_000)
     outcome = sync(nodes, 1, 2)
     assert outcome.fresh == 2

@@ -14,7 +14,7 @@ from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync import workers as syncworkers
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.repair import ROW, recall, remember, repair_lost
-from dfs.metadata.sync.workers import AFTER_ERROR, PULL_AGAIN, StorageRepair
+from dfs.metadata.sync.workers import AFTER_ERROR, PULL_RETRY_DELAY, StorageRepair
 from dfs.testing.sync.model_nodes import Rows, key_row, run
 from dfs.testing.sync.small_maps import NOW, make
 from tests.support.clusters.synccluster import Cluster
@@ -137,7 +137,7 @@ async def test_digests_that_cannot_be_rebuilt_keep_their_partition_only(mutant, 
                 break
             assert one.sync.pull_first.partitions() == [stuck]
             assert (REGISTERS, stuck) in one.sync.digests.damaged
-            assert one.repair._interval == PULL_AGAIN
+            assert one.repair._interval == PULL_RETRY_DELAY
         if not mutant:
             await one.repair.run_once()
             assert one.sync.pull_first.partitions() == []
