@@ -16,7 +16,7 @@ _numbers = itertools.count()
 
 
 def pytest_collection_modifyitems(items):
-    """On pyfuse3, leave out what is marked to run on our own transport only."""
+    """On pyfuse3, deselect the tests that are marked for the kernel transport only."""
     if transport.default_transport() == transport.KERNEL:
         return
     for item in items:
@@ -35,9 +35,9 @@ class Sides:
         self._references = {}
 
     def mount(self, volume="posix", *options, which=0, params=None):
-        """The mount of a volume with these options, number `which`; made when first asked for.
+        """Return mount number `which` of a volume with these options.
 
-        So is the volume, with these parameters.
+        The mount is created on first use, and so is the volume, with the given parameters.
         """
         key = (volume, options, which)
         if key not in self._mounts:
@@ -49,7 +49,7 @@ class Sides:
         return self._mounts[key]
 
     def umount(self, volume, *options, which=0, check=True):
-        """Unmount one of them, and return the result of the command."""
+        """Unmount one mount, and return the result of the command."""
         where = self._mounts.pop((volume, options, which))
         result = self.cluster.dfs("umount", where, check=check)
         self.cluster.mounts.remove(where)
@@ -64,7 +64,7 @@ class Sides:
             self.cluster.dfs("umount", self._mounts.pop(key), check=False)
 
     def reference(self, options="noatime"):
-        """A tmpfs mounted so."""
+        """A tmpfs with these mount options."""
         if options not in self._references:
             where = self.base / f"r{next(_numbers)}"
             where.mkdir()

@@ -1,8 +1,8 @@
-"""The same operations on a mount and on tmpfs: whatever programs can tell apart is a difference.
+"""Runs the same operations on a mount and on tmpfs, and compares everything that programs observe.
 
-A script is a function of one `Side`.  It runs twice, each time in an empty directory as the working
-directory, and notes what it sees: results, errnos, attributes, which times an operation changed.  In
-the end the trees are compared too.  So the expectation is Linux, not somebody's memory of it.
+A script is a function of one `Side`. It runs twice, each time in an empty working directory, and
+records results, errnos, attributes and the timestamps that each operation changed. The final trees
+are compared too. The expected behaviour therefore comes from Linux itself.
 """
 
 import contextlib
@@ -23,7 +23,7 @@ NOREPLACE, EXCHANGE, WHITEOUT = 1, 2, 4
 
 @contextlib.contextmanager
 def user(uid, gid=None, groups=()):
-    """Act as somebody else than root for the length of the block; only effective ids change."""
+    """Act as a non-root user during the block. Only the effective IDs change."""
     old = os.getgroups()
     os.setgroups(groups)
     os.setegid(uid if gid is None else gid)
@@ -38,7 +38,7 @@ def user(uid, gid=None, groups=()):
 
 @contextlib.contextmanager
 def umask(mask):
-    """Another umask for the length of the block."""
+    """Use another umask during the block."""
     old = os.umask(mask)
     try:
         yield
@@ -47,7 +47,7 @@ def umask(mask):
 
 
 def call(name, *args):
-    """A function of the C library that Python does not have; raises OSError."""
+    """Call a C library function that Python does not wrap. Raises OSError."""
     got = getattr(_libc, name)(*(os.fsencode(a) if isinstance(a, str) else a for a in args))
     if got == -1:
         code = ctypes.get_errno()
@@ -61,7 +61,7 @@ def renameat2(old, new, flags):
 
 
 def create(name, content=b"", mode=0o644):
-    """A new file of exactly that mode."""
+    """Create a file with exactly this mode."""
     fd = os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode)
     try:
         os.write(fd, content)
@@ -71,13 +71,13 @@ def create(name, content=b"", mode=0o644):
 
 
 def content(name):
-    """All of a file."""
+    """Read a whole file."""
     with open(name, "rb") as f:
         return f.read()
 
 
 def errno_of(fn, *args):
-    """What a call fails with; 0 = it does not."""
+    """Return the errno of a call, or 0 if it succeeds."""
     try:
         fn(*args)
     except OSError as e:
@@ -86,7 +86,7 @@ def errno_of(fn, *args):
 
 
 def raises(code, fn, *args):
-    """The call fails with this errno."""
+    """Assert that the call fails with this errno."""
     with pytest.raises(OSError) as caught:  # noqa: PT011 - the errno is compared
         fn(*args)
     assert errno.errorcode[caught.value.errno] == errno.errorcode[code]
@@ -102,7 +102,7 @@ def put(name, data, flags=0):
 
 
 def attributes(s):
-    """What two file systems must agree on: all but numbers of inodes, times and directory sizes."""
+    """The attributes that must be equal: all except inode numbers, times and directory sizes."""
     size = s.st_size if not stat.S_ISDIR(s.st_mode) else None
     rdev = s.st_rdev if stat.S_ISCHR(s.st_mode) or stat.S_ISBLK(s.st_mode) else None
     return oct(s.st_mode), s.st_nlink, s.st_uid, s.st_gid, size, rdev
@@ -113,19 +113,19 @@ def tree(top="."):
     found = {}
     for entry in os.scandir(top):
         s = entry.stat(follow_symlinks=False)
-        told = [attributes(s)]
+        details = [attributes(s)]
         if stat.S_ISLNK(s.st_mode):
-            told.append(os.readlink(entry.path))
+            details.append(os.readlink(entry.path))
         elif stat.S_ISREG(s.st_mode) and s.st_size < 1 << 24:
-            told.append(hashlib.sha256(content(entry.path)).hexdigest())
-        found[entry.path] = told
+            details.append(hashlib.sha256(content(entry.path)).hexdigest())
+        found[entry.path] = details
         if stat.S_ISDIR(s.st_mode):
             found |= tree(entry.path)
     return found
 
 
 class Side:
-    """One of the two file systems, and what was noted on it."""
+    """One of the two file systems, with its recorded observations."""
 
     def __init__(self):
         self.notes = []
@@ -135,15 +135,15 @@ class Side:
         self.notes.append((what, *value))
 
     def do(self, fn, *args, **kw):
-        """Call; note the result or the errno; returns the result, None after an error."""
+        """Make a call and record its result or errno. Returns the result, or None after an error."""
         label = f"{getattr(fn, '__name__', fn)}{tuple(short(a) for a in args)}{kw or ''}"
         try:
             got = fn(*args, **kw)
         except OSError as e:
             self.notes.append((label, errno.errorcode[e.errno]))
             return None
-        told = attributes(got) if isinstance(got, os.stat_result) else got
-        self.notes.append((label, "ok", told))
+        details = attributes(got) if isinstance(got, os.stat_result) else got
+        self.notes.append((label, "ok", details))
         return got
 
     def look(self, *paths):
@@ -190,8 +190,8 @@ def short(value):
 
 def compare(script, mine, reference):
     """Run the script in both directories, which are empty, and compare what it noted."""
-    home = os.getcwd()
-    told = []
+    previous_cwd = os.getcwd()
+    details = []
     for where in (reference, mine):
         side = Side()
         os.chdir(where)
@@ -201,9 +201,9 @@ def compare(script, mine, reference):
             os.chdir(where)
             side.note("tree", tree())
         finally:
-            os.chdir(home)
-        told.append(side.notes)
-    theirs, ours = told
+            os.chdir(previous_cwd)
+        details.append(side.notes)
+    theirs, ours = details
     for i, (want, got) in enumerate(zip(theirs, ours, strict=False)):
         assert got == want, f"step {i}: {got}, where Linux has {want}; before it {ours[:i][-3:]}"
     assert len(ours) == len(theirs)

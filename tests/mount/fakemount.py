@@ -1,15 +1,18 @@
 """Mounts the in-memory cluster: `python fakemount.py MOUNTPOINT [FLAG...]`.
 
-The process holds the fake cluster, the mounted client and a second client of the same volume that
-obeys commands on standard input, one a line, one answer line each; see `obey`.  `few`: the mount's
-table of inodes has a budget for some hundreds; `deaf`: the kernel does not know FUSE_NOTIFY_PRUNE;
-`large`: directories are large from 100 entries on, and requests for names are counted; `quota`: of
-1 MiB; `xattrs`, `acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash`,
-`folder=PATH`, which is made: as options of a mount; `user=UID`: mounted by that user; `holder=PID`:
-as if that process had another one go on; `unwanted`: told to end when the mount is there and nobody serves it yet.
+The process holds the fake cluster, the mounted client and a second client of the same volume. The
+second client reads one command per line from standard input and prints one reply; see `obey`.
 
-`kill PID` kills that process when it next asks the mount for something, after the request has been
-seen and before it is read; `kill PID umount` unmounts at that moment, too.
+With the flag `few`, the inode table has a budget of a few hundred entries. With `deaf`, the kernel
+lacks FUSE_NOTIFY_PRUNE. With `large`, directories count as large from 100 entries, and lookups are
+counted. `quota` sets a quota of 1 MiB. `user=UID` mounts as that user. `holder=PID` treats that
+process as the supervisor. `unwanted` requests a stop after mounting and before serving.
+
+`xattrs`, `acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
+`folder=PATH` set mount options. The folder is created.
+
+The command `kill PID` kills that process at its next request, after the mount has noticed the
+request and before it reads it. `kill PID umount` also unmounts at that moment.
 """
 
 import errno
@@ -45,11 +48,11 @@ VOLUME = b"v" * 16
 FEW = 48 << 10  # bytes
 tables = []
 lookups = [0]
-victims = []  # commands to kill who asks next
+victims = []  # `kill` commands that wait for the next request
 
 
 def few(prune, **more):
-    """A table of inodes with a small budget, to be asked about later."""
+    """Create an inode table with a small budget, and keep it for later queries."""
     tables.append((InodeTable(FEW, prune, **more), prune.__self__))
     return tables[-1][0]
 
@@ -65,12 +68,12 @@ def counting(lookup):
 
 
 def deaf(_device, _inos):
-    """What older kernels say to FUSE_NOTIFY_PRUNE."""
+    """Answer FUSE_NOTIFY_PRUNE as older kernels do."""
     raise OSError(errno.EINVAL, "Invalid argument")
 
 
 def killing(mountpoint):
-    """Have both transports carry out what is in `victims` when a request is there."""
+    """Make both transports run the commands in `victims` when a request arrives."""
 
     def killing(wait):
         async def waits(*args):
@@ -102,19 +105,19 @@ def mount_and_end(mount):
     return begin
 
 
-async def client(home, nursery, seed, **options):
-    cluster = home.client(seed=seed, name=f"client{seed}")
+async def client(leader, nursery, seed, **options):
+    cluster = leader.client(seed=seed, name=f"client{seed}")
     session = Session(cluster, VOLUME, name=f"c{seed}", deadline=3.0)
     await nursery.start(session.run)
     nursery.start_soon(session.keep_warm)
     await session.transact(lambda txn: make_root(txn, 1))
-    fs = FileSystem(session, home.chunk_client(), **options)
+    fs = FileSystem(session, leader.chunk_client(), **options)
     fs.rpc = cluster.rpc
     await nursery.start(fs.run)
     return fs
 
 
-async def obey(line, home, mounted, other):
+async def obey(line, leader, mounted, other):
     command, *args = line.split(" ")
     names = [a.encode() for a in args]
     if command == "write":
@@ -153,15 +156,15 @@ async def obey(line, home, mounted, other):
     elif command == "stat":
         return str((await resolve(other, names[0])).size)
     elif command == "break":
-        home.chunks.broken = True
+        leader.chunks.broken = True
     elif command == "mend":
-        home.chunks.broken = False
+        leader.chunks.broken = False
     elif command == "split":
         mounted.rpc.down = {1, 2, 3}
     elif command == "join":
         mounted.rpc.down = set()
     elif command == "fence":
-        home.fence(VOLUME, mounted.session.sid)
+        leader.fence(VOLUME, mounted.session.sid)
     elif command == "fill":
         async with trio.open_nursery() as nursery:
             for n in range(int(args[1])):
@@ -181,18 +184,18 @@ async def obey(line, home, mounted, other):
     return "ok"
 
 
-async def commands(home, mounted, other):
+async def commands(leader, mounted, other):
     async for line in trio.lowlevel.FdStream(0):
         for text in line.decode().splitlines():
             try:
-                answer = await obey(text, home, mounted, other)
+                answer = await obey(text, leader, mounted, other)
             except DfsError as e:
                 answer = f"error {e.errno}"
             print(answer, flush=True)
 
 
 async def main(mountpoint, *flags):
-    home = FakeLeader(latency=0.0002)
+    leader = FakeLeader(latency=0.0002)
     params = {"salt": b"s" * 16, "class": "strict"}
     if "quota" in flags:
         params["quota_bytes"] = 1 << 20
@@ -212,11 +215,11 @@ async def main(mountpoint, *flags):
         if flag.startswith("holder="):
             mount.guarded = partial(mount.guarded, supervisor=int(flag[7:]))
     killing(mountpoint)
-    home.create(VOLUME, params)
+    leader.create(VOLUME, params)
     async with trio.open_nursery() as nursery:
-        mounted = await client(home, nursery, 0, clear_privileges=False)
-        other = await client(home, nursery, 1)
-        nursery.start_soon(commands, home, mounted, other)
+        mounted = await client(leader, nursery, 0, clear_privileges=False)
+        other = await client(leader, nursery, 1)
+        nursery.start_soon(commands, leader, mounted, other)
         wanted = dict.fromkeys({"xattrs", "acls", "relatime"}.intersection(flags), True)
         for kind in ("uids", "gids"):
             wanted[kind] = IdMap.parse([f[5:] for f in flags if f.startswith(f"{kind}=")])
@@ -240,7 +243,7 @@ async def main(mountpoint, *flags):
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
     for flag in sys.argv[2:]:
-        if flag.startswith("user="):  # after all imports: they may lie where only root gets at
+        if flag.startswith("user="):  # after all imports, which may be readable only by root
             os.setgroups([])
             os.setresgid(*[int(flag[5:])] * 3)
             os.setresuid(*[int(flag[5:])] * 3)

@@ -34,12 +34,12 @@ class FakeMount:
         return self.process.stdout.readline().strip()
 
     def other(self, *words, timeout=20):
-        """Have the second client of the volume do something."""
+        """Send a command to the volume's second client."""
         self.process.stdin.write(" ".join(words) + "\n")
         return self.line(timeout)
 
     def unmount(self):
-        """As a user does; returns how many handles were left open."""
+        """Unmount as a user would. Returns the number of handles that were left open."""
         subprocess.run(["umount", self.path], check=True, timeout=20)
         left = int(self.line().split()[-1])
         assert self.process.wait(20) == 0, self.log.read_text()

@@ -3,11 +3,11 @@
 import contextlib
 import fcntl
 
-KNOB = "/proc/sys/vm/drop_caches"  # also what is locked
+KNOB = "/proc/sys/vm/drop_caches"  # also serves as the lock file
 
 
 def drop_caches():
-    """Have the kernel forget what is clean, once no test relies on it."""
+    """Drop the kernel's clean caches, as soon as no test relies on them."""
     with open(KNOB, "wb", buffering=0) as knob:
         fcntl.flock(knob, fcntl.LOCK_EX)
         knob.write(b"3")
@@ -15,7 +15,7 @@ def drop_caches():
 
 @contextlib.contextmanager
 def caches_kept():
-    """No test drops them meanwhile."""
+    """Keep other tests from dropping the caches during the block."""
     with open(KNOB, "wb", buffering=0) as knob:
         fcntl.flock(knob, fcntl.LOCK_SH)
         yield

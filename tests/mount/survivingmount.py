@@ -27,7 +27,7 @@ class Mount:
         return self
 
     def server(self):
-        """The process that serves, once one does."""
+        """Wait for a serving process, and return its ID."""
         os.statvfs(self.where)
         return servers_of(self.supervisor)[-1]
 

@@ -27,12 +27,12 @@ pytestmark = pytest.mark.mount
 HERE = Path(__file__).parent
 
 
-USER = 65534  # nobody: fusermount3 wants to know his name
+USER = 65534  # the user `nobody`; fusermount3 needs a user with a name
 
 
 @pytest.fixture
 def of_a_user():
-    """A directory of that user, in which he may mount."""
+    """A directory in which that user may mount."""
     with tempfile.TemporaryDirectory(dir="/var/tmp") as where:
         point = Path(where) / "m"
         point.mkdir()
@@ -42,7 +42,7 @@ def of_a_user():
 
 
 @pytest.mark.parametrize("transport", ["kernel", "pyfuse3"])
-def test_a_user_mounts_and_nobody_else_gets_in(of_a_user, monkeypatch, transport):
+def test_the_mount_of_an_ordinary_user_is_closed_to_other_users(of_a_user, monkeypatch, transport):
     monkeypatch.setenv("DFS_FUSE_TRANSPORT", transport)
     within = ["unshare", "--mount", "sh", "-ec", OPEN_DEVICE, "sh"]
     m = FakeMount(of_a_user, f"user={USER}", within=within)
@@ -65,7 +65,7 @@ def test_a_user_mounts_and_nobody_else_gets_in(of_a_user, monkeypatch, transport
         m.close()
 
 
-def test_what_keeps_a_user_from_mounting_is_told():
+def test_a_user_who_cannot_mount_gets_the_reason():
     with pytest.raises(ConfigError, match=r"^cannot mount on /none: fusermount3: .*No such file"):
         mounting._mount_by_helper("/none", ["ro"])
 
@@ -78,7 +78,7 @@ def sh(cwd, script, timeout=60):
     return done.stdout.split()
 
 
-def test_a_shell_session(mount):
+def test_common_shell_commands_work(mount):
     m = mount()
     out = sh(
         m.path,
@@ -132,7 +132,7 @@ def test_a_deleted_file_lives_until_it_is_closed(mount):
     assert m.unmount() == 0
 
 
-def test_times_and_modes(mount):
+def test_times_and_modes_are_updated(mount):
     m = mount()
     f = m.path / "f"
     f.write_text("x")
@@ -150,13 +150,13 @@ def test_times_and_modes(mount):
             opened.flush()
         finally:
             os.setresuid(-1, 0, -1)
-    assert f.stat().st_mode & 0o7777 == 0o755  # somebody else than root wrote
+    assert f.stat().st_mode & 0o7777 == 0o755  # a non-root user wrote
     os.utime(f)
     assert abs(f.stat().st_mtime - time.time()) < 5  # noqa: TID251 - the kernel's clock
 
 
 @pytest.mark.full
-def test_a_directory_of_many_entries(mount):
+def test_a_large_directory_is_listed_and_emptied(mount):
     m = mount()
     names = {f"name{n}" for n in range(500)}
     for name in names:
@@ -172,7 +172,7 @@ def test_a_directory_of_many_entries(mount):
     assert m.unmount() == 0
 
 
-def test_another_client_is_seen(mount):
+def test_changes_by_another_client_are_visible(mount):
     m = mount()
     f = m.path / "f"
     f.write_text("old")
@@ -195,11 +195,11 @@ def test_another_client_is_seen(mount):
         time.sleep(0.02)
 
 
-def test_a_small_file_that_is_written_all_the_time_is_never_read_as_it_was_before(mount):
-    """What is pushed to the kernel at an open is not older than what the kernel has.
+def test_reads_of_a_constantly_rewritten_small_file_are_never_stale(mount):
+    """Data that is pushed to the kernel at an open is never older than the kernel's cache.
 
-    A read beside a write may see the start of one content and the rest of the next: Linux copies
-    into and out of a cached page without a lock (ext4 and tmpfs do the same). Nothing else.
+    A read during a write may see the start of one version and the rest of the next, because Linux
+    copies cached pages without a lock (as on ext4 and tmpfs). No other mixture is allowed.
     """
     m = mount()
     paths = [m.path / f"f{i}" for i in range(4)]
@@ -224,7 +224,7 @@ def test_a_small_file_that_is_written_all_the_time_is_never_read_as_it_was_befor
                 least = done[path]
                 with path.open("rb", buffering=0) as f:
                     content = f.read(8192)
-                most = done[path] + 1  # this one may be under way
+                most = done[path] + 1  # this write may be in progress
                 reads.append(path)
                 seen = {int(content[i : i + 8]) for i in range(0, len(content), 8)}
                 if len(content) != 3000 or min(seen) < least or max(seen) > most:
@@ -260,7 +260,9 @@ def test_a_file_replaced_elsewhere_is_found_by_its_name(mount):
 
 
 def test_names_in_a_directory_removed_elsewhere_are_gone_and_not_stale(mount):
-    """However it is reached: `rm -rf` holds it open while another client cleans up, too."""
+    """This holds for every way to reach it, as when `rm -rf` has it open while another client
+    cleans up.
+    """
     m = mount()
     d = m.path / "d"
     d.mkdir()
@@ -302,7 +304,7 @@ def test_a_write_error_comes_at_fsync_and_the_data_can_still_be_saved(mount):
     assert (m.path / "f").read_bytes() == b"x" * 50_000
 
 
-def test_an_error_of_write_behind_is_told_once_by_what_comes_next(mount):
+def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
     m = mount()
     size = 50_000
     fds = {
@@ -357,7 +359,7 @@ def test_without_a_quorum_calls_end_with_eio_and_work_again_later(mount):
     assert sorted(os.listdir(m.path)) == ["d", "f"]
 
 
-def test_a_bug_in_a_handler_is_eio_and_the_mount_goes_on(mount):
+def test_a_bug_in_a_handler_gives_eio_and_the_mount_keeps_working(mount):
     m = mount()
     os.symlink("target", m.path / "l")
     m.other("boom")
@@ -366,7 +368,7 @@ def test_a_bug_in_a_handler_is_eio_and_the_mount_goes_on(mount):
     assert "Traceback" in m.log.read_text()
 
 
-def test_quota_and_statfs(mount):
+def test_a_quota_limits_writes_and_shows_in_statfs(mount):
     m = mount("quota")
     stats = os.statvfs(m.path)
     assert stats.f_blocks * stats.f_frsize == 1 << 20
@@ -381,7 +383,7 @@ def test_quota_and_statfs(mount):
     assert (1 << 20) - stats.f_bfree * stats.f_frsize == pytest.approx(100_000, abs=8192)
 
 
-def test_extended_attributes_on_request(mount):
+def test_extended_attributes_work_when_enabled(mount):
     m = mount("xattrs")
     f = m.path / "f"
     f.touch()
@@ -393,8 +395,8 @@ def test_extended_attributes_on_request(mount):
 
 
 @pytest.mark.parametrize("make", [Path.mkdir, Path.touch])
-def test_a_list_of_somebody_outside_its_group_clears_set_group_id(mount, make):
-    """As chmod does; that the kernel sees to itself."""
+def test_setting_an_acl_from_outside_the_group_clears_set_group_id(mount, make):
+    """chmod has the same effect, but there the kernel clears the bit itself."""
     path = mount("acls").path / "x"
     make(path)
     os.chown(path, 4001, 5000)
@@ -418,7 +420,7 @@ def test_an_access_time_is_new_as_soon_as_the_file_was_read(mount, size):
     assert f.stat().st_atime_ns == after  # it is newer than the last change
 
 
-def test_sigterm_commits_what_is_written_and_unmounts(mount):
+def test_sigterm_commits_written_data_and_unmounts(mount):
     m = mount()
     fd = os.open(m.path / "f", os.O_CREAT | os.O_WRONLY)
     os.write(fd, b"x" * 10_000)
@@ -429,7 +431,7 @@ def test_sigterm_commits_what_is_written_and_unmounts(mount):
     assert not os.path.ismount(m.path)
 
 
-def test_who_is_told_to_end_while_it_mounts_leaves_no_dead_mount(tmp_path):
+def test_a_stop_request_during_mounting_leaves_no_dead_mount(tmp_path):
     command = [sys.executable, HERE / "fakemount.py", tmp_path, "unwanted"]
     environment = {**os.environ, "PYTHONPATH": str(HERE.parents[1])}
     done = subprocess.run(command, stdin=subprocess.DEVNULL, env=environment, timeout=20)
@@ -440,7 +442,7 @@ def test_who_is_told_to_end_while_it_mounts_leaves_no_dead_mount(tmp_path):
         subprocess.run(["umount", "-l", tmp_path], check=False, capture_output=True)
 
 
-def test_writers_in_parallel(mount):
+def test_parallel_writers_keep_their_data(mount):
     m = mount()
     failures = []
 

@@ -71,7 +71,7 @@ def test_a_bound_file_outlives_its_name(sides, tmp_path, remove, elsewhere):
 
 
 @pytest.mark.full
-def test_the_room_of_a_removed_file_is_free_at_once(sides):
+def test_the_space_of_a_removed_file_is_free_at_once(sides):
     where = sides.mount("roomy", params={"quota_bytes": 1 << 20})
     for _ in range(50):
         fd = os.open(where / "file", os.O_CREAT | os.O_WRONLY)
@@ -111,7 +111,7 @@ def test_an_idmapped_mount_shifts_owners(mnt):
 
 @pytest.fixture(scope="module")
 def hidden(sides, tmp_path_factory):
-    """A mount in a PID namespace of its own, to which we have the process ID 0, and another one."""
+    """Two mounts. One has its own PID namespace, in which our process ID appears as 0."""
     other, where = sides.mount("hidden"), tmp_path_factory.mktemp("hidden")
     command = ["unshare", "--pid", "--fork", "--kill-child", sys.executable, "-m", "dfs.cli.main"]
     command += ["mount", "--foreground", "hidden", where]
@@ -127,7 +127,7 @@ def hidden(sides, tmp_path_factory):
 
 
 @pytest.mark.full
-def test_callers_without_a_process_id_open_what_was_closed_elsewhere(hidden, tmp_path):
+def test_callers_without_a_process_id_get_close_to_open_consistency(hidden, tmp_path):
     where, other = hidden
     for turn in range(1, 40):
         content = b"%d\n" % turn * (1000 * (turn % 7 + 1))

@@ -1,4 +1,4 @@
-"""Programs on two mounts and what they saw; and that the judge of it sees what is wrong.
+"""Concurrent programs on two mounts see a consistent history, and the checker detects violations.
 
 No two histories are alike, and faults leave outcomes unknown.  So a mutant must make something that is
 impossible in any history, whatever else happened at that time.
@@ -27,13 +27,13 @@ def history(sides, tmp_path_factory):
 
 
 def pick(judge, kind, test=lambda _: True):
-    """The first call that went well: before it, faults have left the least in doubt."""
+    """The first successful call, before which the fewest outcomes are unknown."""
     found = [c for c in judge.calls(kind) if c.result == "ok" and test(c)]
     return min(found, key=lambda c: c.returned)
 
 
 def last_log(judge):
-    """The last look at a log that has some lines."""
+    """The last read of a log that has several lines."""
     return pick(
         judge, "read", lambda c: c.who.startswith("last") and unpacked(c.value).count(b"\n") > 3
     )
@@ -64,13 +64,13 @@ def a_lock_is_granted_twice(judge):
     judge.programs.append([replace(locked, who="99.1.0")])
 
 
-def who_has_a_lock_reads_what_was_there_before(judge):
+def a_lock_holder_reads_stale_data(judge):
     read = pick(judge, "read", lambda c: c.what[1] != "log" and len(unpacked(c.value)) > 10)
     read.value = packed(unpacked(read.value)[:-1] + b"?")
 
 
 def a_name_is_made_twice(judge):
-    """It is one that no program uses: another may have been removed in between."""
+    """No program uses this name. Any other name could have been removed in between."""
     made, settled = pick(judge, "create"), pick(judge, "settle")
     for mount in (0, 1):
         call = replace(made, who=f"99.{mount}.0", what=("create", "0/twice", mount))
@@ -81,12 +81,12 @@ def an_open_file_becomes_another(judge):
     pick(judge, "look", lambda c: c.what[1] is not None).value[0] = "9.9.9:1"
 
 
-def a_program_is_told_estale(judge):
+def a_program_gets_estale(judge):
     pick(judge, "hold").result = "ESTALE"
 
 
 @pytest.mark.full
-def test_what_programs_on_two_mounts_see_can_be_true(history):
+def test_the_history_of_programs_on_two_mounts_is_consistent(history):
     judge = read(history)
     assert judge.run() == []
     assert not judge.undecided
@@ -102,13 +102,13 @@ def test_what_programs_on_two_mounts_see_can_be_true(history):
         (a_line_is_there_twice, "a line is there twice"),
         (a_line_is_torn, "a line that nobody wrote"),
         (a_lock_is_granted_twice, "locked twice at once"),
-        (who_has_a_lock_reads_what_was_there_before, "not what its last owner"),
+        (a_lock_holder_reads_stale_data, "not what its last owner"),
         (a_name_is_made_twice, "0/twice"),
         (an_open_file_becomes_another, "a file that is open has changed"),
-        (a_program_is_told_estale, "an error for no reason"),
+        (a_program_gets_estale, "an error for no reason"),
     ],
 )
-def test_what_cannot_be_true_is_found(history, mutant, words):
+def test_the_checker_finds_an_impossible_history(history, mutant, words):
     judge = read(history)
     mutant(judge)
     assert words in "\n".join(judge.run())

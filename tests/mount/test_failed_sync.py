@@ -1,4 +1,4 @@
-"""A medium has no room for a moment, the process starts again, the power fails: on a real ext4.
+"""On a real ext4, the device is briefly full, the process restarts, and then the power fails.
 
 `tests/sim/test_failed_sync.py` does this at every sync, with a model of what the kernel does.
 """
@@ -20,8 +20,8 @@ from dfs.testing.simulator.unsynced_start_mutant import trusting_cache
 from tests.support.workloads.disklives import LIVES, store_life
 
 pytestmark = pytest.mark.mount
-# mkfs writes the tables of inodes, so that they have room when the data has none: without a journal
-# the kernel loses errors of metadata
+# mkfs writes the inode tables, so that they have space when the data has none. Without a journal,
+# the kernel does not report metadata errors.
 ENVIRONMENT = {**os.environ, "UNIX_IO_NOZEROOUT": "1"}
 
 
@@ -49,7 +49,7 @@ class Medium:
         run("mount", "-o", "loop,errors=continue", self.image, self.root)
 
     def fill(self):
-        """No block is written any more that was not written before."""
+        """Make writes fail for all blocks that have not been written before."""
         try:
             with (self.below / "fill").open("ab", buffering=0) as file:
                 while file.write(bytes(4096)):
@@ -57,12 +57,12 @@ class Medium:
         except OSError:
             return  # it is full
 
-    def mend(self):
+    def free_space(self):
         (self.below / "fill").unlink()
 
     def cut_power(self):
-        """What only the page cache had is gone."""
-        gc.collect()  # logs are never closed, but by the end of their process
+        """Discard the data that is only in the page cache."""
+        gc.collect()  # logs are closed only when their process ends
         run("umount", self.root)
         self.mount()
 
@@ -79,7 +79,7 @@ def medium(tmp_path):
 
 
 async def live(life, medium, acknowledged, *midway):
-    """One process; the words of the errors that ended it."""
+    """Simulate one run of a process. Returns the messages of the errors that ended it."""
     disk = RealDisk(medium.root / "data")
     rng = random.Random(1)
     found = []
@@ -97,7 +97,7 @@ async def outlive(life, medium):
     assert await live(life, medium, acknowledged) == []
     failed = await live(life, medium, acknowledged, medium.fill)
     assert any("its last writes are lost" in text for text in failed)
-    medium.mend()
+    medium.free_space()
     assert await live(life, medium, acknowledged) == []
     medium.cut_power()
     assert await live(life, medium, acknowledged) == []
@@ -108,6 +108,6 @@ async def test_nothing_acknowledged_is_lost(life, medium):
     await outlive(life, medium)
 
 
-async def test_a_start_that_trusts_its_cache_loses_some(medium):
+async def test_a_restart_that_trusts_the_page_cache_loses_data(medium):
     with trusting_cache(), pytest.raises((AssertionError, Corrupt)):
         await outlive(store_life, medium)

@@ -43,7 +43,7 @@ class Machine:
         assert self._holder.stdout.readline() == b"\n"
 
     def run(self, *command, status=0):
-        """What a command says, on both streams; it must end with this status."""
+        """Run a command that must exit with this status. Returns both output streams."""
         enter = ["nsenter", f"--target={self._holder.pid}", "--mount", "--"]
         done = subprocess.run(
             [*enter, *map(str, command)],
@@ -84,7 +84,7 @@ def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, 
         f"v:/sub {part} dfs _netdev,ro,noexec,cluster={file} 0 0\n"
     )
     assert machine.run("mount", "-a") == ""
-    assert machine.run("mount", "-a") == "", "what is mounted is left alone"
+    assert machine.run("mount", "-a") == "", "existing mounts must be left alone"
     look = ("findmnt", "-n", "-o", "SOURCE,FSTYPE,OPTIONS")
     source, kind, options = machine.run(*look, whole).split()
     assert (source, kind) == ("v", "fuse.dfs")
@@ -99,7 +99,8 @@ def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, 
     machine.run("umount", whole)
     assert cluster.dfs("cat", "v:/sub/file").stdout == "told\n"
     for pid in (cluster.dir / "run").glob("mount*.pid"):
-        wait_gone(int(pid.read_text()), 1)  # they have committed everything: only init is to see
+        # Everything is committed; init only has to reap the process.
+        wait_gone(int(pid.read_text()), 1)
     assert "no volume is named 'w'" in machine.run(
         *("mount", "-t", "dfs", "-o", f"cluster={file}", "w", whole), status=32
     )

@@ -1,7 +1,7 @@
-"""Full disks under a mount: ENOSPC in time, nothing acknowledged lost, everything else goes on.
+"""On full disks, a mount returns ENOSPC early, loses no acknowledged data and keeps working.
 
-The chunk and metadata directories of three nodes lie on small tmpfs disks of their own, which a file
-that is no business of dfs fills and leaves.
+The chunk and metadata directories of three nodes are on small tmpfs disks, which the tests fill
+with a ballast file.
 """
 
 import errno
@@ -19,7 +19,7 @@ from tests.support.clusters.smalldisks import SmallDisks
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("slow, and about disks of servers")]
 MIB = 1 << 20
 DISK = 400 * MIB
-FLOOR = 256 * MIB  # what servers keep free of a small disk
+FLOOR = 256 * MIB  # the space that servers keep free on a small disk
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +70,7 @@ def write_synced(path, data):
 
 
 def write_until_refused(where, size, seconds, rnd):
-    """(what was acknowledged: name -> content, the errno that ended it)."""
+    """Return the acknowledged files as path -> content, and the errno of the first failure."""
     accepted = {}
     end = time.monotonic() + seconds
     while time.monotonic() < end:
@@ -101,7 +101,7 @@ def works_again(where):
 
 
 @pytest.mark.full
-def test_chunk_disks_run_full(small, mounted, tmp_path):
+def test_full_chunk_disks_refuse_writes_and_lose_nothing(small, mounted, tmp_path):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
     assert os.statvfs(where).f_bavail > 0
@@ -112,7 +112,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
     began = time.monotonic()
     assert write_synced(where / "more", b"x" * MIB) == errno.ENOSPC
     assert intact(accepted)
-    # Before anything is deleted: then the collector makes room, at a time of its own.
+    # Check this before any deletion, after which the collector may free space at any time.
     status = small.cluster.dfs("cluster", "status", check=False).stdout
     for node in small.cluster.nodes:
         assert f"chunkserver: {small.disks[node, 'chunks']}" in status, status
@@ -129,7 +129,7 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
 
     (tmp_path / "big").write_bytes(random.Random(2).randbytes(8 * MIB))
     refused = small.cluster.refused("put", tmp_path / "big", f"{name}:/big")
-    # Before it is sent, or on its way: what was deleted may have made some room.
+    # The write fails before or during the upload, because the deletion may have freed some space.
     assert re.search("no space left: (0 of 3|too few) chunkservers have free space", refused)
     assert re.search("delete data or add capacity.*`dfs cluster status`", refused)
 
@@ -144,24 +144,24 @@ def test_chunk_disks_run_full(small, mounted, tmp_path):
 
 
 @pytest.mark.full
-def test_what_never_found_room_is_told_when_unmounting(small, mounted):
+def test_umount_reports_data_that_found_no_space(small, mounted):
     name, where = mounted
     small.fill("chunks", FLOOR + 8 * MIB)
     assert write_synced(where / "kept", b"kept" * MIB) == 0
     assert write_synced(where / "large", random.Random(4).randbytes(24 * MIB)) == errno.ENOSPC
-    told = small.cluster.refused("umount", where)
-    assert "is unmounted, but its last writes did not reach the cluster: write-back" in told
+    message = small.cluster.refused("umount", where)
+    assert "is unmounted, but its last writes did not reach the cluster: write-back" in message
     small.cluster.mount(name, where)
     assert content(where / "kept") == b"kept" * MIB
 
 
-def test_disks_full_of_the_past_take_writes_again_by_themselves(small, mounted):
-    """What was overwritten and deleted, and is kept as history, goes before a write is refused."""
+def test_disks_full_of_history_accept_writes_again_automatically(small, mounted):
+    """Overwritten and deleted data that is kept as history expires before a write is refused."""
     name, where = mounted
-    room = 24 * MIB
-    small.fill("chunks", FLOOR + room)
+    free_bytes = 24 * MIB
+    small.fill("chunks", FLOOR + free_bytes)
     rnd = random.Random(5)
-    for i in range(2 * room // (4 * MIB)):
+    for i in range(2 * free_bytes // (4 * MIB)):
         last = rnd.randbytes(4 * MIB)
         assert write_synced(where / f"f{i % 2}", last) == 0, f"after {4 * i} MiB"
         if i % 4 == 3:
@@ -171,9 +171,10 @@ def test_disks_full_of_the_past_take_writes_again_by_themselves(small, mounted):
 
 
 @pytest.mark.full
-def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
+def test_one_full_chunk_disk_does_not_stop_writes(small, mounted):
     _, where = mounted
-    small.fill("chunks", FLOOR // 4, ["node2"])  # whatever is collected of other tests meanwhile
+    # Stays full even if garbage of other tests is collected.
+    small.fill("chunks", FLOOR // 4, ["node2"])
 
     def status():
         return small.cluster.dfs("cluster", "status").stdout
@@ -185,8 +186,8 @@ def test_one_full_chunk_disk_is_no_reason_to_stop(small, mounted):
 
 
 @pytest.mark.full
-def test_metadata_disks_reach_their_limit(small, mounted):
-    """What gives space back goes on with what is kept for it; nothing is added."""
+def test_metadata_disks_at_their_limit_still_allow_deletions(small, mounted):
+    """Operations that free space use the reserve. Operations that add data are refused."""
     name, where = mounted
     rnd = random.Random(3)
     accepted = {where / f"before{i}": rnd.randbytes(3000) for i in range(10)}
@@ -226,8 +227,8 @@ def test_metadata_disks_reach_their_limit(small, mounted):
 
 
 @pytest.mark.full
-def test_metadata_disks_with_not_a_byte_left(small, mounted):
-    """Somebody else took all of it: no answer is wrong, none takes for ever."""
+def test_completely_full_metadata_disks_give_prompt_errors(small, mounted):
+    """Another program has taken all the space. No reply is wrong, and no call hangs."""
     name, where = mounted
     assert write_synced(where / "before", b"before") == 0
     names = [f"f-{i}" for i in range(3000)]
@@ -238,7 +239,7 @@ def test_metadata_disks_with_not_a_byte_left(small, mounted):
     assert code == errno.ENOSPC
     assert content(where / "before") == b"before"
 
-    # What needs no room is taken until the room that the journals have made ahead is used up.
+    # Operations that add no data are accepted until the journals' preallocated space is used up.
     moved = {}
     for i, old in enumerate(names):
         new = f"{i:d}-" + "y" * 240
@@ -247,7 +248,7 @@ def test_metadata_disks_with_not_a_byte_left(small, mounted):
     for _ in range(2):
         began = time.monotonic()
         assert synced(where) == errno.ENOSPC
-        assert time.monotonic() - began < 10  # resent until its deadline it would take 30
+        assert time.monotonic() - began < 10  # retrying until the deadline would take 30 s
     assert set(os.listdir(where)) >= moved.keys()
     began = time.monotonic()
     for command in (("ls", f"{name}:/"), ("volume", "list")):  # no session can be opened

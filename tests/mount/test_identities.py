@@ -1,4 +1,4 @@
-"""Who a mount takes its users for: `--map-uid`, `--map-gid`."""
+"""Mapping of user and group IDs on a mount: `--map-uid` and `--map-gid`."""
 
 import contextlib
 import os
@@ -20,7 +20,7 @@ def owner(path):
 
 
 def sync(where="."):
-    """Have others see what was done in a directory."""
+    """Make the changes in a directory visible to other clients."""
     here = os.open(where, os.O_RDONLY)
     os.fsync(here)
     os.close(here)
@@ -40,7 +40,7 @@ def inside(mount):
         yield start
 
 
-def test_users_and_groups_are_others_in_the_volume(inside):
+def test_user_and_group_ids_are_mapped_in_the_volume(inside):
     m = inside(f"uids={ALICE}:2000:2", f"gids={TEAM}:3000")
     with user(ALICE, TEAM):
         Path("file").write_bytes(b"hers")
@@ -65,7 +65,7 @@ def test_users_and_groups_are_others_in_the_volume(inside):
 
     m.other("write", "theirs", "x")
     m.other("chown", "theirs", "2001:9")
-    assert owner("theirs") == (BOB, 9)  # what has no mapping stays as it is
+    assert owner("theirs") == (BOB, 9)  # IDs without a mapping are unchanged
 
 
 def test_access_control_lists_are_mapped_too(inside):
@@ -94,14 +94,14 @@ def test_access_control_lists_are_mapped_too(inside):
         "8:4:3000",
     ]
 
-    with user(ALICE, TEAM):  # chmod by a list clears set-group-ID for who is not in the group
+    with user(ALICE, TEAM):  # setting an ACL from outside the group clears set-group-ID
         Path("own").write_bytes(b"")
         os.chmod("own", 0o2755)
         os.setxattr("own", acl.ACCESS, value)
         assert os.stat("own").st_mode & 0o2000
 
 
-def test_a_group_has_what_owners_have(inside):
+def test_the_group_of_a_mount_gets_the_permissions_of_the_owner(inside):
     m = inside(f"group={TEAM}")
     m.other("write", "theirs", "x")  # by root, 0644
     m.other("write", "dump", "x")
@@ -119,17 +119,17 @@ def test_a_group_has_what_owners_have(inside):
     with user(BOB), pytest.raises(PermissionError):
         Path("theirs").write_bytes(b"his")
 
-    os.chmod("theirs", 0o600)  # what programs insist on, they get
+    os.chmod("theirs", 0o600)  # an explicit chmod is honoured
     os.chown("dump", ALICE, 12)
     assert owner("dump") == (ALICE, TEAM)
     assert os.stat("theirs").st_mode & 0o777 == 0o600
     assert os.stat("dump").st_mode & 0o777 == 0o664
-    m.other("write", "last", "x")  # from here on the other one knows all that was done before
+    m.other("write", "last", "x")  # the other client has now seen all earlier changes
     assert m.other("owner", "theirs") == f"0:{TEAM}"
     assert m.other("owner", "dump") == f"{ALICE}:{TEAM}"
 
 
-def test_options_of_the_command(sides):
+def test_the_mount_command_applies_id_mappings(sides):
     where = sides.mount("identities", "--map-uid", f"{ALICE}:2000", "--map-gid", f"{TEAM}:3000")
     (where / "file").touch()
     os.chown(where / "file", ALICE, TEAM)

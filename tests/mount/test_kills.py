@@ -26,16 +26,16 @@ def killed_while_it_asks(m, *more):
     assert program.returncode == -signal.SIGKILL
 
 
-def test_the_mount_goes_on_when_who_asked_is_killed(mount):
+def test_the_mount_keeps_working_when_a_caller_is_killed(mount):
     m = mount()
     for _ in range(3):
         killed_while_it_asks(m)
-        assert m.other("mkdir", "d", timeout=5) in {"ok", "error 17"}  # nobody uses the mount
+        assert m.other("mkdir", "d", timeout=5) in {"ok", "error 17"}  # the mount is idle
     assert (m.path / "d").is_dir()
     assert m.unmount() == 0
 
 
-def test_an_unmount_at_that_moment_ends_all_workers(mount):
+def test_an_unmount_while_a_caller_is_killed_ends_all_workers(mount):
     m = mount()
     (m.path / "d").mkdir()  # several workers
     killed_while_it_asks(m, "umount")
@@ -43,8 +43,10 @@ def test_an_unmount_at_that_moment_ends_all_workers(mount):
     assert m.process.wait(5) == 0
 
 
-def test_a_mount_that_is_killed_as_it_ends_lets_everybody_go(mount):
-    """Nothing of the mount's own process may wait for the mount then: it could not be killed."""
+def test_a_mount_killed_during_shutdown_releases_all_callers(mount):
+    """No thread of the mount process may wait for the mount then, or the process could not be
+    killed.
+    """
     m = mount()
     m.other("split")
     time.sleep(2.5)  # from now on an answer takes seconds
@@ -57,7 +59,7 @@ def test_a_mount_that_is_killed_as_it_ends_lets_everybody_go(mount):
 
 
 def stacks(pid):
-    """Where in the kernel the threads of a process are."""
+    """The kernel stacks of the threads of a process."""
     found = ""
     for thread in Path(f"/proc/{pid}/task").iterdir():
         with contextlib.suppress(OSError):  # it has ended
@@ -76,16 +78,17 @@ MAKES = """if True:
 
 
 @pytest.mark.parametrize("held", [False, True])
-def test_a_mount_that_is_killed_inside_the_kernel_lets_everybody_go(mount, held):
-    """Its thread waits there for a directory, who has that waits for the mount; see `dfs.fuse.processes.guard`.
+def test_a_mount_killed_inside_the_kernel_releases_all_callers(mount, held):
+    """A mount thread waits for a directory lock whose holder waits for the mount.
 
-    `held`: so it does until the process is dead, too, that would have another one answer.
+    See `dfs.fuse.processes.guard`. With `held`, the wait lasts until the supervisor is dead too,
+    because the supervisor could start another serving process.
     """
     holder = subprocess.Popen(["sleep", "60"])
     m = mount(*[f"holder={holder.pid}"][: int(held)])
     assert m.other("fill", "f", "1000") == "ok"
     for n in range(1000):
-        (m.path / f"f{n}").stat()  # so the kernel has to be told of what comes next
+        (m.path / f"f{n}").stat()  # the next change then needs a kernel notification
     programs = [subprocess.Popen([sys.executable, "-c", MAKES, m.path]) for _ in range(3)]
     m.process.stdin.write("empty f 1000\n")
     late = time.monotonic() + 2  # where the kernel does not show it, any moment will do
@@ -98,7 +101,7 @@ def test_a_mount_that_is_killed_inside_the_kernel_lets_everybody_go(mount, held)
     try:
         assert [program.wait(10) for program in programs] == [0, 0, 0]
     except subprocess.TimeoutExpired:
-        m.close()  # or they stay for ever
+        m.close()  # otherwise they would never exit
         for program in programs:
             program.wait(10)
         raise
@@ -113,7 +116,7 @@ def test_a_mount_that_is_killed_inside_the_kernel_lets_everybody_go(mount, held)
 @pytest.mark.kernel_transport("pyfuse3 may stand still for a moment after each kill")
 @pytest.mark.parametrize("options", [(), ("--survive",)])
 @pytest.mark.parametrize("kills", [150, pytest.param(1000, marks=pytest.mark.slow)])
-def test_many_kills_leave_the_mount_as_it_is(sides, options, kills):
+def test_many_killed_callers_do_not_disturb_the_mount(sides, options, kills):
     """Programs are killed in the middle of a request, on an otherwise idle mount."""
     mount = (f"kills{kills}" + "".join(options), *options)
     where = sides.mount(*mount)

@@ -1,4 +1,4 @@
-"""Large directories are listed by name, and with attributes to who looks at them."""
+"""Listings of large directories include attributes only if the program uses them."""
 
 import contextlib
 import os
@@ -16,7 +16,7 @@ WANTED = {f"f{n}" for n in range(COUNT)}
 
 @pytest.fixture
 def large(mount):
-    """A mount that takes 100 entries for many, and whose kernel has seen none of 3000."""
+    """A mount with 3000 uncached entries in a directory, where 100 entries count as large."""
     m = mount("large")
     m.other("fill", "f", str(COUNT))
     wait_until(lambda: len(os.listdir(m.path)) == COUNT, 10, "all of another client's names")
@@ -24,13 +24,13 @@ def large(mount):
 
 
 def lookups(m):
-    """Requests for a name so far."""
+    """The number of lookup requests so far."""
     return int(m.other("lookups"))
 
 
 @NAME_ONLY
 @caches_kept()
-def test_who_wants_names_gets_names_numbers_and_types(large):
+def test_a_plain_listing_returns_names_inode_numbers_and_types(large):
     os.mkdir(large.path / "sub")
     before = lookups(large)
     with os.scandir(large.path) as entries:
@@ -47,7 +47,7 @@ def test_who_wants_names_gets_names_numbers_and_types(large):
 @pytest.mark.full
 @NAME_ONLY
 @caches_kept()
-def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
+def test_a_listing_with_stat_calls_gets_attributes_after_one_page(large):
     before = lookups(large)
     with os.scandir(large.path) as entries:
         modes = {e.name: e.stat(follow_symlinks=False).st_mode for e in entries}
@@ -60,12 +60,12 @@ def test_who_looks_at_entries_is_given_attributes_after_a_page(large):
 
 
 @pytest.mark.full
-def test_every_name_comes_once_while_others_come_and_go_and_some_are_looked_at(large):
+def test_each_name_is_listed_once_despite_concurrent_changes_and_stat_calls(large):
     seen = []
     with os.scandir(large.path) as entries:
         for n, entry in enumerate(entries):
             seen.append(entry.name)
-            if n % 1600 < 800:  # interest comes and goes
+            if n % 1600 < 800:  # alternate between phases with and without stat calls
                 with contextlib.suppress(FileNotFoundError):
                     entry.stat(follow_symlinks=False)
             if n % 100 == 0:

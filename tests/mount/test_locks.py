@@ -47,7 +47,7 @@ def busy(lock, *args):
 
 
 def take(lock, *args):
-    """Lock what was unlocked a moment ago: nobody waits until the volume's home knows of that."""
+    """Acquire a lock that was just released. An unlock does not wait for the volume's leader."""
     until = time.monotonic() + 5
     while busy(lock, *args):
         assert time.monotonic() < until
@@ -55,7 +55,7 @@ def take(lock, *args):
 
 
 def getlk(file, kind, start, length):
-    """(kind, start, length, pid) of what is in the way."""
+    """The (kind, start, length, pid) of the conflicting lock."""
     asked = struct.pack("hhqqi4x", kind, 0, start, length, 0)
     kind, _, start, length, pid = struct.unpack("hhqqi4x", fcntl.fcntl(file, fcntl.F_GETLK, asked))
     return kind, start, length, pid
@@ -63,7 +63,7 @@ def getlk(file, kind, start, length):
 
 @contextlib.contextmanager
 def program(code, *args):
-    """A Python program; it has said something by the time the block begins."""
+    """Run a Python program. The block begins after its first output."""
     command = [
         sys.executable,
         "-c",
@@ -94,7 +94,7 @@ def test_a_flock_holds_on_both_mounts(pair):
     take(fcntl.flock, two, exclusive)
 
 
-def test_ranges_hold_on_both_mounts(pair):
+def test_range_locks_hold_on_both_mounts(pair):
     one, two = pair
     exclusive = fcntl.LOCK_EX | fcntl.LOCK_NB
     fcntl.lockf(one, fcntl.LOCK_EX, 10, 10)
@@ -114,11 +114,11 @@ def test_ranges_hold_on_both_mounts(pair):
     assert getlk(two, fcntl.F_WRLCK, 0, 0)[0] == fcntl.F_UNLCK
 
 
-def test_whoever_waits_gets_the_lock_with_what_was_written(pair):
+def test_a_waiter_gets_the_lock_and_sees_the_data_written_under_it(pair):
     one, two = pair
     os.pwrite(one.fileno(), b"old", 0)
     os.fsync(one.fileno())
-    until = time.monotonic() + 5  # who has a file open and locks nothing sees that a moment later
+    until = time.monotonic() + 5  # a reader without a lock sees the change a moment later
     while os.pread(two.fileno(), 3, 0) != b"old":
         assert time.monotonic() < until
         time.sleep(0.01)
@@ -153,7 +153,7 @@ def test_a_signal_ends_the_wait(pair):
         take(fcntl.flock, one, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_two_who_wait_for_each_other_are_told(pair):
+def test_a_deadlock_between_two_processes_is_reported(pair):
     one, two = pair
     fcntl.lockf(one, fcntl.LOCK_EX, 1, 0)
     code = (
@@ -163,11 +163,12 @@ def test_two_who_wait_for_each_other_are_told(pair):
     )
     with program(code, two.name) as process:
         time.sleep(1)
-        told = errno_of(fcntl.lockf, one, fcntl.LOCK_EX, 1, 1) or process.wait(30)  # who came last
-        assert told == errno.EDEADLK
+        # The later waiter.
+        outcome = errno_of(fcntl.lockf, one, fcntl.LOCK_EX, 1, 1) or process.wait(30)
+        assert outcome == errno.EDEADLK
 
 
-def test_open_file_descriptions_that_wait_for_each_other_go_on_waiting(pair):
+def test_open_file_descriptions_that_wait_for_each_other_keep_waiting(pair):
     """Another thread may unlock either of them, so Linux reports no deadlock."""
 
     def lock(file, kind, byte):
@@ -186,7 +187,7 @@ def test_open_file_descriptions_that_wait_for_each_other_go_on_waiting(pair):
 
 @pytest.mark.full
 def test_a_mount_that_was_stopped_writes_nothing_over_the_next_owner(sides):
-    """Who wakes up does not know yet that others have what he had locked."""
+    """A resumed mount does not know yet that its locks now belong to other clients."""
     one, two = sides.mount("stopped"), sides.mount("stopped", which=1)
     process = int((sides.cluster.dir / "run" / "mount-stopped.pid").read_text())
     with contextlib.ExitStack() as stack:
@@ -331,8 +332,8 @@ while not os.path.exists(stop):
 
 
 @pytest.mark.full
-def test_who_counts_under_a_lock_counts_right_whatever_dies(cluster, tmp_path):
-    """Two mounts, one of which stops for longer than its locks last, and homes that are killed."""
+def test_a_counter_under_a_lock_stays_correct_despite_failures(cluster, tmp_path):
+    """One of two mounts is paused for longer than its locks last, and leaders are killed."""
     cluster.dfs("volume", "create", "v")
     mounts = [cluster.mount("v", tmp_path / f"m{i}") for i in range(2)]
     stopped = int((cluster.dir / "run" / "mount-v.pid").read_text())
@@ -355,14 +356,14 @@ def test_who_counts_under_a_lock_counts_right_whatever_dies(cluster, tmp_path):
         os.kill(stopped, signal.SIGCONT)
         time.sleep(2)
         stop.touch()
-        told = [
+        outcome = [
             (kind, process.communicate(timeout=60)[0].splitlines()) for kind, process in workers
         ]
     for kind in "01":
-        lines = [line for k, found in told if k == kind for line in found]
+        lines = [line for k, found in outcome if k == kind for line in found]
         counted = [int(line) for line in lines if line.isdigit()]
         assert len(counted) > 20
-        assert len(set(counted)) == len(counted), "two had the lock at once"
+        assert len(set(counted)) == len(counted), "two processes held the lock at once"
         for mount in mounts:
             assert int((mount / kind).read_text()) >= max(counted)
             assert int((mount / kind).read_text()) <= len(lines)

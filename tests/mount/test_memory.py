@@ -1,4 +1,4 @@
-"""What a mount and its nodes keep in memory does not grow with the number of files they have seen."""
+"""The memory of a mount and its nodes does not grow with the number of files that they have seen."""
 
 import json
 import os
@@ -46,7 +46,7 @@ def held(m):
 
 
 @pytest.mark.skipif(not PRUNES, reason="the kernel cannot be asked to forget before Linux 6.18")
-def test_the_kernel_forgets_what_nobody_uses_and_nothing_else(mount):
+def test_the_kernel_forgets_only_unused_inodes(mount):
     m = mount("few")
     sub = m.path / "sub"
     sub.mkdir()
@@ -62,14 +62,14 @@ def test_the_kernel_forgets_what_nobody_uses_and_nothing_else(mount):
         wait_until(lambda: held(m)[0] <= 1.2 * held(m)[1], 30, "the kernel forgets")
         assert held(m)[2] > 400
         # A process keeps its working directory and its open file.
-        said, _ = watcher.communicate("go\n", timeout=20)
-        assert said.split() == [os.fspath(sub), os.fspath(sub / "f000000"), "0"]
+        output, _ = watcher.communicate("go\n", timeout=20)
+        assert output.split() == [os.fspath(sub), os.fspath(sub / "f000000"), "0"]
     files(m.path, 0, 800, "read")
     assert len(os.listdir(m.path)) == 801
     assert m.unmount() == 0
 
 
-def test_a_kernel_that_cannot_be_asked_is_asked_once(mount):
+def test_a_kernel_without_prune_support_is_asked_only_once(mount):
     m = mount("few", "deaf")
     files(m.path, 0, 500, "make")
     assert held(m)[2] == 0
@@ -94,7 +94,7 @@ def pids(cluster):
 
 @pytest.mark.slow
 def test_memory_does_not_grow_with_files_that_come_and_go(tmp_path):
-    """Two dozen rounds of 2,500 files of 4 KiB: 15 checkpoints, and what fills fast has filled.
+    """24 rounds of 2,500 files of 4 KiB cause 15 checkpoints and fill the small caches.
 
     A leak of a KiB for each file would be 22 MiB between the thirds that are compared.
     """
@@ -132,7 +132,7 @@ def test_a_walk_of_many_files_costs_a_mount_little(tmp_path):
             top = mnt / f"d{n}"
             top.mkdir()
             files(top, 0, 1000, "make")
-        # Half of what is in memory now is the journal since the last checkpoint: have one.
+        # Half of the memory now holds the journal since the last checkpoint, so force a checkpoint.
         (mnt / "large").mkdir()
         for n in range(5000):
             (mnt / "large" / f"f{n}").write_bytes(bytes(4096))

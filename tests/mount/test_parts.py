@@ -1,4 +1,6 @@
-"""Holes, room, copies and birth times: what the kernel transport delivers and pyfuse3 does not."""
+"""Holes, fallocate, copies and birth times, which the kernel transport supports and pyfuse3 does
+not.
+"""
 
 import contextlib
 import ctypes
@@ -60,7 +62,7 @@ def test_holes_are_made_and_found(file):
     assert os.pread(file.fileno(), 20, 0) == b"x" * 5 + bytes(10) + b"x" * 5
 
 
-def test_room_is_made(file):
+def test_fallocate_extends_a_file_without_storing_data(file):
     fallocate(file, KEEP, 0, 8 * MIB)
     assert os.fstat(file.fileno()).st_size == 4 * MIB
     os.posix_fallocate(file.fileno(), 0, 8 * MIB)
@@ -70,7 +72,7 @@ def test_room_is_made(file):
     assert os.pread(file.fileno(), 5, 8 * MIB - 5) == b"\0\0end"
 
 
-def test_what_is_written_to_a_mapping_is_no_hole(file):
+def test_data_written_to_a_mapping_is_not_a_hole(file):
     os.ftruncate(file.fileno(), 0)
     os.ftruncate(file.fileno(), 2 * MIB)
     with mmap.mmap(file.fileno(), 2 * MIB) as mapping:
@@ -99,7 +101,7 @@ def taken(*paths):
     return int(found.stdout.split()[-2])
 
 
-def test_du_counts_what_is_no_hole(file, place):
+def test_du_does_not_count_holes(file, place):
     assert taken(file.name) == 4 * MIB
     fallocate(file, PUNCH | KEEP, MIB, MIB)
     os.ftruncate(file.fileno(), 1 << 40)
@@ -116,11 +118,11 @@ def test_du_counts_what_is_no_hole(file, place):
     empty.touch()
     assert taken(empty) == 0
     os.truncate(empty, MIB)
-    assert taken(empty) == 512  # to tar 0 says that nothing was written, perhaps a moment ago
+    assert taken(empty) == 512  # tar takes 0 blocks to mean no data, even just after a write
 
 
 def stored(cluster):
-    """How many chunks servers were sent."""
+    """The number of chunks that the servers have received."""
     servers = [node["roles"]["chunkserver"]["metrics"] for node in cluster.status()["nodes"]]
     pages = [urllib.request.urlopen(f"http://{at}/metrics").read().decode() for at in servers]
     return sum(int(re.search(r"^dfs_chunks_put_total (\d+)", p, re.MULTILINE)[1]) for p in pages)
@@ -142,7 +144,7 @@ def test_cp_of_a_gibibyte_sends_nothing(sides):
             assert os.pread(one.fileno(), 5000, at) == os.pread(other.fileno(), 5000, at)
 
 
-def test_a_copy_out_of_the_past_is_made_of_bytes(sides):
+def test_copy_file_range_from_a_snapshot_copies_the_data(sides):
     where = sides.mount("parts")
     (where / "old").write_bytes(b"x" * MIB)
     sides.cluster.dfs("snapshot", "create", "parts", "before")
@@ -157,7 +159,7 @@ def test_a_copy_out_of_the_past_is_made_of_bytes(sides):
         assert os.pread(new.fileno(), 5, 0) == b"xxxxx"
 
 
-def test_birth_times(file):
+def test_files_have_birth_times(file):
     before = os.fstat(file.fileno())
     os.utime(file.fileno(), (1, 1))
     shown = subprocess.run(
@@ -166,18 +168,18 @@ def test_birth_times(file):
     assert abs(int(shown.stdout) - before.st_mtime) < 60
 
 
-def test_errors(file):
+def test_fallocate_on_a_read_only_descriptor_gives_ebadf(file):
     with open(file.name, "rb") as reader, pytest.raises(OSError, match="Bad file") as caught:
         fallocate(reader, 0, 0, 5)
     assert caught.value.errno == errno.EBADF
 
 
 def give_name(fd, path):
-    """What open(2) says to do; Python's link follows no links."""
+    """Link an unnamed file as open(2) describes. Python's `link` does not follow symlinks."""
     call("linkat", AT_FDCWD, f"/proc/self/fd/{fd}", AT_FDCWD, str(path), 0x400)
 
 
-def test_files_without_a_name(place):
+def test_o_tmpfile_creates_a_file_that_can_be_linked(place):
     folder = place / "unnamed"
     folder.mkdir()
     fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o640)

@@ -1,4 +1,4 @@
-"""The past of a volume on a real cluster: commands, programs and a mount."""
+"""A volume's history on a real cluster, through commands, programs and a mount."""
 
 import errno
 import fcntl
@@ -50,13 +50,13 @@ class Command:
         self._env = {"DFS_CLUSTER": str(cluster.dir / "cluster.json")}
 
     def __call__(self, *args):
-        """What it prints."""
+        """Run the command, and return its output."""
         result = CliRunner().invoke(cli, [*map(str, args)], env=self._env, catch_exceptions=False)
         assert result.exit_code == 0, result.output
         return result.stdout
 
     def refused(self, *args):
-        """What it says when it fails."""
+        """Run a command that must fail, and return its error message."""
         result = CliRunner().invoke(cli, [*map(str, args)], env=self._env)
         (line,) = explain(result.exception)
         return line
@@ -70,25 +70,25 @@ def test_commands_read_a_volume_as_it_was(photos, tmp_path):
     assert run("cat", "--at", then, "photos:/docs/note") == "one"
     assert run("cat", "--at", "release", "photos:/docs/note") == "one"
     assert run("ls", "--at", then, "photos:/docs").split() == ["big", "note"]
-    told = json.loads(run("stat", "--json", "--at", then, "photos:/docs/big"))
-    assert told["size"] == len(BIG)
+    output = json.loads(run("stat", "--json", "--at", then, "photos:/docs/big"))
+    assert output["size"] == len(BIG)
     assert f"{len(BIG) / 1024:.0f} KiB" in run("du", "--at", then, "photos:/")
     run("get", "-r", "--at", "now", "photos:/docs", tmp_path / "docs")
     assert (tmp_path / "docs/big").read_bytes() == BIG
-    told = run.refused("cat", "--at", "2001-01-01", "photos:/docs/note")
-    assert "volume photos has no restore point at or before" in told
+    output = run.refused("cat", "--at", "2001-01-01", "photos:/docs/note")
+    assert "volume photos has no restore point at or before" in output
     with dfs.blocking.open_volume(cluster.dir / "cluster.json", "photos", at="release") as volume:
         assert volume.read_text("docs/note") == "one"
 
 
-def test_a_mount_of_the_past_is_read_only(photos, tmp_path):
+def test_a_mount_of_an_earlier_state_is_read_only(photos, tmp_path):
     cluster, first = photos
     where = tmp_path / "then"
     where.mkdir()
-    told = cluster.dfs("mount", "--at", reference(first), "photos", where).stdout
+    output = cluster.dfs("mount", "--at", reference(first), "photos", where).stdout
     cluster.mounts.append(where)
     try:
-        assert f"photos as of {local_time(first.time)} is mounted" in told
+        assert f"photos as of {local_time(first.time)} is mounted" in output
         assert (where / "docs/big").read_bytes() == BIG
         assert sorted(os.listdir(where / "docs")) == ["big", "note"]
         assert os.statvfs(where).f_flag & os.ST_RDONLY
@@ -99,24 +99,24 @@ def test_a_mount_of_the_past_is_read_only(photos, tmp_path):
         cluster.umount(where)
 
 
-def test_versions_and_differences_are_told_and_restored(photos):
+def test_versions_are_listed_compared_and_restored(photos):
     cluster, first = photos
     run = Command(cluster)
     log = run("log", "photos:/docs/note").splitlines()
     assert [line.split()[0] for line in log] == ["now", local_time(first.time).split()[0]]
     assert "changed" in log[0]
     assert "unchanged since" in log[1]
-    told = json.loads(run("log", "--json", "photos:/docs/big"))
-    assert [version["what"] for version in told] == [["removed"], ["oldest"]]
-    assert (told[1]["size"], told[0]["kept"], told[1]["kept"]) == (len(BIG), False, True)
+    output = json.loads(run("log", "--json", "photos:/docs/big"))
+    assert [version["what"] for version in output] == [["removed"], ["oldest"]]
+    assert (output[1]["size"], output[0]["kept"], output[1]["kept"]) == (len(BIG), False, True)
     then = reference(first)
     for to in ((), ("--to", "now")):
         assert run("diff", "photos", "--from", then, *to).splitlines() == [
             "removed     /docs/big",
             "changed     /docs/note",
         ]
-    told = run("restore", "photos:/docs/big", "--at", then)
-    assert told == f"restored photos:/docs/big as of {local_time(first.time)}: 1 file, 293 KiB\n"
+    output = run("restore", "photos:/docs/big", "--at", then)
+    assert output == f"restored photos:/docs/big as of {local_time(first.time)}: 1 file, 293 KiB\n"
     with dfs.blocking.open_volume(cluster.dir / "cluster.json", "photos") as volume:
         assert volume.read_bytes("docs/big") == BIG
     assert run.refused("restore", "photos:/docs", "--at", then) == (
@@ -124,9 +124,14 @@ def test_versions_and_differences_are_told_and_restored(photos):
     )
     run("mkdir", "photos:/old")
     args = ("--at", "release", "--to", "photos:/old", "--json")
-    told = json.loads(run("restore", "photos:/docs", *args))
-    assert time.time_ns() > told.pop("time_ns") > first.time
-    assert told == {"path": "photos:/old/docs", "files": 2, "directories": 1, "bytes": len(BIG) + 3}
+    output = json.loads(run("restore", "photos:/docs", *args))
+    assert time.time_ns() > output.pop("time_ns") > first.time
+    assert output == {
+        "path": "photos:/old/docs",
+        "files": 2,
+        "directories": 1,
+        "bytes": len(BIG) + 3,
+    }
     assert run.refused("restore", "photos:/docs/bgi", "--at", then) == (
         f"photos:/docs/bgi does not exist in the restore point of {local_time(first.time)}:"
         " `dfs log photos:/docs/bgi` shows when it existed"
@@ -134,13 +139,13 @@ def test_versions_and_differences_are_told_and_restored(photos):
     assert run("cat", "photos:/old/docs/note") == "one"
     run("restore", "-f", "photos:/docs", "--at", then)
     assert run("cat", "photos:/docs/note") == "one"
-    told = json.loads(run("diff", "photos", "--from", then, "--json"))
+    output = json.loads(run("diff", "photos", "--from", then, "--json"))
     made = ["/old", "/old/docs", "/old/docs/big", "/old/docs/note"]
-    assert [(change["what"], change["path"]) for change in told] == [("created", p) for p in made]
+    assert [(change["what"], change["path"]) for change in output] == [("created", p) for p in made]
     run("fsck", "photos")
 
 
-def test_the_past_is_a_hidden_directory_of_mounts(photos, tmp_path):
+def test_mounts_show_history_in_a_hidden_directory(photos, tmp_path):
     cluster, first = photos
     where = cluster.mount("photos", tmp_path / "live")
     try:

@@ -19,7 +19,7 @@ def acl(*entries):
 
 
 def listed(owner, group, other, *named, mask=None):
-    """A list from permissions; `named` are (tag, permissions, id)."""
+    """Build an ACL from permissions; `named` holds (tag, permissions, id) entries."""
     entries = [
         (USER_OBJ, owner, NOBODY),
         *(n for n in named if n[0] == USER),
@@ -46,7 +46,7 @@ def on_acls(same, script):
     same(script, "--acls", volume="acls")
 
 
-def test_a_list_sets_the_bits_and_chmod_changes_the_list(same):
+def test_an_acl_sets_the_mode_and_chmod_changes_the_acl(same):
     def script(s):
         create("f")
         os.mkdir("d")
@@ -57,7 +57,7 @@ def test_a_list_sets_the_bits_and_chmod_changes_the_list(same):
             for mode in (0o777, 0o640, 0o007):
                 s.do(os.chmod, name, mode)
                 show(s, name)
-            s.do(os.setxattr, name, ACCESS, listed(7, 5, 1))  # says no more than bits: not kept
+            s.do(os.setxattr, name, ACCESS, listed(7, 5, 1))  # equivalent to a mode, so not stored
             show(s, name)
             s.do(os.setxattr, name, ACCESS, TEAM_WRITES)
             s.do(os.removexattr, name, ACCESS)
@@ -71,7 +71,7 @@ def test_a_list_sets_the_bits_and_chmod_changes_the_list(same):
     on_acls(same, script)
 
 
-def test_lists_are_enforced(same):
+def test_acls_are_enforced(same):
     def script(s):
         create("f", b"secret", 0o600)
         os.mkdir("d")
@@ -93,14 +93,14 @@ def test_lists_are_enforced(same):
                 s.do(content, "d/x")
                 s.do(create, f"d/new{who}{len(groups)}")
                 s.do(os.setxattr, "f", ACCESS, TEAM_WRITES)
-        os.chmod("f", 0o600)  # the mask goes: Alice may not any more
+        os.chmod("f", 0o600)  # this clears the mask, so Alice loses access
         with user(ALICE):
             s.do(content, "f")
 
     on_acls(same, script)
 
 
-def test_default_lists_are_inherited(same):
+def test_default_acls_are_inherited(same):
     def script(s):
         os.mkdir("d")
         os.setxattr("d", DEFAULT, TEAM_WRITES)
@@ -128,7 +128,7 @@ def test_default_lists_are_inherited(same):
 
 
 @pytest.mark.kernel_transport("libfuse has the umask count everywhere")
-def test_only_without_a_default_list_the_umask_counts(same):
+def test_the_umask_applies_only_without_a_default_acl(same):
     def script(s):
         os.mkdir("d")
         os.setxattr("d", DEFAULT, TEAM_WRITES)
@@ -146,14 +146,14 @@ def test_only_without_a_default_list_the_umask_counts(same):
     on_acls(same, script)
 
 
-def test_a_mount_without_the_flag_shows_no_lists_and_goes_by_the_bits(sides):
+def test_a_mount_without_the_flag_hides_acls_and_uses_the_mode(sides):
     with_lists, without = sides.mount("acls", "--acls"), sides.mount("acls", which=1)
     create(with_lists / "f", b"x", 0o600)
     os.setxattr(with_lists / "f", ACCESS, ALICE_READS)
     os.chmod(with_lists, 0o755)
 
     def opened_by_alice(where):
-        """By a path from the mount: the directories above it are root's."""
+        """Open a path relative to the mount, because only root can enter the directories above it."""
         top = os.open(where, os.O_RDONLY)
         try:
             with user(ALICE):

@@ -1,4 +1,4 @@
-"""Reading directories: every entry exactly once, whatever happens meanwhile; big ones."""
+"""Directory listings return each entry exactly once, also if they are large or change meanwhile."""
 
 import ctypes
 import os
@@ -103,7 +103,7 @@ WANTED = {b"entry%05d" % i for i in range(20_000)}
 
 
 @pytest.mark.full
-def test_a_directory_of_20_000_entries(crowd):
+def test_a_directory_of_20_000_entries_is_listed_completely(crowd):
     got = os.listdir(os.fsencode(crowd))
     assert len(got) == 20_000
     assert set(got) == WANTED
@@ -139,8 +139,8 @@ def test_telldir_and_seekdir_come_back_to_any_entry(crowd):
 
 
 @pytest.mark.full
-def test_every_entry_exactly_once_while_the_directory_changes(crowd):
-    """Names that are there throughout come once; those that come or go, at most once."""
+def test_each_entry_is_listed_once_while_the_directory_changes(crowd):
+    """Names that exist throughout appear once. Names that are added or removed appear at most once."""
     d = Dir(crowd)
     rnd = random.Random(5)
     seen, round_ = [], 0
@@ -174,7 +174,7 @@ def test_every_entry_exactly_once_while_the_directory_changes(crowd):
 
 
 def test_removing_while_reading_removes_everything(mnt):
-    """What rm -r and `find -delete` do."""
+    """`rm -r` and `find -delete` rely on this."""
     for i in range(400):
         os.mknod(mnt / f"{i}")
     d = Dir(mnt)
@@ -187,7 +187,7 @@ def test_removing_while_reading_removes_everything(mnt):
     assert os.listdir(mnt) == []
 
 
-def test_two_readers_of_one_directory_have_places_of_their_own(crowd):
+def test_two_readers_of_one_directory_have_independent_positions(crowd):
     a, b = Dir(crowd), Dir(crowd)
     first = [a.read() for _ in range(3000)]
     assert [b.read() for _ in range(100)] == first[:100]
@@ -220,8 +220,8 @@ def test_types_in_directory_entries_and_numbers_are_those_of_stat(mnt):
 
 
 @pytest.mark.slow
-def test_a_directory_of_a_million_entries(sides):
-    """Opt-in: makes them, reads them, finds some, and says how long each took."""
+def test_a_directory_of_a_million_entries_can_be_listed(sides):
+    """This optional test creates, lists and looks up entries, and prints how long each step took."""
     top = sides.mount() / "million"
     top.mkdir()
     began = time.monotonic()

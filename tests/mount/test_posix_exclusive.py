@@ -1,7 +1,7 @@
-"""An exclusive mount is POSIX too: tests of the others, where the kernel keeps writes back.
+"""Runs the POSIX tests on an exclusive mount, where the kernel buffers writes.
 
-With the writeback cache the kernel owns sizes and times of files and writes pages when it likes, so
-what a shared mount does in its handlers happens elsewhere.
+With the writeback cache, the kernel owns file sizes and times and decides when to write pages. It
+therefore does work that a shared mount does in its handlers.
 """
 
 import errno
@@ -70,11 +70,11 @@ def same(sides):
 
 EXCEPT = {
     # Truncating a file to the size that it has changes its times on tmpfs and not here.
-    "test_operations_on_content",
+    "test_content_operations_change_the_same_times_as_on_tmpfs",
     # The kernel sends pages that a write(2) has half copied; O_DIRECT reads what was sent.
     "test_writes_of_threads_do_not_tear",
-    # The kernel owns the times that it was told, and shows them until it forgets the inode.
-    "test_times_beyond_what_can_be_kept_become_the_nearest",
+    # The kernel caches the times that were set, and shows them until it forgets the inode.
+    "test_times_out_of_range_become_the_nearest_valid_time",
 }
 
 for _module in (
@@ -118,7 +118,7 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
     create(f, b"a" * 9000, 0o222)
     os.chown(f, 1234, 1234)
     drop_caches()
-    top = os.open(mnt, os.O_PATH)  # what is above may not be entered by that user
+    top = os.open(mnt, os.O_PATH)  # that user cannot enter the parent directories
     with user(1234):
         fd = os.open("f", os.O_WRONLY, dir_fd=top)
         os.pwrite(fd, b"b", 4500)
@@ -131,7 +131,9 @@ def test_a_file_without_the_right_to_read_can_be_written_in_parts(mnt):
 
 
 def test_many_small_writes_cost_few_requests(mnt):
-    """What the writeback cache is for: the writer would sleep for each request."""
+    """This is the purpose of the writeback cache. Without it, the writer would wait for each
+    request.
+    """
     fd = os.open(mnt / "f", os.O_CREAT | os.O_WRONLY)
     before = resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
     for i in range(20_000):
@@ -191,17 +193,17 @@ def test_sizes_times_and_content_are_there_after_a_remount(sides, mnt):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_others_that_would_write_are_refused_and_readers_see_what_was_synced(sides, mnt):
+def test_other_writers_are_refused_and_readers_see_synced_data(sides, mnt):
     cluster, m = sides.cluster, sides.mount(*EXCLUSIVE)
     create(mnt / "f", b"synced")
     fd = os.open(mnt / "f", os.O_RDWR)
     os.fsync(fd)
     where = sides.base / "refused"
     where.mkdir(exist_ok=True)
-    said = cluster.refused("mount", "exclusive", where, "--exclusive")
-    assert "in use exclusively" in said, said
-    assert f"mount {m} on " in said, said
-    assert "unmount it there first" in said, said
+    message = cluster.refused("mount", "exclusive", where, "--exclusive")
+    assert "in use exclusively" in message, message
+    assert f"mount {m} on " in message, message
+    assert "unmount it there first" in message, message
     assert "in use exclusively" in cluster.refused("mkdir", f"exclusive:/{mnt.name}/d")
     reader = sides.mount("exclusive", "--read-only")
     assert content(reader / mnt.name / "f") == b"synced"
@@ -245,10 +247,10 @@ for line in sys.stdin:
 @pytest.mark.full
 @pytest.mark.kernel_transport("slow, and about sessions")
 def test_a_stopped_holder_is_fenced_and_ends(sides):
-    """A new mount takes over after 15 s; what the kernel kept for the old one is never written."""
+    """A new mount takes over after 15 s. The old mount's buffered data is never written."""
     old = sides.mount("fenced", "--exclusive")
     create(old / "f", b"old " * 1000)
-    # A process of its own has the file open: whatever forks would flush it, and wait for ever.
+    # A separate process holds the file open, because a fork of ours would flush it and hang.
     keeper = subprocess.Popen(
         [sys.executable, "-c", KEEPER, old / "f"],
         stdin=subprocess.PIPE,

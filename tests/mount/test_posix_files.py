@@ -21,7 +21,7 @@ def digest(name):
     return hashlib.sha256(content(name)).hexdigest()
 
 
-def test_o_excl_o_trunc_and_o_append(same):
+def test_o_excl_o_trunc_and_o_append_match_tmpfs(same):
     def script(s):
         create("f", b"0123456789")
         os.symlink("none", "dangling")
@@ -39,7 +39,7 @@ def test_o_excl_o_trunc_and_o_append(same):
         os.lseek(a, 0, os.SEEK_SET)
         os.write(a, b"still the end")
         s.note(os.lseek(a, 0, os.SEEK_CUR))
-        s.do(os.pwrite, a, b"pwrite appends too", 0)  # Linux does
+        s.do(os.pwrite, a, b"pwrite appends too", 0)  # as on Linux
         fcntl.fcntl(b, fcntl.F_SETFL, 0)
         os.pwrite(b, b"XX", 0)
         os.close(a)
@@ -52,7 +52,7 @@ def test_o_excl_o_trunc_and_o_append(same):
     same(script)
 
 
-def test_truncate_up_and_down(same):
+def test_truncating_up_and_down_matches_tmpfs(same):
     def script(s):
         rnd = random.Random(7)
         create("f", rnd.randbytes(300_000))
@@ -89,7 +89,7 @@ def test_truncate_up_and_down(same):
     same(script)
 
 
-def test_sparse_files(same):
+def test_sparse_files_match_tmpfs(same):
     def script(s):
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
         for at in (5, 70_000, 4 << 20, (9 << 20) + 3, 200 << 20):
@@ -107,7 +107,7 @@ def test_sparse_files(same):
     same(script)
 
 
-def test_files_over_4_gib_and_holes_of_1_tib(same):
+def test_files_over_4_gib_and_holes_of_1_tib_work(same):
     def script(s):
         fd = os.open("big", os.O_CREAT | os.O_RDWR)
         places = (0, 2 * GIB - 3, 4 * GIB - 3, 4 * GIB + 5, 8 * GIB, TIB - 2, TIB + GIB)
@@ -134,7 +134,7 @@ def test_files_over_4_gib_and_holes_of_1_tib(same):
     same(script)
 
 
-def test_reads_and_writes_at_the_edges(same):
+def test_reads_and_writes_at_boundaries_match_tmpfs(same):
     def script(s):
         create("f", b"x" * 4096)
         fd = os.open("f", os.O_RDWR)
@@ -154,7 +154,7 @@ def test_reads_and_writes_at_the_edges(same):
     same(script)
 
 
-def test_unlink_and_rename_over_of_open_files(same):
+def test_open_files_survive_unlink_and_replacement(same):
     def script(s):
         for how in ("unlink", "rename", "exchange"):
             create("f", b"old" * 30_000)
@@ -175,14 +175,14 @@ def test_unlink_and_rename_over_of_open_files(same):
             os.close(again)
             s.do(os.fstat, fd)
             os.close(fd)
-            s.do(lambda: sorted(os.listdir(".")))  # the order is nobody's business
+            s.do(lambda: sorted(os.listdir(".")))  # the order is unspecified
             for name in os.listdir("."):
                 os.unlink(name)
 
     same(script)
 
 
-def test_mappings_shared_and_private(same):
+def test_shared_and_private_mappings_match_tmpfs(same):
     def script(s):
         create("f", bytes(range(256)) * 64)
         fd = os.open("f", os.O_RDWR)
@@ -228,7 +228,7 @@ def test_a_mapping_is_written_back_when_it_ends(mnt):
     assert content(mnt / "f") == expected
 
 
-def test_fsync_of_files_and_directories(same):
+def test_fsync_works_on_files_and_directories(same):
     def script(s):
         os.mkdir("d")
         fd = os.open("d/f", os.O_CREAT | os.O_RDWR)
@@ -252,7 +252,7 @@ def test_fsync_of_files_and_directories(same):
     same(script)
 
 
-def test_o_direct_and_o_sync_and_o_dsync(mnt):
+def test_o_direct_o_sync_and_o_dsync_work(mnt):
     f = str(mnt / "f")
     page = mmap.mmap(-1, 8192)
     page.write(b"direct" * 1000)
@@ -291,7 +291,7 @@ def test_writes_of_threads_do_not_tear(mnt):
 
 
 def test_a_file_that_is_written_over_and_over_stays_whole(mnt):
-    """Its chunks are on their way while other bytes come in the place of all of theirs."""
+    """All bytes of a chunk are overwritten while the chunk is being uploaded."""
     f = mnt / "f"
     fd = os.open(f, os.O_CREAT | os.O_RDWR)
     end = time.monotonic() + 4
@@ -326,8 +326,10 @@ def test_appends_of_processes_on_one_mount_are_all_there(mnt):
         ]
 
 
-def test_statfs_tells_the_truth(sides, mnt):
-    """Sizes are the cluster's, names 255 bytes; what is written is used, what is removed is not."""
+def test_statfs_reports_capacity_and_usage(sides, mnt):
+    """Sizes are those of the cluster, and names have up to 255 bytes. Usage follows writes and
+    removals.
+    """
 
     def used():
         s = os.statvfs(mnt)
@@ -353,7 +355,7 @@ def test_statfs_tells_the_truth(sides, mnt):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_a_quota_is_what_statfs_shows_and_edquot_comes_before_anything_is_lost(sides):
+def test_statfs_shows_the_quota_and_edquot_comes_before_any_loss(sides):
     """No acknowledged write disappears: what fsync or close accepted is there after a remount."""
     m = sides.mount("quota", params={"quota_bytes": 8 << 20})
     s = os.statvfs(m)
@@ -382,7 +384,7 @@ def test_a_quota_is_what_statfs_shows_and_edquot_comes_before_anything_is_lost(s
 def test_a_replaced_file_is_reopened_by_name_and_the_old_one_is_estale(sides, mnt):
     """A second mount replaces a file that this one knows: open finds the new one at once.
 
-    A descriptor of the old one goes on to serve it or says ESTALE; it never shows the new one.
+    A descriptor of the old one keeps working or returns ESTALE; it never shows the new one.
     """
     here = mnt / "f"
     other = sides.mount(which=1) / mnt.name

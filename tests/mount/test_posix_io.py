@@ -27,7 +27,7 @@ def digest(name):
     return hashlib.sha256(content(name)).hexdigest()
 
 
-def test_vectors_and_their_flags(same):
+def test_vectored_io_and_its_flags_match_tmpfs(same):
     def script(s):
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
         os.write(fd, b"x" * 10_000)
@@ -50,7 +50,7 @@ def test_vectors_and_their_flags(same):
     same(script)
 
 
-def test_one_write_of_many_megabytes(same):
+def test_one_write_of_many_megabytes_is_complete(same):
     def script(s):
         data = random.Random(1).randbytes(20 << 20)
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
@@ -63,7 +63,7 @@ def test_one_write_of_many_megabytes(same):
     same(script)
 
 
-def test_splice_sendfile_and_copy_file_range(same):
+def test_splice_sendfile_and_copy_file_range_match_tmpfs(same):
     def script(s):
         data = random.Random(2).randbytes(300_000)
         create("f", data)
@@ -103,7 +103,7 @@ def test_splice_sendfile_and_copy_file_range(same):
     same(script)
 
 
-def test_direct_buffered_and_mapped_see_one_file(same):
+def test_direct_buffered_and_mapped_io_see_the_same_data(same):
     def script(s):
         direct = os.open("f", os.O_CREAT | os.O_RDWR | os.O_DIRECT)
         page = mmap.mmap(-1, 8192)
@@ -136,7 +136,7 @@ def test_direct_buffered_and_mapped_see_one_file(same):
 
 
 def mapping(fd, length):
-    """A shared mapping longer than the file, which Python's module does not make; its address."""
+    """Create a shared mapping longer than the file, which `mmap` refuses. Returns its address."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.mmap.restype = ctypes.c_void_p
     libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
@@ -144,7 +144,7 @@ def mapping(fd, length):
 
 
 def touched(address, *, write):
-    """How a process ends that touches memory: 0, or a signal."""
+    """Access memory in a child process. Returns 0, or the signal that ended the child."""
     pid = os.fork()
     if not pid:
         signal.signal(signal.SIGBUS, signal.SIG_DFL)
@@ -158,7 +158,9 @@ def touched(address, *, write):
 
 
 def test_mappings_end_where_the_file_does(same):
-    """Zeros up to the end of its last page, SIGBUS after it; cutting and growing move the end."""
+    """Zeros fill the last page, and access beyond it raises SIGBUS. Resizing the file moves that
+    limit.
+    """
 
     def script(s):
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
@@ -177,7 +179,7 @@ def test_mappings_end_where_the_file_does(same):
         os.ftruncate(fd, 8192)
         s.note(ctypes.string_at(at + 4096, 4096) == bytes(4096))
         call("munmap", ctypes.c_void_p(at), ctypes.c_size_t(16_384))
-        os.ftruncate(fd, 1 << 20)  # and a hole is filled by what is written to its memory
+        os.ftruncate(fd, 1 << 20)  # a write to the mapping fills a hole
         at = mapping(fd, 1 << 20)
         ctypes.memset(at + 500_000, ord("H"), 4)
         s.note(os.pread(fd, 10, 499_998))
@@ -206,7 +208,7 @@ def test_a_mapping_needs_the_rights_of_its_descriptor(same):
     same(script)
 
 
-def test_the_largest_sizes_and_offsets(same):
+def test_the_largest_sizes_and_offsets_match_tmpfs(same):
     def script(s):
         fd = os.open("f", os.O_CREAT | os.O_RDWR)
         for size in (2**44, 2**53, 2**62, 2**63 - 4097, 2**63 - 4096, 2**63 - 1):
@@ -222,7 +224,7 @@ def test_the_largest_sizes_and_offsets(same):
     same(script)
 
 
-def test_rlimit_fsize(same):
+def test_rlimit_fsize_is_enforced(same):
     def script(s):
         handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
         limits = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -245,8 +247,8 @@ def test_rlimit_fsize(same):
 
 def lock(fd, command, kind, start, length):
     """A lock of a range, owned by the process or by the open file."""
-    told = fcntl.fcntl(fd, command, struct.pack("hhqqi4x", kind, 0, start, length, 0))
-    return struct.unpack("hhqqi4x", told)[:4]
+    reply = fcntl.fcntl(fd, command, struct.pack("hhqqi4x", kind, 0, start, length, 0))
+    return struct.unpack("hhqqi4x", reply)[:4]
 
 
 def in_a_child(fn, *args):
@@ -261,7 +263,7 @@ def in_a_child(fn, *args):
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def test_locks_of_processes_of_open_files_and_of_flock(same):
+def test_posix_ofd_and_flock_locks_match_tmpfs(same):
     def script(s):
         create("f", b"x" * 100)
         a, b, c = (os.open("f", flags) for flags in (os.O_RDWR, os.O_RDWR, os.O_RDONLY))
@@ -269,7 +271,7 @@ def test_locks_of_processes_of_open_files_and_of_flock(same):
         s.do(lock, b, F_OFD_SETLK, fcntl.F_WRLCK, 5, 10)
         s.do(lock, b, F_OFD_SETLK, fcntl.F_WRLCK, 10, 10)
         s.do(lock, b, F_OFD_GETLK, fcntl.F_WRLCK, 0, 5)
-        os.close(a)  # lets go
+        os.close(a)  # releases the lock
         s.do(lock, b, F_OFD_SETLK, fcntl.F_WRLCK, 5, 10)
         s.do(lock, c, F_OFD_SETLK, fcntl.F_WRLCK, 50, 1)
         s.do(lock, c, F_OFD_SETLK, fcntl.F_RDLCK, 50, 1)
@@ -279,7 +281,7 @@ def test_locks_of_processes_of_open_files_and_of_flock(same):
         s.do(lock, b, fcntl.F_SETLK, fcntl.F_WRLCK, 80, 5)
         s.note(in_a_child(lock, b, fcntl.F_SETLK, fcntl.F_WRLCK, 84, 1))
         s.note(in_a_child(lock, b, fcntl.F_SETLK, fcntl.F_WRLCK, 85, 1))
-        os.close(os.open("f", os.O_RDONLY))  # closing any descriptor of the file lets go
+        os.close(os.open("f", os.O_RDONLY))  # closing any descriptor of the file releases the lock
         s.note(in_a_child(lock, b, fcntl.F_SETLK, fcntl.F_WRLCK, 84, 1))
         os.mkdir("d")
         d = os.open("d", os.O_RDONLY)
@@ -292,7 +294,7 @@ def test_locks_of_processes_of_open_files_and_of_flock(same):
     same(script)
 
 
-def test_a_program_that_runs_is_not_written_and_one_that_is_written_does_not_run(same):
+def test_a_file_cannot_be_executed_and_written_at_the_same_time(same):
     def script(s):
         def ran():
             return subprocess.run(["./program", "0"], check=False).returncode
@@ -321,7 +323,7 @@ def test_a_program_that_runs_is_not_written_and_one_that_is_written_does_not_run
 
 
 @pytest.mark.slow
-def test_a_file_of_64_ki_extents(mnt):
+def test_a_file_with_64_ki_extents_is_read_back(mnt):
     expected = bytearray(8192 << 16)
     fd = os.open(mnt / "f", os.O_CREAT | os.O_RDWR)
     for i in range(1 << 16):

@@ -1,4 +1,4 @@
-"""What a mount cannot do, and the errno of each: the table in `docs/mounting.md`, tested."""
+"""Tests the table of unsupported operations and their errnos in `docs/mounting.md`."""
 
 import ctypes
 import errno
@@ -57,13 +57,13 @@ def fallocate(fd, mode, at, length):
     call("fallocate", fd, mode, ctypes.c_long(at), ctypes.c_long(length))
 
 
-def test_moving_parts_of_a_file(fd):
+def test_collapse_range_and_insert_range_are_refused(fd):
     for mode in (8, 32):  # collapse, insert
         answer = refuses(errno.EOPNOTSUPP, fallocate, fd, mode, 4096, 4096)
     documented("`fallocate` with COLLAPSE_RANGE or INSERT_RANGE", answer)
 
 
-def test_reflink_ioctls(fd, mnt):
+def test_reflink_ioctls_are_refused(fd, mnt):
     """The kernel answers them itself; what `cp` does instead is in `test_parts`."""
     out = os.open(mnt / "clone", os.O_CREAT | os.O_RDWR)
     whole = struct.pack("qQQQ", fd, 0, 0, 0)
@@ -73,7 +73,7 @@ def test_reflink_ioctls(fd, mnt):
     os.close(out)
 
 
-def test_ioctls(fd):
+def test_only_ioctls_that_the_kernel_answers_work(fd):
     answer = refuses(errno.ENOTTY, fcntl.ioctl, fd, 0x80086601, bytes(8))  # FS_IOC_GETFLAGS
     documented("`ioctl`, including `chattr`", answer)
     # The kernel answers FIONREAD itself, with the number of bytes after the file position.
@@ -81,7 +81,7 @@ def test_ioctls(fd):
     assert struct.unpack("i", fcntl.ioctl(fd, termios.FIONREAD, bytes(4))) == (70_000,)
 
 
-def test_whiteouts(mnt):
+def test_whiteouts_are_refused(mnt):
     create(mnt / "f")
     answer = refuses(errno.EINVAL, renameat2, str(mnt / "f"), str(mnt / "g"), WHITEOUT)
     documented("`renameat2` with `RENAME_WHITEOUT`", answer)
@@ -112,7 +112,7 @@ def test_a_mount_is_the_lower_layer_of_overlayfs_and_not_the_upper(mnt, sides):
     assert content(mnt / "lower" / "f") == b"below"
 
 
-def test_times_that_cannot_be_kept(mnt):
+def test_timestamps_out_of_range_are_clamped(mnt):
     create(mnt / "f")
     os.utime(mnt / "f", (1 << 40, -(1 << 40)))
     time.sleep(1.1)  # longer than the kernel keeps attributes
@@ -122,8 +122,8 @@ def test_times_that_cannot_be_kept(mnt):
     documented("Timestamps before 1677 or after 2554", "nearest")
 
 
-def test_what_a_mapping_wrote_beyond_the_end_is_not_kept_while_the_file_does_not_grow(fd, mnt):
-    """The kernel cuts what it sends at the size."""
+def test_mapped_writes_beyond_the_end_of_a_file_are_discarded(fd, mnt):
+    """The kernel writes back only the bytes within the file's size."""
     with mmap.mmap(fd, 0) as whole:
         first = ctypes.c_char.from_buffer(whole)
         address = ctypes.addressof(first)
@@ -136,7 +136,7 @@ def test_what_a_mapping_wrote_beyond_the_end_is_not_kept_while_the_file_does_not
     documented("Writes through a mapping past the end", "may appear when the file grows")
 
 
-def test_handles_are_good_while_the_kernel_knows_the_inode(mnt):
+def test_file_handles_are_valid_while_the_kernel_caches_the_inode(mnt):
     create(mnt / "f", b"content")
     handle, mount_id = ctypes.create_string_buffer(140), ctypes.c_int()
     ctypes.memmove(handle, struct.pack("I", 128), 4)
@@ -177,13 +177,13 @@ def test_inotify_sees_only_this_mount(sides, mnt):
     documented("`inotify`, `fanotify`, `F_SETLEASE`", "this mount only")
 
 
-def test_swap_files(mnt):
+def test_swap_files_are_refused(mnt):
     os.truncate(os.open(mnt / "swap", os.O_CREAT | os.O_RDWR), 1 << 20)
     answer = refuses(errno.EINVAL, call, "swapon", str(mnt / "swap"), 0)
     documented("`swapon`", answer)
 
 
-def test_devices_and_set_id_programs_do_not_work_from_here(mnt):
+def test_devices_and_set_id_programs_are_disabled(mnt):
     """nodev and nosuid, as FUSE mounts have them."""
     os.mknod(mnt / "null", 0o020666, os.makedev(1, 3))
     answer = refuses(errno.EACCES, os.open, mnt / "null", os.O_RDONLY)

@@ -25,7 +25,7 @@ DEEP = "d" * 200
 
 
 def zoo():
-    """One of everything, by name."""
+    """Create one file of each kind."""
     create("file", b"file")
     create("other", b"other")
     os.mkdir("dir")
@@ -81,7 +81,7 @@ WRONG = (
         "chdir",
     ],
 )
-def test_errors_of_every_kind_of_name(same, what):
+def test_errors_for_every_kind_of_name_match_tmpfs(same, what):
     def script(s):
         os.mkdir("in")
         os.chdir("in")  # so that `..` is the same on both sides
@@ -106,7 +106,7 @@ def test_errors_of_every_kind_of_name(same, what):
     same(script)
 
 
-def test_open_flags_on_every_kind_of_file(same):
+def test_open_flags_on_every_kind_of_file_match_tmpfs(same):
     def script(s):
         names = zoo()
         for name in (*names, "none", "none/x"):
@@ -127,7 +127,7 @@ def test_open_flags_on_every_kind_of_file(same):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_every_rename(same):
+def test_renames_of_every_kind_match_tmpfs(same):
     """Each kind of file over each kind, with and without flags, and every wrong name."""
 
     def script(s):
@@ -196,7 +196,7 @@ CALLS = {
 
 
 @pytest.mark.full
-def test_slashes_at_the_end_and_links_to_nothing(same):
+def test_trailing_slashes_and_dangling_symlinks_match_tmpfs(same):
     """Every call with every kind of last component, with `/`, `//` and `/.` behind it."""
 
     def kinds():
@@ -231,7 +231,7 @@ def back(old, new):
         os.rename(old, new)
 
 
-def test_rename_with_wrong_names(same):
+def test_renames_with_invalid_names_match_tmpfs(same):
     def script(s):
         zoo()
         os.mkdir("dir/sub")
@@ -259,7 +259,7 @@ def test_rename_with_wrong_names(same):
     same(script)
 
 
-def test_rename_between_directories_and_link_counts(same):
+def test_a_rename_between_directories_updates_link_counts(same):
     def script(s):
         for d in "abc":
             os.mkdir(d)
@@ -308,7 +308,7 @@ def test_dot_dot_follows_a_moved_directory(same):
     same(script)
 
 
-def test_hard_links(same):
+def test_hard_links_match_tmpfs(same):
     def script(s):
         zoo()
         for name in ("file", "link", "fifo", "sock", "null"):
@@ -342,7 +342,8 @@ def test_hard_links(same):
 
 def test_a_file_may_have_many_links(mnt):
     create(mnt / "f")
-    assert os.pathconf(mnt / "f", "PC_LINK_MAX") >= 127  # what the C library thinks of unknown ones
+    # The C library's default for unknown file systems.
+    assert os.pathconf(mnt / "f", "PC_LINK_MAX") >= 127
     for i in range(100):
         os.link(mnt / "f", mnt / f"l{i}")
     assert os.stat(mnt / "f").st_nlink == 101
@@ -353,7 +354,7 @@ def test_a_file_may_have_many_links(mnt):
     assert os.stat(mnt / "l99").st_nlink == 1
 
 
-def test_symlinks_up_to_path_max(same):
+def test_symlinks_up_to_path_max_work(same):
     def script(s):
         for length in (1, 254, 255, 256, 1000, 4094, 4095, 4096, 5000):
             target = ("t/" * length)[:length]
@@ -376,7 +377,7 @@ def test_symlinks_up_to_path_max(same):
     same(script)
 
 
-def test_names_of_255_arbitrary_bytes(same):
+def test_names_may_have_255_arbitrary_bytes(same):
     def script(s):
         ordinary = bytes(x for x in range(1, 256) if x != ord("/"))
         names = [
@@ -404,10 +405,10 @@ def test_names_of_255_arbitrary_bytes(same):
     same(script)
 
 
-def test_a_path_as_deep_as_path_max(same):
+def test_a_path_as_deep_as_path_max_works(same):
     def script(s):
         top = os.open(".", os.O_RDONLY)
-        for _ in range(30):  # 30 * 201 bytes: deeper than any path can say
+        for _ in range(30):  # 30 * 201 bytes exceeds PATH_MAX
             os.mkdir(DEEP)
             os.chdir(DEEP)
         create("bottom", b"deep")
@@ -429,7 +430,7 @@ def test_a_path_as_deep_as_path_max(same):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_renames_in_directories_deeper_than_any_path(same):
+def test_renames_work_in_directories_deeper_than_path_max(same):
     """tests/unit/client/test_filesystem.py goes deeper."""
 
     def script(s):
@@ -454,7 +455,7 @@ def test_renames_in_directories_deeper_than_any_path(same):
     same(script)
 
 
-def test_special_files(same):
+def test_special_files_match_tmpfs(same):
     def script(s):
         os.mkfifo("fifo", 0o640)
         for number in (os.makedev(1, 3), os.makedev(259, 65_537), os.makedev(4095, 1_048_575)):
@@ -472,7 +473,7 @@ def test_special_files(same):
         s.do(os.read, reader, 100)
         os.close(reader)
         os.close(writer)
-        s.do(opened, "fifo", os.O_WRONLY | os.O_NONBLOCK)  # nobody reads
+        s.do(opened, "fifo", os.O_WRONLY | os.O_NONBLOCK)  # there is no reader
         with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
             server.bind("sock")
             s.look("sock")
@@ -488,7 +489,7 @@ def test_special_files(same):
     same(script)
 
 
-def test_link_counts_of_directories(same):
+def test_link_counts_of_directories_match_tmpfs(same):
     def script(s):
         def counts():
             s.note(os.stat(".").st_nlink, os.stat("d").st_nlink if os.path.isdir("d") else None)

@@ -1,4 +1,4 @@
-"""Who may do what: permission bits, set-ID bits, sticky directories, umask; compared with tmpfs."""
+"""Permission bits, set-ID bits, sticky directories and the umask, compared with tmpfs."""
 
 import ctypes
 import mmap
@@ -36,7 +36,7 @@ def opened(name, flags):
     os.close(os.open(name, flags))
 
 
-def test_files_by_owner_group_and_others(same):
+def test_file_permissions_apply_to_owner_group_and_others(same):
     def script(s):
         for mode in (0o400, 0o200, 0o040, 0o020, 0o004, 0o002, 0o477, 0o747, 0o000):
             name = f"f{mode:o}"
@@ -49,12 +49,12 @@ def test_files_by_owner_group_and_others(same):
                     s.do(os.truncate, name, 3)
                     for access in (os.R_OK, os.W_OK, os.X_OK):
                         s.do(os.access, name, access, effective_ids=True)
-            s.do(content, name)  # root may
+            s.do(content, name)  # root is allowed
 
     same(script)
 
 
-def test_directories_need_search_and_write(same):
+def test_directories_need_search_and_write_permission(same):
     def script(s):
         for mode in (0o700, 0o755, 0o711, 0o744, 0o722, 0o733, 0o777):
             d = f"d{mode:o}"
@@ -98,7 +98,7 @@ def test_chmod_and_chown_are_for_the_owner_and_root(same):
     same(script)
 
 
-def test_times_are_for_the_owner_or_with_write_permission_to_now(same):
+def test_setting_times_needs_ownership_or_write_permission(same):
     def script(s):
         owned("f", ALICE, ALICE, 0o646)
         owned("r", ALICE, ALICE, 0o644)
@@ -155,7 +155,7 @@ def test_a_change_of_owner_clears_set_id_bits(same, who):
     same(script)
 
 
-def test_a_write_through_a_mapping_or_an_old_descriptor_by_somebody_else(same):
+def test_set_id_bits_after_a_write_by_another_user_to_an_open_descriptor_match_tmpfs(same):
     def script(s):
         owned("f", ALICE, ALICE, 0o6777)
         fd = os.open("f", W)
@@ -172,7 +172,7 @@ def test_a_write_through_a_mapping_or_an_old_descriptor_by_somebody_else(same):
     same(script)
 
 
-def test_whatever_writes_clears_set_id_bits(same):
+def test_every_kind_of_write_clears_set_id_bits(same):
     """Also for a member of the file's group, and without write(2)."""
 
     def script(s):
@@ -210,8 +210,8 @@ def test_whatever_writes_clears_set_id_bits(same):
     same(script)
 
 
-def test_futimens_with_and_without_times(same):
-    """To now: with the right to write, or as owner.  To anything else: as owner."""
+def test_futimens_checks_permissions_with_and_without_times(same):
+    """Setting the current time needs write permission or ownership. Any other time needs ownership."""
     now, omit = (0, (1 << 30) - 1), (0, (1 << 30) - 2)
 
     def futimens(fd, atime, mtime):
@@ -236,7 +236,7 @@ def test_futimens_with_and_without_times(same):
     same(script)
 
 
-def test_what_sticky_directories_protect_by_the_settings_of_the_kernel(same):
+def test_sticky_directories_follow_the_protection_settings_of_the_kernel(same):
     """fs.protected_regular, _fifos, _symlinks and _hardlinks."""
 
     def script(s):
@@ -263,7 +263,7 @@ def test_what_sticky_directories_protect_by_the_settings_of_the_kernel(same):
     same(script)
 
 
-def test_sticky_directories(same):
+def test_sticky_directories_match_tmpfs(same):
     def script(s):
         os.mkdir("t")
         os.chmod("t", 0o1777)
@@ -292,7 +292,7 @@ def test_sticky_directories(same):
     same(script)
 
 
-def test_set_group_id_directories_hand_down_their_group(same):
+def test_files_inherit_the_group_of_a_set_group_id_directory(same):
     def script(s):
         os.mkdir("d")
         os.chown("d", ALICE, TEAM)
@@ -313,7 +313,7 @@ def test_set_group_id_directories_hand_down_their_group(same):
 
 
 @pytest.mark.parametrize("mask", [0, 0o022, 0o077, 0o777])
-def test_umask(same, mask):
+def test_the_umask_applies_to_new_files(same, mask):
     def script(s):
         with umask(mask):
             s.do(os.mkdir, "d", 0o7777)
@@ -349,7 +349,7 @@ def test_a_descriptor_keeps_the_rights_it_was_opened_with(same):
     same(script)
 
 
-def test_what_only_root_may_make(same):
+def test_creating_privileged_file_types_needs_root(same):
     def script(s):
         with user(BOB):
             s.do(os.mknod, "null", stat.S_IFCHR | 0o666, os.makedev(1, 3))
@@ -377,7 +377,7 @@ def test_programs_run_only_with_the_execute_bit(same):
 
 
 def test_a_read_only_mount_refuses_every_change(sides, tmp_path):
-    """And nothing that is none: reading, opening of FIFOs, sync."""
+    """It still allows reading, opening FIFOs and syncing."""
 
     def script(s):
         for name in ("f", "none", "d", "l"):
@@ -445,7 +445,7 @@ def test_a_read_only_mount_refuses_every_change(sides, tmp_path):
 
 @pytest.mark.full
 def test_the_root_is_a_directory_like_any_other(sides):
-    """But that nobody may remove, rename or link it."""
+    """However, it cannot be removed, renamed or linked."""
 
     def script(s):
         top = os.getcwd()

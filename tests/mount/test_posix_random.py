@@ -1,4 +1,4 @@
-"""Random operations, the same on a mount and on tmpfs: whatever a seed finds is a bug or a rule to say."""
+"""Random operations on a mount and on tmpfs. Any difference is a bug or an undocumented limit."""
 
 import os
 import random
@@ -13,7 +13,7 @@ FLAGS = (0, os.O_EXCL, os.O_TRUNC, os.O_APPEND)
 
 
 def program(rnd, s, steps):
-    """Some hundred calls with names from a small pool, so that they meet."""
+    """Make a few hundred calls, with names from a small pool so that they collide."""
     handles = []
 
     def name():
@@ -84,18 +84,18 @@ def program(rnd, s, steps):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_random_operations(same, seed):
+def test_random_operations_match_tmpfs(same, seed):
     same(lambda s: program(random.Random(seed), s, 400))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100, 160))
-def test_many_random_operations(same, seed):
+def test_many_random_operations_match_tmpfs(same, seed):
     same(lambda s: program(random.Random(seed), s, 1000))
 
 
 def test_the_comparison_finds_a_difference(same):
-    """In what is noted, and in the trees that are left: devices do differ."""
+    """It compares both the recorded observations and the final trees. Device numbers do differ."""
 
     def leaves_something_else(s):
         with open("x", "w") as f:

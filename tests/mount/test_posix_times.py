@@ -34,7 +34,7 @@ def now_ish(ns):
     return abs(ns - time.time_ns()) < 5 * 10**9
 
 
-def test_utimensat_with_nanoseconds_now_and_omit(same):
+def test_utimensat_supports_nanoseconds_now_and_omit(same):
     def script(s):
         create("f")
         os.symlink("f", "l")
@@ -65,8 +65,8 @@ def test_utimensat_with_nanoseconds_now_and_omit(same):
     same(script)
 
 
-def test_times_beyond_what_can_be_kept_become_the_nearest(mnt):
-    """As ext4 has it, whose range is 1901 to 2446; here it is 1677 to 2554."""
+def test_times_out_of_range_become_the_nearest_valid_time(mnt):
+    """ext4 does the same with its range of 1901 to 2446. The range of dfs is 1677 to 2554."""
     create(mnt / "f")
     for at, kept in (
         (-(1 << 62), -(1 << 63)),
@@ -92,7 +92,7 @@ def test_a_time_set_is_not_undone_by_data_written_before(mnt):
     assert (s.st_atime_ns, s.st_mtime_ns) == (10**18, 10**18 + 1)
 
 
-def test_operations_on_names(same):
+def test_name_operations_change_the_same_times_as_on_tmpfs(same):
     def script(s):
         os.mkdir("d")
         os.mkdir("e")
@@ -128,7 +128,7 @@ def test_operations_on_names(same):
     same(script)
 
 
-def test_operations_on_attributes(same):
+def test_attribute_operations_change_the_same_times_as_on_tmpfs(same):
     def script(s):
         create("f", b"hello")
         os.symlink("f", "l")
@@ -171,7 +171,7 @@ def content_changes(s, *, to_the_same_size):
     s.changes(lambda: os.close(os.open("f", os.O_RDONLY | os.O_CREAT)), watch=w)
 
 
-def test_operations_on_content(same):
+def test_content_operations_change_the_same_times_as_on_tmpfs(same):
     same(lambda s: content_changes(s, to_the_same_size=True))
 
 
@@ -191,7 +191,9 @@ def test_a_mapping_that_was_written_changes_mtime_by_msync(same):
 
 
 def test_times_of_a_file_stay_when_it_is_committed_later(mnt):
-    """What stat says after write(2) it says for ever, though the commit comes a second later."""
+    """The times that stat returns after write(2) do not change when the commit follows a second
+    later.
+    """
     f = mnt / "late"
     fd = os.open(f, os.O_CREAT | os.O_WRONLY)
     os.write(fd, b"x" * 10_000)
@@ -206,7 +208,7 @@ def test_times_of_a_file_stay_when_it_is_committed_later(mnt):
 
 
 def test_ctime_never_goes_back(same):
-    """Of a file with data that is not committed when its attributes or names change."""
+    """The file has uncommitted data while its attributes or names change."""
 
     def script(s):
         os.mkdir("d")
@@ -273,7 +275,7 @@ def test_reading_changes_no_time(same):
 
 
 @pytest.mark.full
-def test_relatime_on_request(sides):
+def test_relatime_updates_access_times_when_enabled(sides):
     """A read moves an access time that is older than the last change, or than a day."""
     m = sides.mount("relatime", "--relatime")
     f, link, d = m / "f", m / "l", m / "d"
@@ -300,7 +302,7 @@ def test_relatime_on_request(sides):
     os.close(fd)
     assert os.stat(f).st_atime_ns == first[f]
     content(f)  # changed since
-    sides.umount("relatime", "--relatime")  # commits what was noted
+    sides.umount("relatime", "--relatime")  # commits the recorded access times
     m = sides.mount("relatime", "--relatime")
     assert os.stat(m / "f").st_atime_ns > os.stat(m / "f").st_mtime_ns > first[f]
     os.utime(m / "f", ns=(old, old))
@@ -308,7 +310,7 @@ def test_relatime_on_request(sides):
     sides.umount("relatime", "--relatime")
 
 
-def test_the_mount_says_noatime(sides):
+def test_the_mount_options_include_noatime(sides):
     where = str(sides.mount())
     lines = Path("/proc/mounts").read_text().splitlines()
     line = next(x for x in lines if x.split()[1] == where)

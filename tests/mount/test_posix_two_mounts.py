@@ -1,4 +1,4 @@
-"""Two mounts of one volume: who wins, what is seen when, and that permissions are asked for."""
+"""Two mounts of one volume: races, visibility of changes, and permission checks."""
 
 import collections
 import errno
@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.mount
 ALICE = 4001
 ROUNDS = 40
-SOON = 1.0  # seconds: what the kernel may answer from its own caches
+SOON = 1.0  # seconds for which the kernel may answer from its caches
 
 
 @pytest.fixture(scope="module")
@@ -47,7 +47,7 @@ until = partial(wait_until, timeout=5, interval=0.005)
 def race(pair, *attempts, uids=(0, 0)):
     """Two processes call `attempt(directory, round)` at the same time, one on each mount.
 
-    Returns how often which pair of outcomes was seen: what was returned, or the errno's name.
+    Returns a count for each pair of outcomes. An outcome is a return value or the name of an errno.
     """
     fork = multiprocessing.get_context("fork")
     barrier, outcomes = fork.Barrier(2, timeout=30), fork.SimpleQueue()
@@ -57,14 +57,14 @@ def race(pair, *attempts, uids=(0, 0)):
             os.setgroups([])
             os.setgid(uids[which])
             os.setuid(uids[which])
-        told = []
+        results = []
         for n in range(ROUNDS):
             barrier.wait()
             try:
-                told.append(attempts[which % len(attempts)](pair[which], n))
+                results.append(attempts[which % len(attempts)](pair[which], n))
             except OSError as e:
-                told.append(errno.errorcode[e.errno])
-        outcomes.put((which, told))
+                results.append(errno.errorcode[e.errno])
+        outcomes.put((which, results))
 
     processes = [fork.Process(target=run, args=(which,)) for which in range(2)]
     for process in processes:
@@ -111,17 +111,17 @@ def makes_symlink(where, n):
     ],
     ids=lambda attempts: "-".join(a.__name__ for a in attempts),
 )
-def test_of_two_that_make_a_name_one_wins(pair, attempts):
+def test_only_one_of_two_mounts_creates_the_same_name(pair, attempts):
     create(pair[0] / "lock")
     until((pair[1] / "lock").exists)
-    told = race(pair, *attempts)
-    assert set(told) <= {(None, "EEXIST"), ("EEXIST", None)}, told
+    results = race(pair, *attempts)
+    assert set(results) <= {(None, "EEXIST"), ("EEXIST", None)}, results
     names = [n for n in os.listdir(pair[0]) if n.startswith("f")]
     assert len(names) == ROUNDS
 
 
-def test_permission_is_asked_for_though_another_mount_makes_the_file_meanwhile(pair):
-    """Between the lookup that finds nothing and the create that finds a file."""
+def test_permissions_are_checked_when_another_mount_creates_the_file_concurrently(pair):
+    """The file appears between the failed lookup and the create."""
 
     def opens(where, n):
         fd = os.open(where / f"f{n}", os.O_CREAT | os.O_RDWR, 0o600)
@@ -129,14 +129,14 @@ def test_permission_is_asked_for_though_another_mount_makes_the_file_meanwhile(p
         os.close(fd)
         return "own" if own else "somebody else's"
 
-    told = race(pair, opens, uids=(0, ALICE))
+    results = race(pair, opens, uids=(0, ALICE))
     # Root may open what Alice made; Alice may not open what root made.
-    assert set(told) <= {("own", "EACCES"), ("somebody else's", "own")}, told
+    assert set(results) <= {("own", "EACCES"), ("somebody else's", "own")}, results
 
 
 @pytest.mark.full
-def test_create_without_o_excl_opens_what_another_mount_makes_meanwhile(pair):
-    """Whatever that is: a file, or a link to one."""
+def test_create_without_o_excl_opens_a_file_that_another_mount_creates_concurrently(pair):
+    """The other mount creates either a file or a link to one."""
     create(pair[0] / "file")
     until((pair[1] / "file").exists)
 
@@ -152,8 +152,8 @@ def test_create_without_o_excl_opens_what_another_mount_makes_meanwhile(pair):
     assert set(race(pair, opens, makes_link)) <= {(None, None), (None, "EEXIST")}
 
 
-def test_names_are_pushed(pair):
-    """What the other mount's kernel has cached changes at once, unless the machine is busy."""
+def test_name_changes_are_pushed_to_the_other_mount(pair):
+    """The other mount's kernel cache is updated at once, unless the machine is overloaded."""
     one, two = pair
     waits = []
     for n in range(5):
@@ -174,9 +174,9 @@ def test_names_are_pushed(pair):
 
 @pytest.mark.full
 def test_names_are_found_in_a_directory_that_is_replaced_all_the_time(pair):
-    """Whichever directory has the name now, the file is in it; nobody is told that there is none.
+    """Every version of the directory contains the file, so no lookup may return ENOENT.
 
-    The kernel looks its path up again once: after two replacements in a moment ESTALE is left.
+    The kernel retries a path only once, so two quick replacements can still cause ESTALE.
     """
     one, two = pair
     os.mkdir(one / "d")
@@ -236,8 +236,8 @@ def test_no_cache_is_stale_after_an_open(pair, size):
         os.close(fd)
 
 
-def test_who_has_a_file_open_soon_sees_what_the_other_mount_changes(pair):
-    """Neither its size nor its times tell."""
+def test_an_open_file_soon_shows_changes_from_the_other_mount(pair):
+    """Neither the size nor the times reveal the change."""
     one, two = pair
     create(one / "f", b"a" * 300_000)
     until((two / "f").exists)
@@ -251,7 +251,7 @@ def test_who_has_a_file_open_soon_sees_what_the_other_mount_changes(pair):
 
 
 def inodes(where):
-    """Number of those that the volume holds."""
+    """The number of inodes in the volume."""
     found = os.statvfs(where)
     return found.f_files - found.f_ffree
 
@@ -280,7 +280,7 @@ def test_a_file_removed_by_another_mount_stays_usable_until_its_last_close(count
     else:
         create(one / "new", b"new")
         os.rename(one / "new", one / "f")
-    time.sleep(3)  # longer than it takes to purge what nobody has open
+    time.sleep(3)  # longer than it takes to purge a file that is not open
     assert mapped[:] == data
     assert os.fstat(fd).st_nlink == 0
     os.pwrite(fd, b"written", 0)
@@ -382,7 +382,7 @@ def test_appends_from_both_mounts_lose_nothing(pair):
 
 
 @pytest.mark.full
-def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
+def test_a_reader_misses_no_synced_line_during_concurrent_appends(pair):
     one, two = pair
     kernel = tuple(map(int, os.uname().release.split(".")[:2]))
     stop = multiprocessing.Event()
@@ -394,7 +394,7 @@ def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
                 time.sleep(0.004)
 
     def find(line, start):
-        """No further: on a busy machine a reader never catches up with the writers."""
+        """Stop at the wanted line, because under load a reader never catches up with the writers."""
         fd, seen = os.open(one / "log", os.O_RDONLY), b""
         try:
             while line not in seen:
@@ -427,7 +427,7 @@ def test_who_reads_while_several_append_misses_no_line_that_was_synced(pair):
                 assert mapped.find(b"line 19\n") > 0
 
 
-def test_who_appends_reads_what_others_appended_before(pair):
+def test_an_appender_reads_the_earlier_appends_of_others(pair):
     one, two = pair
     create(one / "log")
     until((two / "log").exists)

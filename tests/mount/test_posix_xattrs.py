@@ -24,7 +24,7 @@ def everything(s, name):
     s.do(lambda: sorted(os.listxattr(name, follow_symlinks=False)))
 
 
-def test_user_attributes(same):
+def test_user_attributes_match_tmpfs(same):
     def script(s):
         create("f")
         os.mkdir("d")
@@ -54,7 +54,7 @@ def test_user_attributes(same):
     on_request(same, script)
 
 
-def test_attributes_go_with_the_file_and_change_ctime(same):
+def test_attributes_follow_the_file_and_change_ctime(same):
     def script(s):
         create("f")
         s.changes(os.setxattr, "f", "user.a", b"1", watch=("f",))
@@ -69,7 +69,7 @@ def test_attributes_go_with_the_file_and_change_ctime(same):
     on_request(same, script)
 
 
-def test_who_may_and_which_namespaces(same):
+def test_attribute_permissions_and_namespaces_match_tmpfs(same):
     def script(s):
         create("f", mode=0o644)
         os.symlink("f", "l")
@@ -101,7 +101,7 @@ def test_who_may_and_which_namespaces(same):
     on_request(same, script)
 
 
-def test_capabilities_go_with_what_they_were_given_to(same):
+def test_changing_a_file_removes_its_capabilities(same):
     """A write, a truncation and a change of owner take `security.capability` away."""
 
     def script(s):
@@ -120,8 +120,8 @@ def test_capabilities_go_with_what_they_were_given_to(same):
     on_request(same, script)
 
 
-def test_large_values(sides):
-    """As much as the item of one attribute holds, 62 KiB; Linux allows 64 KiB."""
+def test_large_values_are_stored_up_to_the_limit(sides):
+    """One attribute holds up to 62 KiB, whereas Linux allows 64 KiB."""
     f = sides.mount("xattrs", "--xattrs") / "large"
     create(f)
     os.setxattr(f, "user.large", b"v" * 60_000)
@@ -131,7 +131,7 @@ def test_large_values(sides):
     assert caught.value.errno == errno.E2BIG
 
 
-def test_without_the_flag_there_are_none(mnt):
+def test_extended_attributes_are_unsupported_without_the_flag(mnt):
     create(mnt / "f")
     for call, *args in (
         (os.setxattr, "user.a", b"1"),
@@ -158,8 +158,8 @@ def test_posix_acls_are_refused_not_ignored(sides, options):
         assert caught.value.errno in (errno.EOPNOTSUPP, errno.ENODATA)
 
 
-def test_set_id_bits_go_when_somebody_writes(same):
-    """With extended attributes that is our business, not the kernel's."""
+def test_a_write_clears_set_id_bits(same):
+    """With extended attributes, the mount must clear them instead of the kernel."""
 
     def script(s):
         for how in ("write", "truncate", "chown", "O_TRUNC"):

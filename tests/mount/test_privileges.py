@@ -50,7 +50,9 @@ CHANGES = {
     [("posix", ()), ("xattrs", ("--xattrs",)), ("privileges", ("--xattrs", "--exclusive"))],
     ids=["default", "xattrs", "exclusive"],
 )
-def test_the_capability_decides_and_not_the_user(same, sides, volume, options):
+def test_keeping_set_id_bits_depends_on_cap_fsetid_and_not_on_the_user(
+    same, sides, volume, options
+):
     def script(s):
         create("source", b"source")
         source = os.open("source", os.O_RDONLY)
@@ -75,7 +77,7 @@ def test_the_capability_decides_and_not_the_user(same, sides, volume, options):
         sides.umount(volume, *options)
 
 
-def test_a_chown_that_names_nobody_clears_the_bits_for_the_owner_only(sides):
+def test_a_chown_without_ids_clears_the_bits_only_for_the_owner_and_root(sides):
     place = sides.mount("xattrs", "--xattrs")
     top = os.open(place, os.O_PATH)
     for uid, left in ((STRANGER, 0o6755), (OWNER, 0o755), (0, 0o755)):
@@ -90,7 +92,7 @@ def test_a_chown_that_names_nobody_clears_the_bits_for_the_owner_only(sides):
 
 
 @pytest.mark.full
-def test_privileges_that_another_mount_gave_to_an_open_file_go_too(sides):
+def test_a_write_clears_privileges_that_another_mount_gave_to_an_open_file(sides):
     """The kernel of the writer has the old mode, and its mount serves no extended attributes."""
     here, there = sides.mount("xattrs", which=1), sides.mount("xattrs", "--xattrs")
     create(here / "source", b"source")

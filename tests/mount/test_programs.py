@@ -77,7 +77,7 @@ def digests(root):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_git_clone_with_history_and_fsck(mnt, tmp_path):
+def test_a_git_clone_with_history_passes_git_fsck(mnt, tmp_path):
     origin = tree(tmp_path / "origin", 40)
     sh("git", "init", "-q", origin, **GIT)
     for i in range(5):
@@ -94,7 +94,7 @@ def test_git_clone_with_history_and_fsck(mnt, tmp_path):
     sh("git", "fsck", "--full", "--strict", cwd=mnt / "clone", **GIT)
 
 
-def test_tar_and_diff(mnt, tmp_path):
+def test_an_extracted_tar_archive_equals_its_source(mnt, tmp_path):
     src = tree(tmp_path / "src")
     sh("tar", "-cf", tmp_path / "a.tar", "-C", tmp_path, "src")
     (mnt / "tar").mkdir()
@@ -110,7 +110,7 @@ def test_tar_and_diff(mnt, tmp_path):
 
 
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
-def test_sqlite_transactions_and_integrity(mnt, mode):
+def test_sqlite_transactions_leave_an_intact_database(mnt, mode):
     path = mnt / f"db-{mode}.sqlite"
     with sqlite3.connect(path, isolation_level=None) as c:
         assert c.execute(f"PRAGMA journal_mode={mode}").fetchone()[0].upper() == mode
@@ -140,7 +140,7 @@ def test_rsync_twice_moves_nothing_the_second_time(mnt, tmp_path):
     assert changed == []
 
 
-def test_find_and_du(mnt, tmp_path):
+def test_find_and_du_see_the_whole_tree(mnt, tmp_path):
     src = tree(tmp_path / "fd", 50)
     sh("cp", "-r", src, mnt / "fd")
     theirs = sorted(sh("find", ".", "-printf", "%P %y %m\\n", cwd=src).splitlines())
@@ -173,7 +173,7 @@ def test_editor_saves_by_rename(mnt):
     assert target.read_text() == "new\n"
 
 
-def test_large_file_random_access(mnt):
+def test_a_large_file_supports_random_access(mnt):
     rnd = random.Random(5)
     size = 24 << 20
     data = bytearray(rnd.randbytes(size))

@@ -37,7 +37,9 @@ def info(sides, name):
 
 
 def test_a_write_is_refused_before_it_is_acknowledged(sides, limited):
-    """write(2) says EDQUOT; whatever it took is there after fsync, which never says it."""
+    """write(2) returns EDQUOT. Data that it accepted is stored by fsync, which never returns
+    EDQUOT.
+    """
     m = limited("q1", "--quota-bytes", "4MiB")
     s = os.statvfs(m)
     assert s.f_blocks * s.f_frsize == 4 * MIB
@@ -65,7 +67,7 @@ def test_a_write_is_refused_before_it_is_acknowledged(sides, limited):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_deleting_cutting_and_raising_make_room(sides, limited):
+def test_deleting_truncating_and_raising_the_quota_allow_writes_again(sides, limited):
     m = limited("q2", "--quota-bytes", "1MiB")
     create(m / "a", bytes(700_000))
     create(m / "b", bytes(300_000))
@@ -122,7 +124,7 @@ def test_files_are_counted(sides, limited):
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
 def test_two_mounts_keep_to_one_quota(sides, limited):
-    """They may exceed it by what both had accepted; nothing of that is lost, nothing more comes."""
+    """They may exceed it by the writes that both had accepted. Those are kept, and later ones fail."""
     m = limited("q5", "--quota-bytes", "1MiB")
     other = sides.cluster.mount("q5", sides.base / "quota-q5-other")
     try:
@@ -146,8 +148,10 @@ def test_two_mounts_keep_to_one_quota(sides, limited):
 
 
 @pytest.mark.full
-def test_on_an_exclusive_mount_fsync_tells(sides):
-    """There the kernel accepts writes before they come here; what it cannot write is not kept."""
+def test_an_exclusive_mount_reports_the_quota_at_fsync(sides):
+    """The kernel accepts writes before the mount sees them, and drops the data that it cannot write
+    back.
+    """
     sides.cluster.dfs("volume", "create", "--quota-bytes", "1MiB", "q7")
     m = sides.cluster.mount("q7", sides.base / "quota-q7", "--exclusive")
     try:
@@ -159,7 +163,8 @@ def test_on_an_exclusive_mount_fsync_tells(sides):
         os.unlink(m / "f")
         create(m / "again", bytes(500_000))
         assert content(m / "fits") == content(m / "again") == bytes(500_000)
-        sides.cluster.dfs("volume", "set", "--quota-bytes", "3MiB", "q7")  # nobody is in the way
+        # The exclusive mount does not block this.
+        sides.cluster.dfs("volume", "set", "--quota-bytes", "3MiB", "q7")
         wait_until(lambda: os.statvfs(m).f_blocks * 4096 == 3 * MIB, 5, "the mount hears of it")
         create(m / "more", bytes(MIB))
         assert info(sides, "q7")["quota_bytes"] == 3 * MIB
@@ -170,7 +175,7 @@ def test_on_an_exclusive_mount_fsync_tells(sides):
 
 @pytest.mark.kernel_transport("expensive, and does not depend on the transport")
 @pytest.mark.full
-def test_the_command_line_explains(sides):
+def test_commands_show_quotas_and_explain_quota_errors(sides):
     bad = sides.cluster.dfs("volume", "create", "--quota-bytes", "lots", "q6", check=False)
     assert (bad.returncode, "500M or 10GiB" in bad.stderr) == (2, True)
     assert sides.cluster.dfs("volume", "set", "q6", check=False).returncode == 2

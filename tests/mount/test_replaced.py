@@ -48,7 +48,7 @@ def repeat(action, where, how, queue, stop, fine):
 
 
 @pytest.mark.parametrize("how", ["rename", "unlink"])
-def test_what_is_replaced_is_there_or_not_there(mnt, how):
+def test_opening_a_constantly_replaced_name_never_gives_estale(mnt, how):
     replace(mnt, "rename")
     context = multiprocessing.get_context("fork")
     queue, stop = context.Queue(), context.Event()

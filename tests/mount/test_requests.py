@@ -1,4 +1,4 @@
-"""What a mount is asked for, as its metrics say."""
+"""The kernel's requests to a mount, as counted by its metrics."""
 
 import contextlib
 import os
@@ -22,12 +22,12 @@ def page(port):
 
 
 def requests(port):
-    """How many there were, by kind."""
+    """The number of requests of each kind."""
     return {kind: int(float(count)) for kind, count in REQUEST.findall(page(port))}
 
 
 @pytest.mark.full
-def test_a_mount_counts_what_the_kernel_asks_for(sides):
+def test_a_mount_counts_kernel_requests(sides):
     port = free_ports(1)
     mnt = sides.mount("counted", f"--metrics={port}", "--transport=kernel")
     before = requests(port)
@@ -47,7 +47,7 @@ def test_a_mount_counts_what_the_kernel_asks_for(sides):
 
 
 def delegated(port):
-    """Wait until the volume is delegated to the mount."""
+    """Wait until the mount holds the volume's write lease."""
     wait_until(lambda: "dfs_mount_delegated 1.0" in page(port), 30, "the delegation")
 
 
@@ -61,7 +61,7 @@ def look(path):
 
 
 @pytest.mark.full
-def test_who_has_a_volume_alone_looks_names_up_once_and_sees_what_the_next_one_changes(sides):
+def test_a_sole_mount_caches_lookups_until_another_mount_makes_a_change(sides):
     """Nothing that the kernel relies on outlasts the first change by another mount."""
     port = free_ports(1)
     options = f"--metrics={port}", "--transport=kernel"
@@ -113,8 +113,8 @@ def test_who_has_a_volume_alone_looks_names_up_once_and_sees_what_the_next_one_c
         assert os.path.ismount(below)
 
 
-def test_what_is_mounted_below_a_directory_survives_the_loss_of_the_session(mount):
-    """All that the kernel knows is doubtful then, and most of it is still so."""
+def test_a_nested_mount_survives_the_loss_of_the_session(mount):
+    """All of the kernel's cache must then be revalidated, although most of it is still correct."""
     m = mount()
     below = m.path / "below"
     below.mkdir()

@@ -33,7 +33,7 @@ def make(name, mode, content=b"hers"):
 
 
 def prepare():
-    """What alice has: files, folders that others may use or not, a sticky one."""
+    """Create Alice's files, her public and private directories, and a sticky directory."""
     for mode in (0o600, 0o604, 0o602, 0o606, 0o666, 0o060):
         make(f"f{mode:o}", mode)
     make("program", 0o711, reads("/bin/true"))
@@ -125,7 +125,7 @@ def operations():
 
 
 def squashed(mount, *flags):
-    """A mount in whose root everybody may make something, which root of course cannot allow."""
+    """A mount with a world-writable root directory, which the squashed root user could not set up."""
     m = mount("squash", *flags)
     m.other("chmod", "/", "777")
     m.other("hear")
@@ -144,7 +144,7 @@ def outcome(work, *arguments):
 
 
 def everything():
-    """All files: where, whose, what kind."""
+    """The path, owner and type of every file."""
     found = {}
     for path, directories, files in os.walk("."):
         for name in directories + files:
@@ -153,7 +153,7 @@ def everything():
     return found
 
 
-def test_root_may_do_what_the_anonymous_user_may(mount, sides):
+def test_root_has_the_permissions_of_the_anonymous_user(mount, sides):
     reference = sides.reference() / "squash"
     reference.mkdir()
     reference.chmod(0o777)
@@ -173,7 +173,8 @@ def test_root_may_do_what_the_anonymous_user_may(mount, sides):
                 outcomes.append((done, everything()))
     (done, left), (expected, expected_left) = outcomes
     other = {k: (v, expected[k]) for k, v in done.items() if v != expected[k]}
-    if int(reads("/proc/sys/fs/protected_regular")):  # the kernel's own word, before it asks us
+    # The kernel refuses this before it asks the mount.
+    if int(reads("/proc/sys/fs/protected_regular")):
         again = next(k for k in done if "opens['d1777/new'" in k)
         assert other.pop(again) == ("EACCES", None)
     assert other == {}
@@ -181,7 +182,7 @@ def test_root_may_do_what_the_anonymous_user_may(mount, sides):
     assert "EACCES" in done.values()
 
 
-def test_the_users_themselves_notice_nothing(mount):
+def test_other_users_are_not_affected(mount):
     m = squashed(mount)
     with contextlib.chdir(m.path):
         with user(ALICE):
@@ -199,10 +200,10 @@ def test_the_users_themselves_notice_nothing(mount):
         assert os.readlink("/proc/self/cwd") == str(m.path / "private/sub")  # not "(deleted)"
         with user(ALICE):
             assert reads("../file") == b"hers"
-        assert outcome(reads, "../file") == "EACCES"  # though the kernel knows the way
+        assert outcome(reads, "../file") == "EACCES"  # although the kernel has cached the path
 
 
-def test_access_control_lists_count(mount):
+def test_access_control_lists_apply_to_the_squashed_root(mount):
     m = squashed(mount, "acls")
     with contextlib.chdir(m.path):
         with user(ALICE):
@@ -222,7 +223,7 @@ def test_access_control_lists_count(mount):
         assert os.stat("own").st_uid == NOBODY
 
 
-def test_a_mount_whose_root_is_closed_to_root_writes_back_what_is_open(mount):
+def test_open_files_are_written_back_although_root_cannot_enter_the_mount(mount):
     m = squashed(mount)
     with contextlib.chdir(m.path), user(ALICE):
         make("file", 0o600, bytes(4096))

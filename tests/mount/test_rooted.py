@@ -25,8 +25,10 @@ def test_a_folder_is_a_file_system_of_its_own(mount):
     assert sorted(os.listdir(m.path / "sub")) == ["file", "hard"]
     assert os.stat(m.path).st_ino == os.stat(m.path / "sub/..").st_ino == 1
     assert os.stat(m.path).st_mode & 0o777 == 0o750
-    told = subprocess.run(["ls", "-ai", m.path], capture_output=True, text=True, check=True).stdout
-    assert "1 ." in told.replace("  ", " ")
+    listing = subprocess.run(
+        ["ls", "-ai", m.path], capture_output=True, text=True, check=True
+    ).stdout
+    assert "1 ." in listing.replace("  ", " ")
     raises(errno.ENOENT, os.stat, m.path / ".snapshots")
     assert mounts_at(str(m.path))[-1].source == "dfs:fake:/team/a%20b%2Cc"
     os.unlink(m.path / "link")
@@ -68,7 +70,7 @@ def test_a_folder_that_is_renamed_stays_and_one_that_is_deleted_is_stale(mount):
 
 @pytest.mark.full
 @pytest.mark.kernel_transport("slow, and about options")
-def test_options_of_the_command(sides):
+def test_the_mount_command_accepts_only_existing_folders(sides):
     where = sides.mount("rooted")
     (where / "some/folder").mkdir(parents=True)
     (where / "some/folder/file").write_bytes(b"x")

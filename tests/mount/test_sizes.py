@@ -1,6 +1,6 @@
-"""What the kernel does with a size without asking for it, after another client changed the file.
+"""Calls that use the kernel's cached file size, after another client has changed the file.
 
-Every test first has the kernel learn the old size, and calls nothing that would ask for the new one.
+Each test first lets the kernel cache the old size, and avoids calls that would refresh it.
 """
 
 import fcntl
@@ -53,7 +53,7 @@ def test_two_clients_append_in_turn(changed):
     assert path.read_text() == "".join(map(str, range(40)))
 
 
-def test_an_append_by_a_descriptor_opened_anew(changed):
+def test_an_append_through_a_reopened_descriptor_goes_to_the_end(changed):
     """/proc/self/fd leads to the inode itself: the kernel looks no name up."""
     path = changed("one", "append", "-two")
     fd = os.open(path, os.O_RDONLY)
@@ -64,8 +64,8 @@ def test_an_append_by_a_descriptor_opened_anew(changed):
     assert path.read_text() == "one-two-three-four"
 
 
-def test_who_keeps_a_log_open_appends_to_what_others_left(changed):
-    """As loggers do, of which one is told to begin anew (logrotate's copytruncate)."""
+def test_an_open_log_appends_after_the_changes_of_other_clients(changed):
+    """Loggers do this, also while the log is truncated (logrotate's copytruncate)."""
     path = changed("", "append", "")
     with path.open("ab", buffering=0) as log:
         for n in range(4):
@@ -86,7 +86,7 @@ def test_who_keeps_a_log_open_appends_to_what_others_left(changed):
     assert path.read_text() == "1!?"
 
 
-def test_a_copy_in_the_kernel_is_whole(changed, tmp_path):
+def test_a_copy_inside_the_kernel_is_complete(changed, tmp_path):
     path = changed("", "append", "0")
     with (tmp_path / "copy").open("wb") as target:
         for n in range(1, 30):
@@ -97,7 +97,7 @@ def test_a_copy_in_the_kernel_is_whole(changed, tmp_path):
 
 
 def test_many_threads_open_at_once(changed):
-    """All of them are sent back to look the size up, and all get in."""
+    """Each open is retried to refresh the size, and all of them succeed."""
     path = changed("", "append", "1")
     failures = []
 

@@ -1,4 +1,4 @@
-"""A mount that is made again after its process was killed."""
+"""Remounting a volume after the mount process was killed."""
 
 import os
 import signal
@@ -15,9 +15,9 @@ pytestmark = [
 
 
 def waits(cluster):
-    """How often homes waited for the silence of a session."""
-    said = "".join(map(cluster.log, cluster.nodes))
-    return said.count("closing sessions") + said.count("did not return its write lease")
+    """How often leaders waited for a session to time out."""
+    logs = "".join(map(cluster.log, cluster.nodes))
+    return logs.count("closing sessions") + logs.count("did not return its write lease")
 
 
 @pytest.mark.parametrize("options", [(), ("--exclusive",)])
@@ -25,7 +25,7 @@ def test_a_mount_after_a_crash_does_not_wait_for_the_dead_one(sides, options):
     volume = "killed" + "".join(options)
     run = sides.cluster.dir / "run"
     where = sides.mount(volume, *options)
-    for i in range(12):  # so that it has the delegation
+    for i in range(12):  # so that the mount gets the write lease
         (where / f"f{i}").write_text("x")
     with open(where / "synced", "w") as file:
         file.write("kept")

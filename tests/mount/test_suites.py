@@ -1,7 +1,7 @@
-"""What file systems are commonly judged by, on real mounts: fio, stress-ng, dbench, sqlite, git, ...
+"""Common file system test programs on real mounts: fio, stress-ng, dbench, SQLite, Git and others.
 
-After each the volume is sound, its mount has said nothing bad and is no larger than it may be.
-Everything takes minutes and is run with --slow; a little of each is run always.
+After each program, the volume must be intact, and the mount must have logged no error and be within
+its memory limit. The complete set takes minutes and needs --slow; a sample runs without it.
 """
 
 import hashlib
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.mount, pytest.mark.full]
 
 SHARED, EXCLUSIVE = ("suites",), ("suites-x", "--exclusive")
 EVERYTHING = ("suites-a", "--xattrs", "--acls", "--relatime")
-MEMORY = 512 << 10  # KiB of a mount: its caches and what may be dirty at most, and some more
+MEMORY = 512 << 10  # KiB per mount: its caches, its dirty data limit and a margin
 
 _numbers = itertools.count()
 
@@ -38,7 +38,7 @@ class Place:
         self.path = self.mount / f"p{next(_numbers)}"
         self.path.mkdir()
         self.log = self.cluster.dir / "log" / f"mount-{volume}.log"
-        self._said = self.log.stat().st_size
+        self._log_offset = self.log.stat().st_size
 
     @property
     def pid(self):
@@ -50,10 +50,10 @@ class Place:
         return int(re.search(r"VmRSS:\s+(\d+)", status)[1])
 
     def check(self):
-        """The mount and the volume are as they should be after whatever was run."""
+        """Assert that the mount and the volume are healthy."""
         shutil.rmtree(self.path)
         with self.log.open() as log:
-            log.seek(self._said)
+            log.seek(self._log_offset)
             bad = [line for line in log if re.search(r"Traceback|ERROR|WARNING", line)]
         assert bad == []
         assert self.memory() < MEMORY
@@ -72,7 +72,7 @@ def place(request, sides):
 
 
 def run(*command, cwd, timeout=300, **env):
-    """What a program said; it has to be there, and to succeed."""
+    """Run a program, which must be installed and succeed. Returns its output."""
     if shutil.which(command[0]) is None:
         pytest.skip(f"{command[0]} is not installed")
     done = subprocess.run(
@@ -93,14 +93,14 @@ def run(*command, cwd, timeout=300, **env):
 
 
 def fio(place, tmp_path, *options):
-    """Jobs of fio that read again what they wrote and compare it with its checksums."""
+    """Run fio jobs that read back their data and verify its checksums."""
     verify = ("--verify=crc32c", "--do_verify=1", "--verify_fatal=1")
-    said = run(
+    output = run(
         "fio", "--name=v", f"--directory={place.path}", *verify, "--group_reporting", *options,
         cwd=tmp_path,
     )  # fmt: skip
-    assert "err= 0" in said
-    assert "verify:" not in said
+    assert "err= 0" in output
+    assert "verify:" not in output
 
 
 def test_random_writes_are_read_back(place, tmp_path):
@@ -128,7 +128,7 @@ FIO = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", FIO.values(), ids=FIO)
-def test_fio(place, tmp_path, options):
+def test_fio_verifies_its_data(place, tmp_path, options):
     fio(place, tmp_path, "--size=32m", "--numjobs=2", "--randseed=7", *options.split())
 
 
@@ -136,26 +136,26 @@ def test_fio(place, tmp_path, options):
 
 
 def stress(place, tmp_path, seconds, *stressors):
-    said = run(
+    output = run(
         "stress-ng", *stressors, "--timeout", f"{seconds}s", "--verify", "--oomable",
         "--temp-path", place.path, cwd=tmp_path,
     )  # fmt: skip
-    assert re.findall(r"(?:fail|error): .*", said) == []
+    assert re.findall(r"(?:fail|error): .*", output) == []
 
 
-# The quick ones; each runs beside the others.
+# The quick stressors, which run concurrently.
 FEW = ("rename", "chmod", "utime", "touch", "mknod", "fstat", "getdent", "access", "seek")
 
 
-def test_stressors_side_by_side(place, tmp_path):
+def test_concurrent_stressors_pass(place, tmp_path):
     counts = [argument for name in FEW for argument in (f"--{name}", "1")]
     stress(place, tmp_path, 2, *counts, "--seek-size", "4m")
 
 
-# All of the class `filesystem`, and what else works on files. Not among them is what needs another
-# kernel (binderfs, bind-mount), what no FUSE file system has (fiemap, verity), and io-uring, whose
-# check of IORING_OP_STATX fails on every file system.  `io` syncs every file system of the machine:
-# it fails where another FUSE file system lost its daemon.
+# All stressors of the class `filesystem`, and others that use files. Excluded are those that need
+# another kernel (binderfs, bind-mount), those that FUSE cannot support (fiemap, verity), and
+# io-uring, whose check of IORING_OP_STATX fails on every file system.  `io` syncs every file system
+# of the machine: it fails where another FUSE file system lost its daemon.
 STRESSORS = (
     "access", "aio", "chattr", "chdir", "chmod", "chown", "chroot", "copy-file", "dentry", "dir",
     "dirdeep", "dirmany", "dnotify", "dup", "fallocate", "fanotify", "fault", "fcntl", "file-ioctl",
@@ -174,14 +174,14 @@ SIZES = {
     "seek": ("--seek-size", "16m"),
     "sync-file": ("--sync-file-bytes", "16m"),
 }
-# Ends by its count: stress-ng emulates fallocate, and takes one that its end of time cut short for
-# one that succeeded.
+# This stressor ends by count. stress-ng emulates fallocate, and treats a call that its time limit
+# interrupted as successful.
 COUNTS = {"fsize": ("--fsize-ops", "120")}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRESSORS)
-def test_stressor(place, tmp_path, name):
+def test_each_stressor_passes(place, tmp_path, name):
     seconds = 60 if name in COUNTS else 3
     options = (*SIZES.get(name, ()), *COUNTS.get(name, ()))
     stress(place, tmp_path, seconds, f"--{name}", "1", *options)
@@ -192,7 +192,7 @@ def test_stressor(place, tmp_path, name):
     "name",
     ["xattr", "chmod", "chown", "copy-file", "dir", "hdd", "link", "mmap", "rename", "utime"],
 )
-def test_stressor_with_attributes_lists_and_access_times(sides, tmp_path, name):
+def test_stressors_pass_with_xattrs_acls_and_access_times(sides, tmp_path, name):
     place = Place(sides, *EVERYTHING)
     stress(place, tmp_path, 3, f"--{name}", "1", *SIZES.get(name, ()))
     place.check()
@@ -202,22 +202,22 @@ def test_stressor_with_attributes_lists_and_access_times(sides, tmp_path, name):
 
 
 @pytest.mark.slow
-def test_dbench(place, tmp_path):
+def test_dbench_completes(place, tmp_path):
     load = "/usr/share/dbench/client.txt"
-    said = run("dbench", "-D", place.path, "-t", "10", "-c", load, "4", cwd=tmp_path)
-    assert "Throughput" in said
+    output = run("dbench", "-D", place.path, "-t", "10", "-c", load, "4", cwd=tmp_path)
+    assert "Throughput" in output
 
 
 @pytest.mark.slow
-def test_bonnie(place, tmp_path):
+def test_bonnie_completes(place, tmp_path):
     sizes = ("-s", "64M", "-r", "32M", "-n", "2")
-    said = run("bonnie++", "-d", place.path, "-u", "root", *sizes, "-q", "-f", cwd=tmp_path)
-    assert re.search(r"^\d\.\d+,", said, re.MULTILINE)  # the line with its numbers
+    output = run("bonnie++", "-d", place.path, "-u", "root", *sizes, "-q", "-f", cwd=tmp_path)
+    assert re.search(r"^\d\.\d+,", output, re.MULTILINE)  # the line with its numbers
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", [1, 4, 5, 6])
-def test_fs_mark(place, sync):
+def test_fs_mark_completes(place, sync):
     load = ("-n", "300", "-s", "10240", "-t", "2", "-D", "8", "-k", "-S", sync)
     run("fs_mark", "-d", ".", *load, cwd=place.path)  # it takes no path of more than 40 bytes
     files = [p for p in place.path.rglob("*") if p.is_file() and p.name != "fs_log.txt"]
@@ -226,15 +226,15 @@ def test_fs_mark(place, sync):
 
 
 @pytest.mark.slow
-def test_postmark(place, tmp_path):
+def test_postmark_completes(place, tmp_path):
     script = tmp_path / "postmark"
     script.write_text(
         f"set location {place.path}\nset number 500\nset transactions 2000\n"
         "set size 500 100000\nset subdirectories 20\nset seed 7\nrun\nquit\n"
     )
-    said = run("postmark", script, cwd=tmp_path)
-    assert "Error" not in said
-    assert "deleted" in said
+    output = run("postmark", script, cwd=tmp_path)
+    assert "Error" not in output
+    assert "deleted" in output
     assert list(place.path.iterdir()) == []
 
 
@@ -264,18 +264,18 @@ while True:
 
 
 def sqlite_killed(path, mode, seed, commits, kill):
-    """Some commits by a process; then `kill(process)`.  The last number that it said."""
+    """Let a process commit a few times, then call `kill(process)`. Returns its last printed number."""
     arguments = [sys.executable, "-c", WRITER, path, mode, str(seed)]
     with subprocess.Popen(arguments, stdout=subprocess.PIPE) as process:
-        said = b""
-        while said.count(b"\n") < commits:
+        output = b""
+        while output.count(b"\n") < commits:
             some = os.read(process.stdout.fileno(), 1 << 16)
             assert some, "the writer has ended"
-            said += some
+            output += some
         kill(process)
-        said += process.stdout.read()
+        output += process.stdout.read()
         process.kill()
-    return int(said[: said.rindex(b"\n")].split()[-1])
+    return int(output[: output.rindex(b"\n")].split()[-1])
 
 
 def sqlite_judged(path, acknowledged):
@@ -309,21 +309,21 @@ def killing_the_writer(place, mode, rounds):
         sqlite_judged(path, last)
 
 
-def test_a_database_whose_writer_is_killed(place):
+def test_a_database_survives_a_kill_of_its_writer(place):
     for mode in ("DELETE", "WAL"):
         killing_the_writer(place, mode, 2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["DELETE", "TRUNCATE", "PERSIST", "WAL"])
-def test_a_database_whose_writer_is_killed_often(place, mode):
+def test_a_database_survives_many_kills_of_its_writer(place, mode):
     killing_the_writer(place, mode, 20)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["DELETE", "WAL"])
 @pytest.mark.parametrize("kind", [SHARED, EXCLUSIVE], ids=_kind)
-def test_a_database_whose_mount_is_killed(sides, kind, mode):
+def test_a_database_survives_a_kill_of_its_mount(sides, kind, mode):
     volume, *options = kind
     place = Place(sides, f"{volume}-{mode.lower()}", *options)
     path = place.path / "db"
@@ -378,10 +378,10 @@ git clean -q -f -d && git status --porcelain
 @pytest.mark.parametrize(
     "place", [SHARED, pytest.param(EXCLUSIVE, marks=pytest.mark.slow)], ids=_kind, indirect=True
 )
-def test_git_does_on_a_mount_what_it_does_on_a_tmpfs(place, sides, tmp_path):
+def test_git_gives_the_same_results_as_on_tmpfs(place, sides, tmp_path):
     reference = sides.reference() / f"git{next(_numbers)}"
     reference.mkdir()
-    said = []
+    output = []
     for where in (place.path, reference):
         who = {f"GIT_{role}_{what}": "a@b.c" for role in ("AUTHOR", "COMMITTER") for what in ("NAME", "EMAIL")}  # fmt: skip
         dates = {"GIT_AUTHOR_DATE": "@1600000000 +0000", "GIT_COMMITTER_DATE": "@1600000000 +0000"}
@@ -390,6 +390,6 @@ def test_git_does_on_a_mount_what_it_does_on_a_tmpfs(place, sides, tmp_path):
         content = hashlib.sha256()
         for path in sorted(p for p in where.rglob("*") if ".git" not in p.parts and p.is_file()):
             content.update(str(path.relative_to(where)).encode() + path.read_bytes())
-        said.append((out, content.hexdigest()))
-    assert said[0] == said[1]
-    assert len(said[0][0].splitlines()) > 20
+        output.append((out, content.hexdigest()))
+    assert output[0] == output[1]
+    assert len(output[0][0].splitlines()) > 20

@@ -1,4 +1,4 @@
-"""Mounts that outlive the processes that serve them: programs go on, and nothing is lost."""
+"""Mounts that outlive the processes that serve them: programs keep running, and nothing is lost."""
 
 import contextlib
 import errno
@@ -20,7 +20,7 @@ from tests.support.plugins.tiers import tiered
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 
-# Everything is done once: a second time it would be refused, or be seen in what is there.
+# Each operation must take effect once. A repetition would fail or show in the result.
 WORKER = """
 import itertools, os, sys
 where, stop = sys.argv[1:]
@@ -54,7 +54,7 @@ for i in left:
 
 
 @pytest.mark.parametrize("options", tiered([(), ("--exclusive",)]))
-def test_programs_go_on_and_nothing_is_lost(sides, tmp_path, options):
+def test_programs_keep_running_through_kills_and_lose_nothing(sides, tmp_path, options):
     mount = Mount(sides, "survives" + "".join(options), *options)
     stop = tmp_path / "stop"
     workers = [
@@ -78,8 +78,8 @@ def test_programs_go_on_and_nothing_is_lost(sides, tmp_path, options):
 
 
 @pytest.mark.full
-def test_what_was_open_stays_so(sides):
-    """Files without a name, directories, places in them."""
+def test_open_descriptors_survive_a_kill(sides):
+    """This includes unlinked files, directories and directory positions."""
     mount = Mount(sides, "stays-open")
     with contextlib.ExitStack() as stack:
         gone = stack.enter_context(open(mount.where / "gone", "w+b", buffering=0))
@@ -100,8 +100,8 @@ def test_what_was_open_stays_so(sides):
 
 
 @pytest.mark.full
-def test_what_others_changed_while_nobody_served_is_seen(sides):
-    """The kernel still has the pages of a file that nobody has open, and was told of nothing."""
+def test_changes_by_other_clients_during_a_restart_are_visible(sides):
+    """The kernel still caches the pages of a closed file, and has received no invalidation."""
     mount = Mount(sides, "stood-still")
     other = sides.mount("stood-still", which=1)
     names = [f"f{i}" for i in range(3)]
@@ -143,8 +143,8 @@ print(n)
 
 
 @pytest.mark.full
-def test_appends_beside_another_mount_are_there_once(sides, tmp_path):
-    """Who is told EIO may find his line, or not; nobody finds one twice."""
+def test_appends_beside_another_mount_are_not_duplicated(sides, tmp_path):
+    """A line whose write returned EIO may be present or absent. No line appears twice."""
     mount, stop = Mount(sides, "shared"), tmp_path / "stop"
     other = sides.mount("shared", which=1)
     (mount.where / "log").touch()
@@ -164,18 +164,18 @@ def test_appends_beside_another_mount_are_there_once(sides, tmp_path):
     os.statvfs(mount.where)
     stop.touch()
     for who, worker in enumerate(workers):
-        *told, count = worker.communicate(timeout=60)[0].split("\n")[:-1]
+        *reported, count = worker.communicate(timeout=60)[0].split("\n")[:-1]
         found = (other / "log").read_text().splitlines()
         mine = [line for line in found if line.startswith(f"{who} ")]
         assert len(mine) == len(set(mine))
-        assert {f"{who} {n}" for n in range(int(count))} - set(mine) <= set(told)
-        assert len(told) < 20
+        assert {f"{who} {n}" for n in range(int(count))} - set(mine) <= set(reported)
+        assert len(reported) < 20
     sides.umount("shared", which=1)
 
 
 @pytest.mark.full
-def test_locks_are_kept(sides):
-    """Against other mounts, too; and they can be given up afterwards."""
+def test_locks_survive_a_kill(sides):
+    """They still exclude other mounts, and can be released afterwards."""
     mount = Mount(sides, "locked")
     other = sides.mount("locked", "--transport=kernel")
     with (
@@ -220,8 +220,8 @@ print([sync(file) for file in files], [sync(file) for file in files])
 
 
 @pytest.mark.full
-def test_what_is_lost_is_said_once(sides):
-    """Somebody else needed the volume while nobody served the mount, so it was taken from us."""
+def test_lost_writes_are_reported_once(sides):
+    """Another client needed the volume while no process served the mount, so the lease was revoked."""
     mount = Mount(sides, "taken")
     command = [sys.executable, "-c", UNSYNCED, mount.where]
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as program:
@@ -236,8 +236,8 @@ def test_what_is_lost_is_said_once(sides):
             assert time.monotonic() - began > 12  # it gets the volume after 15 s of silence
         finally:
             os.kill(mount.supervisor, signal.SIGCONT)
-        said, _ = program.communicate("\n")
-    assert said == f"{[errno.EIO] + [0] * 11} {[0] * 12}\n"
+        output, _ = program.communicate("\n")
+    assert output == f"{[errno.EIO] + [0] * 11} {[0] * 12}\n"
     assert (mount.where / "theirs").read_text() == "x"
     assert (other / "f0").read_bytes()[:6] == b"synced"
 
@@ -247,8 +247,8 @@ def test_another_version_takes_over_under_running_programs(sides):
     server = mount.server()
     with open(mount.where / "file", "w+b", buffering=0) as file:
         file.write(b"before")
-        said = sides.cluster.dfs("mount", "--upgrade", "upgraded", mount.where).stdout
-        assert said == f"a new process serves {mount.where}\n"
+        output = sides.cluster.dfs("mount", "--upgrade", "upgraded", mount.where).stdout
+        assert output == f"a new process serves {mount.where}\n"
         assert mount.server() != server
         file.write(b" and after")
         assert os.pread(file.fileno(), 99, 0) == b"before and after"
@@ -257,7 +257,7 @@ def test_another_version_takes_over_under_running_programs(sides):
 
 
 @pytest.mark.full
-def test_it_ends_in_order(sides, tmp_path):
+def test_sigterm_to_the_supervisor_commits_and_unmounts(sides, tmp_path):
     mount = Mount(sides, "ends")
     mount.kill()
     server = mount.server()
@@ -282,7 +282,7 @@ def test_an_unmount_names_the_process_that_is_stopped(sides):
 
 
 @pytest.mark.full
-def test_it_ends_with_its_supervisor(sides):
+def test_a_mount_ends_with_its_supervisor(sides):
     mount = Mount(sides, "supervisor")
     server = mount.server()
     os.kill(mount.supervisor, signal.SIGKILL)
@@ -294,8 +294,8 @@ def test_it_ends_with_its_supervisor(sides):
 
 
 @pytest.mark.full
-def test_it_ends_if_nobody_comes_to_serve(cluster, tmp_path):
-    """Without a majority none does, and after 15 s others could have the volume."""
+def test_a_mount_ends_if_no_successor_can_start(cluster, tmp_path):
+    """No successor can start without a quorum, and after 15 s other clients could take the volume."""
     cluster.dfs("volume", "create", "v")
     where = cluster.mount("v", tmp_path / "m", "--survive")
     supervisor = int((cluster.dir / "run" / "mount-v.pid").read_text())

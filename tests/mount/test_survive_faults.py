@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 
-def test_who_is_told_to_end_while_nobody_serves_commits_first(sides):
+def test_a_stop_request_during_a_restart_commits_first(sides):
     """The process that had the data was killed a moment before."""
     mount = Mount(sides, "ends-late")
     server = mount.server()
@@ -35,8 +35,8 @@ def test_who_is_told_to_end_while_nobody_serves_commits_first(sides):
     assert len(sides.cluster.dfs("cat", "ends-late:/file").stdout) == 200_000
 
 
-def test_what_is_not_committed_when_it_is_unmounted_outlives_the_process(sides):
-    """An unmount takes the mount away at once, and then there is much to commit, perhaps."""
+def test_uncommitted_data_survives_a_kill_after_the_unmount(sides):
+    """An unmount detaches the mount at once, possibly with much data still to commit."""
     mount = Mount(sides, "unmounted")
     server = mount.server()
     (mount.where / "before").write_text("x")
@@ -50,7 +50,7 @@ def test_what_is_not_committed_when_it_is_unmounted_outlives_the_process(sides):
 
 
 def children(pid):
-    """Processes that it has started, and theirs."""
+    """The descendants of a process."""
     found = []
     for task in Path(f"/proc/{pid}/task").iterdir():
         for child in map(int, (task / "children").read_text().split()):
@@ -58,8 +58,8 @@ def children(pid):
     return found
 
 
-def test_all_processes_but_the_supervisor_are_killed_at_once(sides):
-    """As by somebody who looks for them by name, or for memory."""
+def test_a_mount_survives_killing_all_processes_but_the_supervisor(sides):
+    """A kill by name or the OOM killer can do this."""
     mount = Mount(sides, "all-killed")
     with open(mount.where / "file", "w+b", buffering=0) as file:
         for _ in range(3):
@@ -101,7 +101,7 @@ signal.signal(signal.SIGUSR2, fail)
 """
 
 
-def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, monkeypatch):
+def test_a_mount_survives_a_bug_and_a_failed_upgrade(sides, tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(BUG)
     path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
     monkeypatch.setitem(sides.cluster.env, "PYTHONPATH", path)
@@ -128,8 +128,8 @@ def test_a_bug_is_no_end_and_neither_is_an_upgrade_that_fails(sides, tmp_path, m
     assert mount.server() != server
 
 
-# The process dies with a write whose data says where: when the request was just read, before the
-# data is kept, just after, or when the write is done.
+# The data of a write selects when the process dies: after it reads the request, just before or
+# after it records the data, or when the write is complete.
 DEADLY = """
 import os, sys
 if "fuse" in " ".join(sys.orig_argv):
@@ -156,7 +156,7 @@ if "fuse" in " ".join(sys.orig_argv):
 
 
 @pytest.mark.parametrize("mounts", [1, 2])
-def test_an_append_that_was_not_answered_is_there_once(sides, tmp_path, monkeypatch, mounts):
+def test_an_unanswered_append_is_applied_once(sides, tmp_path, monkeypatch, mounts):
     (tmp_path / "sitecustomize.py").write_text(DEADLY)
     path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
     monkeypatch.setitem(sides.cluster.env, "PYTHONPATH", path)

@@ -55,7 +55,7 @@ def through(fd):
 
 
 @pytest.mark.full
-def test_references_into_a_snapshot(mount, opened):
+def test_references_into_a_snapshot_survive_a_kill(mount, opened):
     then = mount.where / ".snapshots" / "then"
     first = opened(then / "d/A", os.O_RDONLY)
     path = opened(then / "d/B", os.O_PATH)
@@ -76,7 +76,7 @@ def test_references_into_a_snapshot(mount, opened):
 
 
 @pytest.mark.full
-def test_locks_in_a_snapshot(mount, opened):
+def test_locks_in_a_snapshot_survive_a_kill(mount, opened):
     path = mount.where / ".snapshots/then/d/A"
     mine, theirs = opened(path, os.O_RDONLY), opened(path, os.O_RDONLY)
     fcntl.flock(mine, fcntl.LOCK_EX)
@@ -90,7 +90,7 @@ def test_locks_in_a_snapshot(mount, opened):
     fcntl.flock(theirs, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
-def test_files_that_were_made_without_a_name(mount, opened):
+def test_unnamed_temporary_files_survive_a_kill(mount, opened):
     root = opened(mount.where, os.O_RDONLY)
     kept = opened(mount.where, os.O_TMPFILE | os.O_RDWR)
     closed = os.open(mount.where, os.O_TMPFILE | os.O_WRONLY)
@@ -108,7 +108,7 @@ def test_files_that_were_made_without_a_name(mount, opened):
     assert (mount.where / "closed").read_bytes() == b"only a path refers to this"
 
 
-def test_references_to_what_was_removed(mount, opened):
+def test_references_to_removed_files_survive_a_kill(mount, opened):
     where = mount.where / "removed"
     where.mkdir()
     (where / "directory").mkdir(0o750)
@@ -132,7 +132,7 @@ def test_references_to_what_was_removed(mount, opened):
 
 
 @pytest.mark.full
-def test_a_mount_of_a_folder_keeps_to_it_when_another_one_takes_its_path(sides, mount, tmp_path):
+def test_a_mount_keeps_its_folder_when_another_folder_takes_the_path(sides, mount, tmp_path):
     (mount.where / "folder").mkdir()
     (mount.where / "folder/file").write_text("mine")
     inner = Mount.at(sides, "references:/folder", tmp_path)
@@ -147,7 +147,7 @@ def test_a_mount_of_a_folder_keeps_to_it_when_another_one_takes_its_path(sides, 
 
 
 @pytest.mark.full
-def test_a_mount_does_not_go_on_with_another_volume_of_the_same_name(sides, tmp_path):
+def test_a_mount_does_not_resume_with_another_volume_of_the_same_name(sides, tmp_path):
     dfs = sides.cluster.dfs
     dfs("volume", "create", "reused")
     mount = Mount.at(sides, "reused", tmp_path)

@@ -12,8 +12,8 @@ from dfs.system.mountinfo import mounts_at
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("needs no transport")]
 
 
-def test_a_number_that_another_mount_has_now_is_no_sign_of_life(tmp_path):
-    """The kernel gives the number of a mount that is gone to the next one, whosever that is."""
+def test_a_reused_mount_number_is_not_mistaken_for_the_original_mount(tmp_path):
+    """The kernel reuses the number of a removed mount for the next mount of any user."""
     where = tmp_path / "a place"
     where.mkdir()
     device = mount(str(where), {"fsname=dfs:v", "subtype=dfs"})
@@ -25,7 +25,7 @@ def test_a_number_that_another_mount_has_now_is_no_sign_of_life(tmp_path):
         assert is_mounted(device, number, str(where), elsewhere)  # it was bound there, or moved
         unmount(str(where))
         assert not is_mounted(device, number, str(where), elsewhere)
-        assert is_mounted(device, number, str(where), table)  # cut off, and there still
+        assert is_mounted(device, number, str(where), table)  # disconnected, but still mounted
         assert not is_mounted(device, number, str(where), "")
     finally:
         os.close(device)

@@ -1,4 +1,4 @@
-"""A user of the machine with a cluster and a mount of his own, as he would type it."""
+"""An ordinary user runs a cluster and a mount from the command line."""
 
 import os
 import subprocess
@@ -17,8 +17,8 @@ pytestmark = [
     pytest.mark.full,
 ]
 
-USER = 1  # daemon, who has a name on every Debian machine: fusermount3 asks for it
-AS_HIM = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
+USER = 1  # `daemon` exists on every Debian machine; fusermount3 needs a user with a name
+AS_USER = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups"]
 SESSION = """
 cd; dfs() { "$PYTHON" -m dfs.cli.main "$@"; }
 serves() { pgrep -x -u "$(id -u)" dfs-serves; }
@@ -46,7 +46,7 @@ rmdir photos
 """
 
 
-def test_a_user_has_his_own_mount_that_survives():
+def test_the_mount_of_an_ordinary_user_survives_a_kill():
     with tempfile.TemporaryDirectory(dir="/var/tmp") as home:
         os.chown(home, USER, USER)
         env = {**os.environ, "HOME": home, "DFS_CLUSTER": f"{home}/c/cluster.json"}
@@ -56,10 +56,10 @@ def test_a_user_has_his_own_mount_that_survives():
             "PYTHONDONTWRITEBYTECODE": "1",
         }
         env["PYTHONPATH"] = str(Path(__file__).parents[2])
-        tries = [*AS_HIM, sys.executable, "-c", "import dfs.cli.main"]
+        tries = [*AS_USER, sys.executable, "-c", "import dfs.cli.main"]
         if subprocess.run(tries, cwd=home, env=env, capture_output=True, check=False).returncode:
             pytest.skip("other users may not read the interpreter or the checkout")
-        command = ["unshare", "--mount", "sh", "-ec", OPEN_DEVICE, "sh", *AS_HIM]
+        command = ["unshare", "--mount", "sh", "-ec", OPEN_DEVICE, "sh", *AS_USER]
         done = subprocess.run(
             [*command, "bash", "-ec", SESSION],
             env=env,
@@ -68,5 +68,5 @@ def test_a_user_has_his_own_mount_that_survives():
             timeout=300,
             check=False,
         )
-        said = (done.returncode, done.stdout)
-        assert said == (0, "one\ntwo\nthree\n2\none\ntwo\nthree\n"), Path(home, "log").read_text()
+        result = (done.returncode, done.stdout)
+        assert result == (0, "one\ntwo\nthree\n2\none\ntwo\nthree\n"), Path(home, "log").read_text()

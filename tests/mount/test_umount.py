@@ -1,4 +1,4 @@
-"""Unmounting where the kernel or others are in the way: soon, and with names."""
+"""An unmount that is blocked returns promptly and names the cause."""
 
 import _ctypes
 import contextlib
@@ -21,7 +21,7 @@ HOLD = "import sys; {}; print('holds', flush=True); input()"
 
 @pytest.fixture
 def held():
-    """`held(code, **options)`: a process that has run the code, and stays."""
+    """`held(code, **options)` starts a process that runs the code and then stays alive."""
     running = []
 
     def start(code, *args, prefix=(), **options):
@@ -51,7 +51,7 @@ def tmpfs(tmp_path):
     subprocess.run(["umount", "-l", where], check=True)
 
 
-def test_everybody_who_uses_a_mount_is_found(tmpfs, held):
+def test_all_processes_that_use_a_mount_are_found(tmpfs, held):
     (mount,) = mounts_at(tmpfs)
     assert users(mount) == []
     library = tmpfs / "library"
@@ -64,10 +64,10 @@ def test_everybody_who_uses_a_mount_is_found(tmpfs, held):
         ),
     }
     wanted = {f"process {p.pid} (python) {how}" for how, p in uses.items()}
-    assert set(users(mount)) == wanted  # numbers begin anew at the highest
+    assert set(users(mount)) == wanted  # unordered, because process IDs wrap around
 
 
-def test_a_mount_on_it_and_a_loop_device_are_found(tmpfs):
+def test_a_nested_mount_and_a_loop_device_are_found(tmpfs):
     (tmpfs / "d").mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "inner", tmpfs / "d"], check=True)
     (mount,) = mounts_at(tmpfs)
@@ -76,7 +76,7 @@ def test_a_mount_on_it_and_a_loop_device_are_found(tmpfs):
     assert users(mount) == []
 
 
-def test_copies_are_found_wherever_they_are(tmpfs, tmp_path, held):
+def test_all_copies_of_a_mount_are_found(tmpfs, tmp_path, held):
     (mount,) = mounts_at(tmpfs)
     assert [copy.path for copy in copies(mount)] == [str(tmpfs)]
     other = held("pass", prefix=("unshare", "--mount", "--propagation", "private"))
@@ -89,14 +89,14 @@ def test_copies_are_found_wherever_they_are(tmpfs, tmp_path, held):
 
 @pytest.mark.full
 def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
-    """As a container has it that was started with the host's tree."""
+    """A container that was started with the host's tree has such a copy."""
     where = sides.mount("leaks")
     server = int((sides.cluster.dir / "run" / "mount-leaks.pid").read_text())
     (where / "d").mkdir()
     holder = held("pass", prefix=("unshare", "--mount", "--propagation", "private"))
-    said = sides.cluster.dfs("umount", where, timeout=40).stderr  # waiting for its end takes 60 s
-    assert f"process {server} keeps running" in said
-    assert f"the mount namespace of process {holder.pid} (python)" in said
+    stderr = sides.cluster.dfs("umount", where, timeout=40).stderr  # waiting for its end takes 60 s
+    assert f"process {server} keeps running" in stderr
+    assert f"the mount namespace of process {holder.pid} (python)" in stderr
     assert mounts_at(where) == []
     assert sides.cluster.dfs("ls", "leaks:/").stdout.split() == ["d"]  # committed all the same
     ended = os.pidfd_open(server)
@@ -107,7 +107,7 @@ def test_a_copy_in_another_namespace_is_named_and_not_waited_for(sides, held):
 
 @pytest.mark.full
 def test_a_mount_that_was_detached_leaves_the_next_one_alone(sides, held):
-    """When it is told to end, something else is mounted where it was."""
+    """By the time it is stopped, another file system is mounted at its path."""
     sides.mount()
     where = sides.mount("detached")
     old = int((sides.cluster.dir / "run" / "mount-detached.pid").read_text())
@@ -128,10 +128,8 @@ def test_a_mount_that_was_detached_leaves_the_next_one_alone(sides, held):
         ((), "f.truncate(3_000_000); m = mmap.mmap(f.fileno(), 0); m[:] = b'x' * 3_000_000"),
     ],
 )
-def test_a_mount_that_is_told_to_end_commits_what_is_written_to_open_files(
-    sides, held, options, write
-):
-    """They keep it from being unmounted, and the kernel has pages that the mount never saw."""
+def test_a_stopping_mount_commits_the_data_of_open_files(sides, held, options, write):
+    """The open files prevent the unmount, and the kernel has pages that the mount has not received."""
     volume = "open" + "".join(options)
     where = sides.mount(volume, *options)
     pid = int((sides.cluster.dir / "run" / f"mount-{volume}.pid").read_text())
@@ -144,8 +142,10 @@ def test_a_mount_that_is_told_to_end_commits_what_is_written_to_open_files(
 
 @pytest.mark.full
 @pytest.mark.parametrize("options", [(), ("--exclusive",)])
-def test_nor_is_anything_lost_where_the_kernel_is_late(sides, held, options, tmp_path, monkeypatch):
-    """It may say that it has written what somebody is still writing: here nothing at all."""
+def test_a_stopping_mount_loses_nothing_when_writeback_is_late(
+    sides, held, options, tmp_path, monkeypatch
+):
+    """A sync may return while pages are still being written. Here, `sync` writes nothing at all."""
     late = tmp_path / "sync"
     late.write_text("#!/bin/sh\n")
     late.chmod(0o755)
@@ -161,7 +161,7 @@ def test_nor_is_anything_lost_where_the_kernel_is_late(sides, held, options, tmp
 
 
 @pytest.mark.full
-def test_a_mount_whose_volume_was_deleted_ends_in_order(sides):
+def test_a_mount_whose_volume_was_deleted_exits_cleanly(sides):
     where = sides.mount("deleted")
     file = os.open(where / "file", os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     refused = sides.cluster.dfs("volume", "delete", "--yes", "deleted", check=False)
@@ -173,7 +173,7 @@ def test_a_mount_whose_volume_was_deleted_ends_in_order(sides):
     wait_until(lambda: not os.access(where, os.F_OK), 10, "the mount knows of it")
     with pytest.raises(OSError, match="Input/output error"):
         os.write(file, b"y")
-    with contextlib.suppress(OSError):  # it says so, too
+    with contextlib.suppress(OSError):  # this call reports the deletion too
         os.close(file)
     assert sides.cluster.dfs("umount", where).stderr == ""
 

@@ -51,7 +51,7 @@ def test_leaves_a_thread(allow):
 """
 
 
-def test_what_hangs_is_ended(tmp_path):
+def test_hanging_tests_fail_and_the_run_ends(tmp_path):
     (tmp_path / "test_hanging.py").write_text(HANGING)
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "conftest", "--basetemp=tmp", "-rA"],

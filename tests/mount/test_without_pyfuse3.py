@@ -11,7 +11,7 @@ pytestmark = [
 ]
 
 
-def test_only_its_own_transport_needs_pyfuse3(sides, tmp_path, monkeypatch):
+def test_only_the_pyfuse3_transport_needs_pyfuse3(sides, tmp_path, monkeypatch):
     sides.mount("posix")  # the volume is there
     (tmp_path / "pyfuse3.py").write_text("raise ImportError('none here')")
     path = os.pathsep.join(filter(None, [str(tmp_path), os.environ.get("PYTHONPATH")]))
@@ -28,5 +28,5 @@ def test_only_its_own_transport_needs_pyfuse3(sides, tmp_path, monkeypatch):
     assert [(e.name, e.stat().st_uid) for e in os.scandir(where / "d")] == [("g", 1)]
     assert os.statvfs(where).f_namemax == 255
     sides.cluster.umount(where)
-    said = sides.cluster.dfs("mount", "--transport=pyfuse3", "posix", where, check=False).stderr
-    assert "--transport pyfuse3 needs pyfuse3 (none here): install the extra `mount`" in said
+    result = sides.cluster.dfs("mount", "--transport=pyfuse3", "posix", where, check=False).stderr
+    assert "--transport pyfuse3 needs pyfuse3 (none here): install the extra `mount`" in result
