@@ -1,4 +1,4 @@
-"""What `dfs.admin` tells is judged as the command line prints it."""
+"""The tests check the messages of `dfs.admin` as the command line prints them."""
 
 import pytest
 

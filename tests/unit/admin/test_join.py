@@ -1,4 +1,4 @@
-"""`dfs node join` on a machine with systemd, whose programs here only note what they are told."""
+"""`dfs node join` on a machine with systemd, whose programs are replaced by recorders."""
 
 import contextlib
 import os
@@ -28,7 +28,7 @@ ADDRESS = "tcp://10.0.0.9:7401"
 
 @pytest.fixture
 def cluster(monkeypatch):
-    """One that has taken in node 4, at an address that others can reach, without data yet."""
+    """A cluster that has admitted node 4, with a reachable address and no data yet."""
     made = FakeCluster(4)
     (*others, new) = made.map.nodes
     new = replace(new, name="far", metadata_addr=ADDRESS, metadata_weight=0.0, chunk_weight=0.0)
@@ -56,7 +56,7 @@ def cluster(monkeypatch):
 
 @pytest.fixture
 def machine(tmp_path, monkeypatch):
-    """Its /etc/dfs and /var/lib/dfs, and what systemctl and runuser were called with."""
+    """The machine's /etc/dfs and /var/lib/dfs, and the recorded systemctl and runuser calls."""
     programs = tmp_path / "bin"
     programs.mkdir()
     for name in ("systemctl", "runuser", "useradd"):
@@ -98,19 +98,19 @@ def test_a_machine_becomes_a_node(cluster, machine):
         assert (machine.etc / name).stat().st_mode & 0o444 == 0o444, "the daemons read it"
     allowed = (machine.etc / "dfs.env").read_text()
     assert allowed == "DFS_DAEMON_OPTIONS=--insecure-listen-any\n"
-    # again, with what is here now: neither the cluster nor the permission has to be named
+    # A second run needs neither the cluster nor the permission, because both are stored.
     assert CliRunner().invoke(cli, ["node", "join", "far"]).exit_code == 0
     assert (machine.etc / "dfs.env").read_text() == allowed
 
 
-def test_a_daemon_that_does_not_come_up_is_no_success(cluster, machine):
+def test_join_fails_if_a_daemon_does_not_start(cluster, machine):
     cluster.down.add(ADDRESS)
     result = run(cluster, "--insecure-listen-any")
     assert "dfs-metadata@far does not answer" in str(result.exception)
     assert "see `journalctl -u dfs-metadata@far` for the cause" in str(result.exception)
 
 
-def test_what_must_not_be_done_unasked(cluster, machine):
+def test_an_unsafe_or_incomplete_join_is_refused_and_changes_nothing(cluster, machine):
     result = run(cluster)
     assert type(result.exception) is ConfigError
     assert f"any client that reaches {ADDRESS}" in str(result.exception)
@@ -145,7 +145,7 @@ def invoke(*words):
     return CliRunner().invoke(cli, ["node", "join", *map(str, words)])
 
 
-def test_an_invitation_that_was_broken_into_lines_or_pasted_twice_is_one(cluster, machine, invited):
+def test_a_wrapped_or_twice_pasted_invitation_is_accepted(cluster, machine, invited):
     text, used = invited
     for words in ((text[:40], text[40:]), (f"{text[:40]}\n  {text[40:]}\n",), (text, text)):
         assert invoke("far", *words).exit_code == 0
@@ -155,7 +155,7 @@ def test_an_invitation_that_was_broken_into_lines_or_pasted_twice_is_one(cluster
     )
 
 
-def test_what_is_missing_here_is_told_before_the_invitation_is_used_up(
+def test_missing_prerequisites_are_reported_before_the_invitation_is_consumed(
     cluster, machine, invited, tmp_path, monkeypatch
 ):
     text, used = invited
@@ -178,7 +178,7 @@ def test_an_invitation_for_another_node_is_not_taken(cluster, machine, invited):
     assert "node format" not in machine.called.read_text()
 
 
-def test_units_that_somebody_has_written_stay_until_they_are_to_be_renewed(machine, monkeypatch):
+def test_custom_units_are_kept_unless_renewal_is_requested(machine, monkeypatch):
     monkeypatch.setattr(here, "USER", "nobody-of-that-name")
     monkeypatch.setattr("shutil.chown", lambda path, user, _group: owners.append((path, user)))
     owners = []
@@ -204,7 +204,7 @@ def test_units_that_somebody_has_written_stay_until_they_are_to_be_renewed(machi
     assert "systemctl" not in machine.called.read_text(), "nothing has changed"
 
 
-def test_a_new_place_or_an_empty_disk_is_given_to_the_daemons_and_no_other(machine, monkeypatch):
+def test_only_a_new_directory_or_an_empty_disk_is_chowned_to_the_daemons(machine, monkeypatch):
     owners = []
     monkeypatch.setattr("shutil.chown", lambda path, *_: owners.append(path.name))
     for name, content in (("new", "lost+found"), ("used", "metadata")):
@@ -224,7 +224,7 @@ def test_a_new_place_or_an_empty_disk_is_given_to_the_daemons_and_no_other(machi
         (["a", "x=a"], "named twice"),
     ],
 )
-def test_what_is_no_list_of_machines(machines, said):
+def test_an_invalid_machine_list_is_refused(machines, said):
     with pytest.raises(ConfigError, match=said):
         members(machines)
 

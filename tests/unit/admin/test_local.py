@@ -52,7 +52,7 @@ def test_create_lays_out_everything(tmp_path, cluster):
         directory.create(cluster, cluster.nodes)
 
 
-def test_root_starts_daemons_as_the_user_whose_they_are(tmp_path, cluster, monkeypatch):
+def test_root_starts_daemons_as_their_owner(tmp_path, cluster, monkeypatch):
     became = []
     for name in ("setgroups", "setgid", "setuid"):
         monkeypatch.setattr(os, name, lambda value, name=name: became.append((name, value)))
@@ -71,7 +71,7 @@ def test_root_starts_daemons_as_the_user_whose_they_are(tmp_path, cluster, monke
         directory.become_owner(cluster)
 
 
-def test_of_two_who_make_a_cluster_in_a_directory_at_once_one_has_made_it(tmp_path, cluster):
+def test_only_one_of_two_concurrent_cluster_creations_succeeds(tmp_path, cluster):
     others = ClusterMap.create(bytes(range(1, 17)), local_nodes(3, 3, 7500))
     made, refused = [], []
 
@@ -91,7 +91,7 @@ def test_of_two_who_make_a_cluster_in_a_directory_at_once_one_has_made_it(tmp_pa
     assert "there is a cluster in" in refused[0]
 
 
-def test_a_mount_in_a_cluster_directory_is_not_looked_into(tmp_path, cluster, monkeypatch):
+def test_a_mount_in_a_cluster_directory_is_not_searched(tmp_path, cluster, monkeypatch):
     directory = ClusterDir(tmp_path / "c")
     directory.create(cluster, cluster.nodes)
     newer = cluster.successor(cluster.nodes)
@@ -106,7 +106,7 @@ def test_a_mount_in_a_cluster_directory_is_not_looked_into(tmp_path, cluster, mo
     assert directory.load_map() == cluster
 
 
-def test_maps_that_cannot_be_read_are_no_reason_to_make_a_new_cluster(tmp_path, cluster):
+def test_unreadable_maps_do_not_cause_a_new_cluster(tmp_path, cluster):
     with pytest.raises(ConfigError, match=r"there is no cluster in .* `dfs cluster init"):
         ClusterDir(tmp_path / "none").load_map()
     directory = ClusterDir(tmp_path / "c")
@@ -131,7 +131,7 @@ def test_maps_that_cannot_be_read_are_no_reason_to_make_a_new_cluster(tmp_path, 
         ("cannot listen at tcp://h:1: Address already in use", False),
     ],
 )
-def test_a_daemon_whose_data_is_lost_is_to_be_replaced(said, what, cluster):
+def test_a_daemon_with_lost_data_must_be_replaced(said, what, cluster):
     node = cluster.nodes[0]
     assert bool(replacement_advice(said, node, METADATA)) == what
     assert replacement_advice(said, node, CHUNK) == ""
@@ -147,7 +147,7 @@ def test_create_overwrites_nothing(tmp_path, cluster):
     assert not (tmp_path / "node1").exists()
 
 
-def test_format_is_idempotent_and_refuses_strangers(tmp_path, cluster):
+def test_format_is_idempotent_and_refuses_foreign_directories(tmp_path, cluster):
     one, two, _ = cluster.nodes
     assert len(format_node(tmp_path, cluster, one)) == 2
     assert format_node(tmp_path, cluster, one) == []
@@ -198,7 +198,7 @@ def test_markers_that_are_refused(tmp_path, text, message):
 
 @pytest.fixture(autouse=True)
 def plain_python(monkeypatch):
-    monkeypatch.setattr(local, "LAUNCH", ())  # what is started here is no program of ours
+    monkeypatch.setattr(local, "LAUNCH", ())  # these processes are not dfs programs
 
 
 def sleeper(tmp_path, name, code="import time; time.sleep(100)", *arguments):
@@ -208,7 +208,7 @@ def sleeper(tmp_path, name, code="import time; time.sleep(100)", *arguments):
     )
 
 
-def test_stop_stops_what_was_started(tmp_path):
+def test_stop_ends_a_started_process(tmp_path):
     process = sleeper(tmp_path, "a")
     child = spawn(process, [])
     assert process.pid() == child.pid
@@ -219,7 +219,7 @@ def test_stop_stops_what_was_started(tmp_path):
     assert os.getsid(0) != child.pid
 
 
-def test_stop_kills_what_does_not_listen(tmp_path):
+def test_stop_kills_a_process_that_ignores_sigterm(tmp_path):
     deaf = "import signal, time; signal.signal(15, signal.SIG_IGN); print('deaf', flush=True); time.sleep(99)"
     process = sleeper(tmp_path, "deaf", deaf)
     child = spawn(process, [])
@@ -231,7 +231,7 @@ def test_stop_kills_what_does_not_listen(tmp_path):
     assert child.wait() == -signal.SIGKILL
 
 
-def test_a_process_of_somebody_else_is_named(tmp_path, monkeypatch):
+def test_a_process_of_another_user_is_named(tmp_path, monkeypatch):
     process = sleeper(tmp_path, "root's")
     child = spawn(process, [])
 
@@ -282,7 +282,7 @@ def test_a_process_is_stopped_when_its_last_thread_has_ended(tmp_path):
     assert child.wait() == 0
 
 
-def test_a_pid_of_somebody_else_is_not_touched(tmp_path):
+def test_a_pid_of_an_unrelated_process_is_not_signalled(tmp_path):
     other = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(99)", "other"])
     try:
         process = sleeper(tmp_path, "mine")
@@ -303,7 +303,7 @@ def test_a_useless_pid_file_means_not_running(tmp_path, content):
     assert process.pid() is None
 
 
-def test_last_words(tmp_path):
+def test_the_last_log_lines_of_a_process_are_returned(tmp_path):
     process = sleeper(tmp_path, "p")
     assert "no log" in process.log_tail()
     process.log.write_text("\n".join(map(str, range(100))))

@@ -1,10 +1,10 @@
-"""Who keeps a mount from going."""
+"""Finding the processes and bind mounts that keep a mount busy."""
 
 from dfs.admin import mount_users
 from dfs.system.mountinfo import MountEntry
 
 
-def test_the_number_of_a_mount_that_is_gone_may_be_another_ones(monkeypatch):
+def test_a_reused_device_number_is_not_mistaken_for_a_copy_of_the_mount(monkeypatch):
     gone = MountEntry("0:77", "/mnt/photos", "fuse.dfs", "dfs:photos")
     there = [
         MountEntry("0:77", "/tmp/x", "tmpfs", "tmpfs"),

@@ -1,4 +1,4 @@
-"""Unmounting, without a kernel: what is told when a mount's process ends badly, or not at all."""
+"""Unmounting without a kernel: the errors when a mount process fails or does not exit."""
 
 import signal
 import subprocess
@@ -14,7 +14,7 @@ from dfs.system.mountinfo import MountEntry as Mounted
 
 
 class Mount:
-    """A mount's process, and an `umount` that has it say something and end."""
+    """A mount process, and an `umount` that makes it log a message and exit."""
 
     def __init__(self, path, monkeypatch, said, ends=True):
         self.path, self.commands = path / "m", path / "commands"
@@ -59,7 +59,7 @@ def mount(tmp_path, monkeypatch):
         m.close()
 
 
-def test_what_is_not_in_the_cluster_is_told(mount):
+def test_unmount_reports_uncommitted_data(mount):
     m = mount("flushing\nerror: no space left: 3 of 3; make room\n")
     with pytest.raises(DfsError, match="is unmounted, but its last writes did not reach"):
         unmount.unmount(m.path)
@@ -67,11 +67,11 @@ def test_what_is_not_in_the_cluster_is_told(mount):
 
 
 @pytest.mark.parametrize("said", ["unmounted\n", "", "error: of a flush\nunmounted\n"])
-def test_a_good_end_is_none_of_an_earlier_mount(mount, said):
+def test_a_clean_unmount_ignores_errors_of_an_earlier_mount(mount, said):
     unmount.unmount(mount(said).path)
 
 
-def test_who_holds_files_is_not_waited_for_when_it_is_detached(mount, monkeypatch, capsys):
+def test_a_detached_mount_with_open_files_is_not_waited_for(mount, monkeypatch, capsys):
     monkeypatch.setattr(unmount, "LAZY_TIMEOUT", 0.1)
     m = mount("", ends=False)
     began = time.monotonic()
@@ -90,7 +90,7 @@ def test_a_stopped_process_is_not_waited_for(mount):
         unmount.unmount(m.path)
 
 
-def test_what_takes_longer_is_told(mount, monkeypatch, capsys):
+def test_a_slow_unmount_reports_progress_and_times_out(mount, monkeypatch, capsys):
     monkeypatch.setattr(unmount, "REPORT_AFTER", 0.0)
     monkeypatch.setattr(unmount, "TIMEOUT", 0.3)
     m = mount("", ends=False)
@@ -104,7 +104,7 @@ def test_nothing_to_unmount(tmp_path):
         unmount.unmount(tmp_path)
 
 
-def test_what_others_have_mounted_is_named_and_left_alone(monkeypatch):
+def test_a_foreign_mount_is_named_and_left_alone(monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", None)
     with pytest.raises(
         ConfigError, match=r"not a dfs volume, but proc \(proc\): unmount it with `umount /proc`"
@@ -116,7 +116,7 @@ def test_what_others_have_mounted_is_named_and_left_alone(monkeypatch):
         mounts.check_mount_point(Path("/proc"))
 
 
-def test_one_that_was_detached_before_is_not_waited_for(mount, monkeypatch):
+def test_a_previously_detached_mount_is_not_waited_for(mount, monkeypatch):
     m = mount("")
     monkeypatch.setattr(unmount, "pids", lambda: [1, m.process.pid])
     monkeypatch.setattr(

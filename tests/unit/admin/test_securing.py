@@ -1,4 +1,4 @@
-"""`dfs cluster secure` where something is in its way: it says what, and goes on afterwards."""
+"""`dfs cluster secure` names each obstacle, and resumes once it is removed."""
 
 import pytest
 
@@ -14,7 +14,7 @@ class Cluster(FakeCluster):
     def __init__(self):
         super().__init__(3)
         self.given, self.kept, self.strict = {}, {}, set()
-        self.dies = ""  # who ends when he is given his
+        self.dies = ""  # the daemon that exits when it receives its certificate
 
     def do_node_status(self, address, _args):
         lenient = address not in self.strict if address in self.given else None
@@ -78,7 +78,7 @@ async def test_a_node_that_is_down_is_named_and_the_next_attempt_goes_on(cluster
     assert len(cluster.strict) == 6
 
 
-async def test_who_goes_on_elsewhere_makes_no_second_authority(cluster, tmp_path):
+async def test_resuming_on_another_machine_creates_no_second_ca(cluster, tmp_path):
     cluster.dies = cluster.map.nodes[-1].chunk_addr
     with pytest.raises(DfsError, match="repeat"):
         await securing.begin(tmp_path / "cluster.json")

@@ -1,4 +1,4 @@
-"""`dfs node format --join`: who is not known yet joins, and which map his data directory gets."""
+"""`dfs node format --join`: how an unknown node joins, and which map it stores."""
 
 import pytest
 from click.testing import CliRunner
@@ -25,7 +25,7 @@ def cluster(monkeypatch, tmp_path):
 
 @pytest.fixture
 def format_(tmp_path):
-    """Runs it as the pod of that name; returns what it says, or the error."""
+    """Run the command as the named pod, and return its output or its error."""
 
     def run(name, role="chunkserver", *more, data=None):
         command = ["node", "format", "--new", f"--cluster-map={tmp_path}/map", f"--name={name}",
@@ -47,11 +47,11 @@ def test_a_node_that_the_cluster_does_not_know_joins_and_waits_for_its_share(
     assert (cluster.map.out(METADATA), cluster.map.out(CHUNK)) == ((), (5,))
     assert read_map(tmp_path / "chunks-4/map") == cluster.map
     assert read_marker(tmp_path / "chunks-4", CHUNK).number == 5
-    # again, after a restart of the pod: nobody is asked
+    # After a restart of the pod, the cluster is not contacted.
     before = list(cluster.asked)
     assert "already formatted for chunks-4" in format_("chunks-4")
     assert cluster.asked == before
-    # without a label of its zone it is where its host is, or alone
+    # Without a zone label, the node takes the zone of its host, or a new one.
     assert "made" in format_("meta-4", "metadata", "--host=m4", "--zone=")
     assert cluster.map.node(6).zone == "north"
     assert cluster.map.out(METADATA) == (6,)
@@ -60,8 +60,10 @@ def test_a_node_that_the_cluster_does_not_know_joins_and_waits_for_its_share(
 
 
 @pytest.mark.parametrize("done", range(3))
-def test_who_was_killed_while_he_joined_goes_on(cluster, format_, monkeypatch, tmp_path, done):
-    """`done`: how many files of the data directory he had written."""
+def test_a_node_that_was_killed_while_joining_resumes(
+    cluster, format_, monkeypatch, tmp_path, done
+):
+    """`done` is the number of files that the node had written to its data directory."""
     rename, left = RealDisk.rename, [None] * done
 
     def until_killed(*names):
@@ -95,7 +97,7 @@ def test_a_node_that_left_does_not_return_with_its_old_disk_but_with_a_new_one(
     assert [n.number for n in cluster.map.nodes if n.name == "node4"] == [5]
 
 
-def test_it_joins_after_a_change_that_is_under_way(cluster, format_):
+def test_a_node_joins_after_the_change_in_progress(cluster, format_):
     stable = cluster.map
     cluster.map = apply_edits(stable, [Remove("node4")])
     looks = []
@@ -113,7 +115,7 @@ def test_it_joins_after_a_change_that_is_under_way(cluster, format_):
     assert "chunks-4 has joined" in said
 
 
-def test_before_the_cluster_answers_only_those_of_the_first_map_are_made(
+def test_only_nodes_of_the_first_map_are_formatted_before_the_cluster_answers(
     cluster, format_, monkeypatch
 ):
     def nobody(*_, **__):

@@ -1,4 +1,4 @@
-"""Files that others read stay theirs when they are replaced."""
+"""Shared files stay readable for other users when they are replaced."""
 
 import os
 import stat
@@ -10,7 +10,7 @@ from dfs.admin.sharedfile import replace_file
 STRANGER = 12345
 
 
-def test_a_replaced_file_keeps_who_may_read_it(tmp_path):
+def test_a_replaced_file_keeps_its_permissions(tmp_path):
     path, link = tmp_path / "map", tmp_path / "link"
     path.write_bytes(b"old")
     path.chmod(0o640)
@@ -31,7 +31,7 @@ def test_a_replaced_file_keeps_who_may_read_it(tmp_path):
     assert sorted(os.listdir(tmp_path)) == ["link", "map"]
 
 
-def test_a_new_file_is_for_others_unless_the_umask_says_no(tmp_path):
+def test_a_new_file_is_world_readable_unless_the_umask_forbids_it(tmp_path):
     for mask, mode in ((0o022, 0o644), (0o077, 0o600)):
         old = os.umask(mask)
         try:
@@ -41,7 +41,7 @@ def test_a_new_file_is_for_others_unless_the_umask_says_no(tmp_path):
         assert stat.S_IMODE((tmp_path / f"{mask}").stat().st_mode) == mode
 
 
-def test_what_cannot_be_written_is_named_and_leaves_nothing(tmp_path):
+def test_a_failed_write_names_the_file_and_leaves_nothing(tmp_path):
     (tmp_path / "map").mkdir()  # which a file cannot replace
     with pytest.raises(OSError, match="directory") as raised:
         replace_file(tmp_path / "map", b"x")

@@ -67,7 +67,7 @@ def read(tmp_path, text, name="c.yaml"):
     return read_spec(path)
 
 
-def test_text_is_what_is_written(tmp_path):
+def test_yaml_scalars_are_read_as_literal_text(tmp_path):
     """YAML 1.1 would make a truth value, octal and decimal numbers, a date and a time of these."""
     words = ("no", "off", "010", "8", "1_0", "2024-01-01", "1:30", "1.10", "0x1F")
     nodes = [
@@ -78,7 +78,7 @@ def test_text_is_what_is_written(tmp_path):
     assert tuple(n.zone for n in found) == tuple(n.rack for n in found) == words
 
 
-def test_what_is_empty_is_left_out(tmp_path):
+def test_empty_fields_are_left_out(tmp_path):
     text = f"replication: {{n: }}\nnodes:\n - name: a\n   zone:\n   rack: ~\n   {ADDRESS}\n"
     ((node,), params) = read(tmp_path, text)
     assert (node.zone, node.rack, params) == ("a", "", ReplicationParams())
@@ -108,7 +108,7 @@ SAMPLE = f"replication: {{n: '1', w: 1.0, r: 1, pw: 1}}\r\nnodes:\r\n - {{name: 
     ],
     ids=["byte-order mark", "UTF-16", "UTF-16 BE", "UTF-16 without a mark", "decomposed"],
 )
-def test_every_encoding_that_a_file_shows_is_read(tmp_path, data):
+def test_every_detectable_encoding_is_read(tmp_path, data):
     (node,), params = read(tmp_path, data)
     assert node.zone == "Köln"
     assert params == ReplicationParams(1, 1, 1, 1)
@@ -170,7 +170,7 @@ def test_a_code_page_is_not_guessed(tmp_path):
         ),
     ],
 )
-def test_what_no_cluster_can_be_made_of_is_refused_by_name(tmp_path, name, text, message):
+def test_an_unusable_spec_is_refused_with_the_cause(tmp_path, name, text, message):
     with pytest.raises(ConfigError, match=message) as raised:
         read(tmp_path, text, name)
     assert name in str(raised.value)

@@ -1,4 +1,4 @@
-"""What is written of who did what."""
+"""The records of the audit log."""
 
 import contextlib
 import json
@@ -71,7 +71,7 @@ async def test_changes_and_refusals_are_written_once_and_without_values(
     assert path.stat().st_mode & 0o77 == 0
 
 
-async def test_the_kernel_says_who_asks_from_this_machine_and_a_moved_log_is_begun_anew(
+async def test_local_callers_are_identified_by_the_kernel_and_a_rotated_log_is_reopened(
     log, tmp_path
 ):
     path = tmp_path / "audit.log"
@@ -86,6 +86,6 @@ async def test_the_kernel_says_who_asks_from_this_machine_and_a_moved_log_is_beg
             path.rename(tmp_path / "audit.log.1")
 
 
-def test_a_log_that_cannot_be_written_is_told(tmp_path):
+def test_audit_write_failure_is_reported(tmp_path):
     with pytest.raises(ConfigError, match=r"audit log .*absent.* cannot be written"):
         AuditLog(tmp_path / "absent" / "audit.log", SystemClock())

@@ -1,4 +1,4 @@
-"""Who somebody on another machine is, and what follows from it."""
+"""Authentication and authorization of remote peers."""
 
 import datetime as dt
 import random
@@ -37,7 +37,7 @@ from tests.unit.rpc.support import ID, make_credential, refusal, serving
 pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("elsewhere")]
 
 
-async def test_everybody_asks_what_his_certificate_allows(credential):
+async def test_a_peer_may_send_only_the_requests_that_its_certificate_allows(credential):
     async with serving(credential(NODE, "a1")) as (_, address, client, asked):
         node, operator = [await client(credential(k, "x")) for k in (NODE, OPERATOR)]
         propose = (1, b"map", "note")
@@ -54,7 +54,7 @@ async def test_everybody_asks_what_his_certificate_allows(credential):
         assert asked == [()]
 
 
-async def test_who_is_refused_reads_his_name_and_why(credential):
+async def test_a_refusal_names_the_caller_and_the_reason(credential):
     async def find(_name):
         await trio.lowlevel.checkpoint()
 
@@ -66,7 +66,7 @@ async def test_who_is_refused_reads_his_name_and_why(credential):
             assert told == f"{method} is not permitted for user alice: it requires operator access"
 
 
-async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(credential):
+async def test_a_client_gets_an_explanation_while_its_grants_cannot_be_looked_up(credential):
     async def find(_name):
         await trio.lowlevel.checkpoint()
         raise Unreachable("no metadata node can tell", UNKNOWN)
@@ -87,8 +87,10 @@ async def test_who_comes_while_nobody_can_tell_what_he_may_do_is_told_that(crede
         ("former", CallerRole.FORMER),
     ],
 )
-async def test_every_request_is_for_whom_the_catalogue_says(credential, monkeypatch, kind, senders):
-    """Also as a cast, of which nobody is told that it was refused."""
+async def test_every_request_is_restricted_as_the_catalogue_declares(
+    credential, monkeypatch, kind, senders
+):
+    """This includes casts, whose refusal is not reported to the sender."""
     monkeypatch.setattr("dfs.rpc.server.CHECKS", {})
     asked = []
 
@@ -110,7 +112,7 @@ async def test_every_request_is_for_whom_the_catalogue_says(credential, monkeypa
             asked.clear()
 
 
-async def test_who_has_no_credential_is_told_where_to_get_one(credential):
+async def test_a_client_without_a_credential_learns_where_to_get_one(credential):
     async with serving(credential(NODE, "a1")) as (_, address, client, asked):
         assert f"copy {FILE}" in await refusal(await client(None), address)
         assert asked == []
@@ -132,7 +134,7 @@ async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypat
         assert await (await client(ours)).call(address, "ping", timeout=5) == (("client",), b"")
 
 
-async def test_nothing_is_asked_of_a_server_that_is_no_node(credential):
+async def test_no_request_is_sent_to_a_server_that_is_not_a_node(credential):
     async with serving(credential(OPERATOR, "eve")) as (_, address, client, asked):
         told = await refusal(await client(credential(NODE, "a1")), address)
         assert "served by operator eve, which is not a node" in told
@@ -166,7 +168,7 @@ async def test_a_client_does_not_accept_a_removed_node_as_a_server(credential, c
         assert await cluster.rpc.call(seed_address, "map.get", timeout=5)
 
 
-async def test_who_is_not_welcome_any_more_is_told_so(credential):
+async def test_a_revoked_client_gets_an_explanation(credential):
     banned = []
 
     def welcome(peer):
@@ -193,7 +195,7 @@ def connected(family):
         return socket.create_connection(listener.getsockname()), listener.accept()[0]
 
 
-async def test_who_has_another_credential_by_now_comes_again_with_it(authority, credential):
+async def test_a_client_reconnects_with_its_replaced_credential(authority, credential):
     void = []
     welcome = {"welcome": lambda peer: "it was replaced" if peer.name in void else ""}
     mine, propose = credential(OPERATOR, "old"), ("map.propose", (1, b"map", "note"))
@@ -220,7 +222,7 @@ async def test_who_has_another_credential_by_now_comes_again_with_it(authority, 
         mine.path.write_bytes(b"damaged")
         assert "it was replaced" in await refusal(endpoint, address, *propose)
         get_another("newer")
-        await refusal(endpoint, address, *propose)  # that has it look for another
+        await refusal(endpoint, address, *propose)  # this makes the client reload its credential
         with pytest.raises(Unreachable):
             await endpoint.call(address, *propose, timeout=5)
         assert await endpoint.call(address, *propose, timeout=5)
@@ -228,14 +230,14 @@ async def test_who_has_another_credential_by_now_comes_again_with_it(authority, 
 
 @pytest.mark.parametrize("family", [socket.AF_UNIX, socket.AF_INET])
 @pytest.mark.parametrize("buffer", [2048, 1 << 20])
-async def test_much_comes_through_small_and_large_buffers(credential, buffer, family):
+async def test_large_transfers_pass_through_small_and_large_buffers(credential, buffer, family):
     here, there = connected(family)
     for sock in (here, there):
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
     rnd = random.Random(buffer)
     sizes = [rnd.choice((0, 10, 5000, 16 << 10, (1 << 20) + 1)) for _ in range(12)]
-    sizes.append(300 << 10)  # behind which nothing comes that would wake who waits for too much
+    sizes.append(300 << 10)  # no later data would wake a reader that waits for too many bytes
     got = {}
 
     async def end(sock, role, mine):

@@ -1,4 +1,4 @@
-"""What users may ask for."""
+"""The requests that grants allow."""
 
 import pytest
 
@@ -39,7 +39,7 @@ def test_volumes():
     assert "operator access" in ALICE.refuses("vol.open", (SYSTEM_VOLUME, "ro", b"", ""))
 
 
-def test_chunks_are_put_by_who_may_write_and_copies_by_servers():
+def test_writers_may_put_chunks_and_only_servers_may_copy_them():
     reader = Grants(b"k1", volumes={READ: ("read", False)})
     assert may(ALICE, "chunk.put", b"", True, 0)
     assert not may(reader, "chunk.put", b"", True, 0)
@@ -60,7 +60,7 @@ def test_keys():
     assert "operator access" in ALICE.refuses("kv.scan", (CLUSTER_SPACE, b"user/", b"", 10, {}))
 
 
-def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():
+def test_a_user_without_grants_cannot_learn_about_other_users():
     free = {
         name
         for methods in METHODS.values()
@@ -76,7 +76,7 @@ def test_who_was_granted_nothing_may_ask_for_nothing_that_tells_of_others():
     assert status_for(None, status) == status
 
 
-def test_of_records_written_at_the_same_time_only_what_each_grants_counts():
+def test_concurrent_records_grant_only_their_intersection():
     assert merge_siblings(()) is None
     assert merge_siblings((ALICE.encode(),)) == ALICE
     other = Grants(
@@ -92,6 +92,6 @@ def test_of_records_written_at_the_same_time_only_what_each_grants_counts():
 @pytest.mark.parametrize(
     "data", [b"", b"\x93\x01\x02\x03", Grants(b"").encode().replace(b"\x01", b"\x02", 1)]
 )
-def test_a_record_that_makes_no_sense_grants_nothing(data):
+def test_a_malformed_record_grants_nothing(data):
     with pytest.raises(Corrupt):
         Grants.decode(data)

@@ -1,4 +1,4 @@
-"""Who is at the other end of a loopback connection, and who of them is let in."""
+"""Identifying and admitting the user at the other end of a loopback connection."""
 
 import os
 import random
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.realtime
 STRANGER = 12345
 CLUSTER = b"c" * 16
 
-# Greets and asks in one breath, and is gone before anybody could look.
+# Sends its greeting and a request together, and exits before it can be identified.
 HIT_AND_RUN = f"""
 import socket, sys
 from dfs.base.codec import pack
@@ -69,10 +69,10 @@ def connected(host="127.0.0.1", family=socket.AF_INET):
 
 @pytest.mark.parametrize("search", [find_user, local_trust._search_proc_net])
 @pytest.mark.parametrize("end", [("127.0.0.1", socket.AF_INET), ("::1", socket.AF_INET6)])
-def test_both_ends_know_whose_the_other_is(search, end):
+def test_both_ends_identify_the_user_of_the_other_end(search, end):
     client, server = connected(*end)
     with client, server:
-        os.fchown(client.fileno(), STRANGER, -1)  # as if he had made it
+        os.fchown(client.fileno(), STRANGER, -1)  # as if that user had created it
         os.fchown(server.fileno(), STRANGER + 1, -1)
         assert (search(server), search(client)) == (STRANGER, STRANGER + 1)
 
@@ -91,7 +91,7 @@ def test_ipv4_inside_ipv6_is_the_same_connection():
 
 
 @pytest.mark.parametrize("search", [find_user, local_trust._search_proc_net])
-def test_a_socket_without_a_process_is_not_roots(search):
+def test_a_socket_without_a_process_is_not_attributed_to_root(search):
     client, server = connected()
     with server:
         client.close()
@@ -105,7 +105,7 @@ def test_a_socket_without_a_process_is_not_roots(search):
         search(waits)
 
 
-async def test_only_ends_on_this_machine_are_asked_for(monkeypatch):
+async def test_only_local_peers_are_checked(monkeypatch):
     client, server = connected()
     with client, server:
         nobody = LocalTrust(frozenset())
@@ -117,7 +117,7 @@ async def test_only_ends_on_this_machine_are_asked_for(monkeypatch):
         assert await nobody.find_untrusted(server) == ""
 
 
-async def test_who_has_no_number_here_is_nobodys_friend(monkeypatch):
+async def test_an_unmapped_uid_is_not_trusted(monkeypatch):
     client, server = connected()
     with client, server:
         monkeypatch.setattr(local_trust, "find_user", lambda _: 65534)
@@ -153,8 +153,10 @@ async def test_users_and_groups_are_named():
         (("--local-users", "any"), None, {0, 77}, True),
     ],
 )
-def test_whom_a_daemon_lets_in(monkeypatch, tmp_path, options, variable, users, everybody):
-    os.chown(tmp_path, 77, -1)  # the owner of the data may do with it what he likes
+def test_a_daemon_admits_its_trusted_users(
+    monkeypatch, tmp_path, options, variable, users, everybody
+):
+    os.chown(tmp_path, 77, -1)  # the owner of the data already has full access to it
     monkeypatch.setenv(local_trust.VARIABLE, variable or "")
     args = lifecycle.parse_arguments("metadata", ["--data", str(tmp_path), *options])
     trust = lifecycle.choose_trust(args)
@@ -174,7 +176,7 @@ def test_a_daemon_that_requires_credentials_does_not_trust_every_local_user(
     assert lifecycle.choose_trust(args, credential(NODE, "a1")).everybody == switching
 
 
-def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypatch, tmp_path):
+def test_a_daemon_that_restarts_itself_does_not_inherit_its_trusted_users(monkeypatch, tmp_path):
     """`dfs cluster secure` restarts daemons that trusted every local user until then."""
 
     def run_until_moved(_role, _make, args):
@@ -194,7 +196,7 @@ def test_a_daemon_that_restarts_itself_does_not_inherit_whom_it_trusted(monkeypa
     assert restarted.value.code == ""
 
 
-async def test_who_is_gone_is_no_stranger():
+async def test_a_vanished_peer_raises_a_connection_error():
     client, server = connected()
     with server:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -204,7 +206,7 @@ async def test_who_is_gone_is_no_stranger():
 
 
 @pytest.mark.full
-async def test_a_stranger_who_sends_and_closes_at_once_is_not_taken_for_root(tmp_path):
+async def test_an_untrusted_user_who_sends_and_closes_at_once_is_not_taken_for_root(tmp_path):
     script = tmp_path / "hit.py"
     script.write_text(HIT_AND_RUN)
     hits = []
@@ -218,7 +220,8 @@ async def test_a_stranger_who_sends_and_closes_at_once_is_not_taken_for_root(tmp
         assert done.returncode == 0, done.stderr
         client = endpoint()
         await nursery.start(client.run)
-        await client.call(address, "ask", timeout=5.0)  # accepted after all of his
+        # accepted after all connections of the untrusted user
+        await client.call(address, "ask", timeout=5.0)
         assert not hits
         await client.call(address, "hit", timeout=5.0)
         assert hits
@@ -226,7 +229,7 @@ async def test_a_stranger_who_sends_and_closes_at_once_is_not_taken_for_root(tmp
 
 
 @pytest.mark.full
-async def test_a_server_of_somebody_else_is_asked_nothing(tmp_path):
+async def test_no_request_is_sent_to_a_server_of_an_untrusted_user(tmp_path):
     script = tmp_path / "impostor.py"
     script.write_text(IMPOSTOR)
     with otheruser.start(STRANGER, script) as process:
@@ -240,7 +243,8 @@ async def test_a_server_of_somebody_else_is_asked_nothing(tmp_path):
                     Forbidden, match=f"{address}: the port is served by .* uid {STRANGER}"
                 ):
                     await client.call(address, "ask", timeout=5.0)
-                # Root is let in everywhere; so what it was asked is only what his friend asked.
+                # Root is admitted everywhere, so the server only got the request of the client that
+                # trusts it.
                 assert (await friend.call(address, "ask", timeout=5.0))[0] == (1,)
                 nursery.cancel_scope.cancel()
         finally:

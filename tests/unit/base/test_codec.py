@@ -1,4 +1,4 @@
-"""What the codec takes for a message, and how much memory that costs."""
+"""The input that the codec accepts, and the memory that decoding takes."""
 
 import subprocess
 import sys
@@ -33,14 +33,14 @@ def test_arrays_take_the_memory_of_their_elements_not_of_their_claims():
 
 
 @pytest.mark.parametrize("length", [0, 1, 1024, 1025, 70_000])
-def test_arrays_of_any_length_come_back(length):
+def test_arrays_of_any_length_round_trip(length):
     value = (tuple(range(length)), (b"x" * length, "", None))
     assert unpack(pack(value)) == value
     assert unpack(memoryview(bytearray(pack(value)))) == value
 
 
 @pytest.mark.parametrize("length", [3, 1025, 70_000])
-def test_what_is_no_single_message_is_refused(length):
+def test_input_other_than_one_whole_message_is_refused(length):
     data = pack(tuple(range(length)))
     for broken in (data[:-1], data + b"\xc0", b"\xc1" + data, b""):
         with pytest.raises(RemoteProtocolError, match="undecodable message"):

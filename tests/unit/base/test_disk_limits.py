@@ -105,7 +105,7 @@ def test_the_check_finds_other_floors(mutant, violation):
         check_floor(mutant)
 
 
-def test_nonsense_is_refused():
+def test_invalid_limits_are_refused():
     for bad in (
         {"near": 0},
         {"near": 92},
@@ -117,7 +117,7 @@ def test_nonsense_is_refused():
             DiskLimits(**bad)
 
 
-def test_what_a_watch_refuses():
+def test_a_watch_refuses_writes_beyond_the_limit():
     disk = Disk(1000 * G)
     watch = DiskWatch(DiskLimits(), disk.usage, "/data")
     disk.used(89)
@@ -142,7 +142,7 @@ def test_what_a_watch_refuses():
     assert watch.level() == DiskLevel.BACKFILL
 
 
-def test_room_is_what_clients_may_write():
+def test_free_space_is_the_amount_that_clients_may_write():
     disk = Disk(1000 * G)
     watch = DiskWatch(DiskLimits(), disk.usage, "/data")
     disk.used(90)
@@ -156,7 +156,7 @@ def test_room_is_what_clients_may_write():
     assert small.room() == 1 << 20
 
 
-def test_while_there_is_room_not_every_write_looks():
+def test_not_every_write_checks_the_disk_while_space_is_plentiful():
     disk = Disk(1000 * G)
     looks = []
     watch = DiskWatch(DiskLimits(), lambda: looks.append(1) or disk.usage(), "/data", credit=True)
@@ -164,7 +164,7 @@ def test_while_there_is_room_not_every_write_looks():
         watch.check_write(100)
     assert len(looks) == 2
     looks.clear()
-    watch.check_write(100)  # looks
+    watch.check_write(100)  # checks the disk
     watch.check_write(UNCHECKED_BYTES // 2)
     watch.check_write(UNCHECKED_BYTES // 2)
     assert len(looks) == 1
@@ -183,16 +183,16 @@ def test_a_disk_that_fills_up_unseen_is_noticed_within_the_bounds():
         watch.check_write(100)
     with pytest.raises(DiskFull):
         watch.check_write(1)
-    disk.used(86)  # near: each write looks
+    disk.used(86)  # near the limit, each write checks the disk
     watch.check_write(1)
     disk.used(99)
     with pytest.raises(DiskFull):
         watch.check_write(1)
-    disk.used(10)  # and room is found at once
+    disk.used(10)  # and freed space is noticed at once
     watch.check_write(1)
 
 
-def test_a_look_by_anybody_ends_the_credit():
+def test_any_check_of_the_disk_ends_the_write_credit():
     usage = [1000 << 20, 900 << 20]
     watch = DiskWatch(DiskLimits(), lambda: (usage[0], usage[1]), "d", credit=True)
     watch.check_write(10)

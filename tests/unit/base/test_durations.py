@@ -40,7 +40,7 @@ def test_a_capital_m_is_refused_as_ambiguous():
 
 
 @pytest.mark.parametrize("text", ["", "0", "-1h", "1x", "1h30", "nan", "1e9s", "999y", "9" * 5000])
-def test_what_is_no_duration_is_refused(text):
+def test_invalid_durations_are_refused(text):
     with pytest.raises(click.BadParameter):
         duration(text)
 

@@ -6,7 +6,7 @@ from dfs.base.idmap import LAST, IdMap
 from dfs.errors import ConfigError
 
 
-def test_both_ways():
+def test_ids_are_mapped_in_both_directions():
     ids = IdMap.parse(["1000:2000", "0:100000:10", "100000:0"])
     pairs = {1000: 2000, 0: 100000, 9: 100009, 100000: 0, 10: 10, 1001: 1001}
     assert {here: ids.inward(here) for here in pairs} == pairs
@@ -24,6 +24,6 @@ def test_both_ways():
         *(["1:5", "1:6"], ["1:5", "2:5"], ["1:10:5", "5:20"], ["9:10:5", "1:12"]),
     ],
 )
-def test_what_is_refused(texts):
+def test_invalid_mappings_are_refused(texts):
     with pytest.raises(ConfigError):
         IdMap.parse(texts)

@@ -13,7 +13,7 @@ from dfs.base.throttle import (
 from tests.support.plugins.pinned import violates
 
 
-def test_a_meter_tells_rates_over_its_window_only():
+def test_a_meter_reports_rates_over_its_window_only():
     meter = RateMeter()
     assert meter.rates(5.0) == (0.0, 0.0)
     for second in range(60):
@@ -88,7 +88,7 @@ class DeafToTheBacklog(BandwidthLimit):
 
 
 class Hoarder(BandwidthLimit):
-    """Saves up what it did not use for ever."""
+    """A mutant that accumulates unused bandwidth without limit."""
 
     def delay(self, now, size, backlog=0):
         start = max(self._next, now - 1e9)

@@ -1,4 +1,4 @@
-"""Sealed chunks: proven by who has no key, read by who has it."""
+"""Sealed chunks can be verified without the key, and read only with it."""
 
 import random
 
@@ -23,7 +23,7 @@ def sealed(data, key=KEY, **kw):
 
 @settings(max_examples=60)
 @given(st.integers(1, 4 * BLOCK), st.booleans(), st.booleans(), st.integers(0, 9999))
-def test_any_range_comes_back(size, compress, text, seed):
+def test_any_range_round_trips(size, compress, text, seed):
     rnd = random.Random(seed)  # hypothesis takes minutes to draw so many bytes itself
     data = (TEXT * (size // len(TEXT) + 1))[:size] if text else rnd.randbytes(size)
     chunk_id, encoded = sealed(data, compress=compress)
@@ -38,7 +38,7 @@ def test_any_range_comes_back(size, compress, text, seed):
     assert decode_range(answer, chunk_id, at, length, KEY) == data[at : at + length]
 
 
-def test_nothing_shows_and_no_other_key_opens_it():
+def test_a_sealed_chunk_hides_its_content_and_rejects_other_keys():
     data = TEXT * 5000
     for compress in (True, False):
         chunk_id, encoded = sealed(data, compress=compress)
@@ -60,7 +60,7 @@ def test_equal_data_is_one_chunk_within_a_volume_only_and_blocks_do_not_repeat()
     assert len(set(blocks)) == len({block[:16] for block in blocks}) == 3
 
 
-def test_who_has_no_key_finds_every_flipped_bit():
+def test_every_flipped_bit_is_detected_without_the_key():
     rnd = random.Random(3)
     data = TEXT * 4000 + rnd.randbytes(BLOCK)
     chunk_id, encoded = sealed(data)
@@ -72,13 +72,13 @@ def test_who_has_no_key_finds_every_flipped_bit():
             verify(bad, chunk_id)
         except Corrupt:
             continue
-        # Whether a block is compressed is not in the id: who reads it finds that.
+        # The ID does not cover a block's compression flag, so only a reader detects that damage.
         assert chunks.FIXED_SIZE <= at < ChunkHeader.parse(encoded).size
         with pytest.raises(Corrupt):
             decode(bad, chunk_id, KEY)
 
 
-def test_the_format_stays():
+def test_the_format_is_stable():
     """A chunk that an earlier version sealed."""
     chunk_id, encoded = sealed(b"dfs" * 10, compress=False)
     assert chunk_id.hex() == CHUNK_ID

@@ -128,7 +128,7 @@ def test_a_group_alone_shows_its_help_once(capsys):
     assert told.count("Usage: ") == 1
 
 
-def test_a_state_without_a_name_is_not_taken_for_none(capsys):
+def test_an_empty_restore_point_option_is_refused(capsys):
     for option in ("--at", "--snapshot", "--from"):
         assert run_to_end(["send", "photos", option, "", "-o", "stream"]) == 2
         assert f"Invalid value for '{option}': the value is empty" in capsys.readouterr().err
@@ -210,7 +210,7 @@ def test_root_is_warned_if_another_user_cannot_read_the_new_files(tmp_path):
 
 
 @pytest.mark.full
-def test_plan_says_what_is_shared():
+def test_plan_warns_about_replicas_that_share_a_zone():
     good = local_nodes(3, 3, 7400)
     found = candidates(good, CHUNK)
     lines = words(good, balance(found, Placer(found).table(3)), ReplicationParams())

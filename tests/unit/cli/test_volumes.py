@@ -55,7 +55,7 @@ def test_the_list_shows_the_claim_for_which_a_volume_was_created():
     assert [row[column].rstrip() for row in rows] == [claim or "-" for claim in claims]
 
 
-def test_what_programs_get():
+def test_usage_in_json_always_has_the_same_fields():
     assert usage_as_dict(VolumeUsage(5, 2, 10, 0)) == {
         "bytes": 5, "inodes": 2, "quota_bytes": 10, "quota_files": None
     }  # fmt: skip
@@ -75,7 +75,7 @@ class Refusing:
         self.told.append(why)
 
 
-async def test_a_block_that_adds_knows_from_its_start_that_the_disks_are_full():
+async def test_a_capacity_watch_reports_full_disks_from_its_start():
     nodes, fs = Nodes(), Refusing()
     for server in ("c1", "c2"):
         nodes.status[server]["disk_room"] = MIN_FREE_BYTES - 1
@@ -89,7 +89,7 @@ async def test_a_block_that_adds_knows_from_its_start_that_the_disks_are_full():
         assert fs.told[1:] == [("", "")]
 
 
-async def test_a_block_does_not_wait_for_servers_that_are_silent_and_raises_its_own_errors():
+async def test_a_capacity_watch_skips_unresponsive_servers_and_propagates_errors_of_its_body():
     class Silent(Nodes):
         async def call(self, *_args, timeout, **_):
             await trio.sleep(timeout)
@@ -141,7 +141,9 @@ def test_lack_of_space_is_reported_once_with_its_cause(error, told):
 @pytest.mark.parametrize(
     ("name", "owner"), [("alice", (1001, 100)), ("dfs", (0, 0)), (None, (0, 0))]
 )
-def test_a_volume_belongs_to_who_creates_it_unless_that_is_no_person(monkeypatch, name, owner):
+def test_a_volume_belongs_to_its_creator_unless_that_is_not_a_personal_account(
+    monkeypatch, name, owner
+):
     def account(uid):
         assert uid == 1001
         if name is None:

@@ -28,7 +28,7 @@ async def test_a_newer_map_is_found_and_space_is_added_up(monkeypatch):
     assert watch.capacity() == (2 * 2900 * MIB // 3, 2 * 300 * MIB // 3)
 
 
-async def test_what_only_history_keeps_is_free():
+async def test_space_used_only_by_history_counts_as_free():
     nodes = Nodes()
     for status in nodes.status.values():
         status["used"] = 1200 * MIB
@@ -41,7 +41,7 @@ async def test_what_only_history_keeps_is_free():
     assert watch.capacity() == (2 * 2900 * MIB // 3, 2 * (300 + 900) * MIB // 3)
 
 
-async def test_too_few_servers_with_room_are_told_and_when_there_are_enough_again():
+async def test_a_shortage_of_servers_with_space_is_reported_and_so_is_its_end():
     nodes, told = Nodes(), []
     watch = ClusterWatch(cluster_of(nodes, [Map(1)]))
     watch.tell(b"v" * 16, lambda *why, coming: told.append((*why, coming)))
@@ -77,7 +77,7 @@ async def test_too_few_servers_with_room_are_told_and_when_there_are_enough_agai
         nursery.cancel_scope.cancel()
 
 
-async def test_that_no_room_comes_is_said_by_a_round_that_began_after_it_was_missed():
+async def test_only_a_gc_cycle_started_after_the_shortage_can_declare_it_permanent():
     nodes, told = Nodes(), [(False, False)]
     watch = ClusterWatch(cluster_of(nodes, [Map(1)]))
     watch.tell(b"v" * 16, lambda *why, coming: told.append((any(why), coming)))

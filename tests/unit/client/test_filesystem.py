@@ -20,7 +20,7 @@ async def fails(code, call):
 
 
 @pytest.mark.parametrize("bits", [63, 4])
-async def test_listing_returns_what_stays_exactly_once_whatever_changes(bits):
+async def test_a_listing_returns_each_unchanged_name_once_despite_concurrent_changes(bits):
     home = new_home()
     async with filesystem(home, hash_bits=bits) as fs:
         for n in range(60):
@@ -71,7 +71,7 @@ async def test_names_are_those_of_the_listing_and_need_no_inodes(bits):
 
 
 async def home_of_a_thousand():
-    """A home whose volume's root has a thousand files, all of them in its tree."""
+    """A fake leader whose volume has a thousand files in its root, all of them checkpointed."""
     home = new_home()
     async with filesystem(home) as fs, trio.open_nursery() as nursery:
         for n in range(1000):
@@ -161,7 +161,7 @@ async def test_create_that_finds_the_name_taken():
         await fails(errno.EISDIR, fs.create(1, b"d", 0o644, exclusive=False))
 
 
-async def test_names_that_cannot_be():
+async def test_invalid_names_are_refused():
     home = new_home()
     async with filesystem(home) as fs:
         await fails(errno.ENAMETOOLONG, fs.mkdir(1, b"x" * 256, 0o755))
@@ -235,7 +235,7 @@ async def test_directories_are_renamed_and_moved_at_any_depth():
     home = new_home()
     async with filesystem(home) as fs:
         chain = [1]
-        for _ in range(4200):  # deeper than a path can say: who gets there goes step by step
+        for _ in range(4200):  # deeper than any path, so it is reached step by step
             chain.append((await fs.mkdir(chain[-1], b"d", 0o755)).ino)
         bottom = chain[-1]
         await fs.mkdir(bottom, b"x", 0o755)
@@ -309,7 +309,7 @@ async def test_a_name_that_another_client_made_is_found_at_once():
         await fails(errno.ENOENT, b.lookup(1, b"nothing"))
 
 
-def test_hashes_of_names_are_remembered_in_bounds():
+def test_the_cache_of_name_hashes_is_bounded():
     namespace = Namespace(b"s" * 16)
     for n in [*range(COOKIES + 10), *range(20)]:
         name = b"%d" % n
@@ -318,7 +318,7 @@ def test_hashes_of_names_are_remembered_in_bounds():
     assert len(namespace._cookies) == 30
 
 
-async def test_what_is_removed_is_returned_as_it_was():
+async def test_a_removal_returns_the_attributes_of_the_removed_file():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 10)

@@ -49,7 +49,7 @@ def test_a_passphrase_is_the_same_however_its_file_was_saved(saved, monkeypatch)
         unwrap(wrap(KEY, b"my cafe\nsecond line"), saved)
 
 
-def test_random_bytes_count_as_they_did():
+def test_binary_key_files_keep_their_meaning():
     random = Random(1)
     for _ in range(5000):
         secret = random.randbytes(32)
@@ -78,7 +78,7 @@ def test_random_bytes_count_as_they_did():
         ("ssh keys cat ~/vault.key", ""),
     ],
 )
-def test_what_only_a_shell_would_understand_is_recognised(command, found):
+def test_shell_syntax_in_a_key_command_is_recognised(command, found):
     assert shell_syntax(command) == found
 
 

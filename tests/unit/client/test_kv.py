@@ -22,7 +22,7 @@ from dfs.errors import (
 from tests.unit.client.fake_kv import world
 
 
-async def test_asks_a_home_and_carries_the_epoch() -> None:
+async def test_a_request_goes_to_a_replica_and_carries_the_epoch() -> None:
     async with world(lambda *_: ((b"blue", b"red", b"blue"), b"ctx", {"acked": (1, 2)})) as w:
         entry = await w.kv.get(b"colour", level="all")
         assert entry == Entry(
@@ -34,7 +34,7 @@ async def test_asks_a_home_and_carries_the_epoch() -> None:
         assert (method, args, epoch) == ("kv.get", (0, b"colour", {"level": "all"}), 1)
 
 
-async def test_goes_to_another_home_with_the_same_request_id() -> None:
+async def test_a_retry_goes_to_another_replica_with_the_same_request_id() -> None:
     async with world(lambda *_: (b"new", 1, {})) as w:
         first = w.homes(b"k")[0]
 
@@ -85,7 +85,7 @@ async def test_one_node_with_a_quorum_is_enough() -> None:
         assert (await w.kv.get(b"k")).value == b"v"
 
 
-async def test_all_dead_is_an_error_in_time() -> None:
+async def test_a_request_fails_in_time_if_all_nodes_are_dead() -> None:
     async with world(lambda *_: None, serving=()) as w:
         start = trio.current_time()
         with pytest.raises(Unreachable):
@@ -140,15 +140,15 @@ async def test_scan_follows_the_cursor() -> None:
         (lambda kv: kv.get(b"k", level="most"), "unknown consistency level 'most'"),
     ],
 )
-async def test_wrong_arguments_never_leave(call: Callable[[KV], Any], text: str) -> None:
+async def test_invalid_arguments_are_never_sent(call: Callable[[KV], Any], text: str) -> None:
     async with world(lambda *_: None) as w:
         with pytest.raises(InvalidArgument, match=text):
             await call(w.kv)
         assert not w.asked
 
 
-async def test_everybody_is_asked_before_anybody_is_waited_for_long(monkeypatch: Any) -> None:
-    """With two of three coordinators cut off there is time for the one that knows who is missing."""
+async def test_all_coordinators_are_tried_before_any_long_wait(monkeypatch: Any) -> None:
+    """With two of three coordinators partitioned, the third still has time to name them."""
     asked: list[tuple[int, float]] = []
 
     async def attempt(self: KV, node: int, _method: str, _args: Any, timeout: float) -> Any:
@@ -164,7 +164,7 @@ async def test_everybody_is_asked_before_anybody_is_waited_for_long(monkeypatch:
     assert [timeout for _, timeout in asked[:4]] == [1.5, 1.5, 1.5, 3.0]
 
 
-async def test_a_coordinator_with_a_full_disk_is_not_the_last_word() -> None:
+async def test_another_coordinator_is_tried_after_one_with_a_full_disk() -> None:
     async with world(lambda *_: None) as w:
         first = w.homes(b"k")[0]
 

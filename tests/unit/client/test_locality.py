@@ -1,4 +1,4 @@
-"""What is near this machine."""
+"""Finding the nodes and the zone of this machine."""
 
 import os
 
@@ -13,7 +13,7 @@ def node(number, *, zone="z", host="elsewhere", metadata=None, chunk=None):
     return ClusterNode(number, bytes([number]) * 16, f"n{number}", zone, "", host, metadata, chunk)
 
 
-def test_a_node_is_here_by_its_machine_or_its_address(monkeypatch):
+def test_a_node_is_local_by_its_machine_or_its_address(monkeypatch):
     assert not is_here(node(1))
     assert is_here(node(1, host=os.uname().nodename))
     assert is_here(node(1, metadata="tcp://127.0.0.1:7400"))
@@ -27,7 +27,7 @@ def test_a_node_is_here_by_its_machine_or_its_address(monkeypatch):
     assert not is_here(node(1, host=os.uname().nodename))
 
 
-def test_the_zone_is_that_of_the_nodes_here():
+def test_the_zone_is_that_of_the_local_nodes():
     nodes = [node(i, zone=f"z{(i + 1) // 2}") for i in range(1, 7)]
     near = nearness(ClusterMap.create(b"c" * 16, nodes), lambda found: found.number == 3)
     assert [near(i) for i in range(1, 7)] == [FAR, FAR, MACHINE, ZONE, FAR, FAR]

@@ -26,7 +26,7 @@ async def refused(number, work):
     assert caught.value.errno == number
 
 
-async def test_an_exclusive_client_asks_nobody():
+async def test_an_exclusive_client_locks_without_requests():
     home = new_home()
     async with filesystem(home, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
@@ -37,8 +37,8 @@ async def test_an_exclusive_client_asks_nobody():
         await fs.release(two)
 
 
-async def test_homes_that_know_no_locks_leave_them_to_the_client():
-    """So it was before there were any."""
+async def test_locks_are_local_if_the_leader_does_not_support_them():
+    """This is the behaviour of releases without cluster-wide locks."""
     async with filesystem(new_home()) as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1, start=0, end=9))
@@ -62,7 +62,7 @@ async def test_homes_that_know_no_locks_leave_them_to_the_client():
         await fs.release(one)
 
 
-async def test_who_waits_here_is_served_by_an_unlock_that_was_noted_before():
+async def test_a_local_waiter_is_served_by_an_unlock_recorded_earlier():
     """As while the lease of a holder of the delegation is over."""
     here, place = LocalLocks(), LockTarget(1, False)
     first, second = (RangeLock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
@@ -74,8 +74,8 @@ async def test_who_waits_here_is_served_by_an_unlock_that_was_noted_before():
     assert waiting.outcome == DONE
 
 
-async def test_a_turn_that_comes_while_all_is_told_does_not_count():
-    """The home forgets it: what it is told then does not have it."""
+async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored():
+    """The leader forgets the grant, because the resent state does not include it."""
     async with filesystem(new_home()) as fs:
         handle, locks = await opened(fs), fs.session.locks
         homes, telling, heard = fs.session._state.router, trio.Event(), trio.Event()
@@ -107,8 +107,8 @@ async def test_a_turn_that_comes_while_all_is_told_does_not_count():
         homes.ask = asked
 
 
-async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
-    """Else another one here would get the same lock."""
+async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
+    """Otherwise another local program would get the same lock."""
     async with filesystem(new_home()) as fs:
         one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
         homes = fs.session._state.router
@@ -133,7 +133,7 @@ async def test_the_table_is_not_ours_while_somebody_was_not_told_of_his_turn():
         homes.ask = asked
 
 
-async def test_what_was_written_is_committed_before_the_lock_is_given_up():
+async def test_writes_are_committed_before_the_lock_is_released():
     async with filesystem(new_home()) as fs:
         handle = await opened(fs)
         file = fs.handles.file(handle).file
@@ -149,7 +149,7 @@ async def test_what_was_written_is_committed_before_the_lock_is_given_up():
             assert not file.buffer
 
 
-async def test_what_cannot_be_committed_does_not_come_later():
+async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
     home = new_home()
     async with filesystem(home) as fs:
         handle, other = await opened(fs), await opened(fs)
@@ -201,7 +201,7 @@ async def test_files_that_were_locked_when_the_session_was_lost_are_refused_unti
         await fs.release(other)
 
 
-async def test_what_a_truncation_has_cut_does_not_come_back_when_the_lock_is_lost():
+async def test_truncated_data_does_not_return_when_the_lock_is_lost():
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         handle = await opened(fs)
@@ -221,7 +221,7 @@ async def test_what_a_truncation_has_cut_does_not_come_back_when_the_lock_is_los
         assert await read_file(other, ino) == b"new"
 
 
-async def test_a_lock_that_is_weakened_here_lets_in_who_waits_and_too_many_are_refused(monkeypatch):
+async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(monkeypatch):
     async with filesystem(new_home(), mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1))

@@ -57,7 +57,7 @@ async def filled():
 
 
 @pytest.mark.parametrize("page", [7, losses.PAGE])
-async def test_files_are_named_with_what_is_gone(monkeypatch, page):
+async def test_files_are_listed_with_their_lost_ranges(monkeypatch, page):
     monkeypatch.setattr(losses, "PAGE", page)
     async with filled() as (_, cluster):
         assert await lost_files(cluster, "v") == []
@@ -73,7 +73,7 @@ async def test_files_are_named_with_what_is_gone(monkeypatch, page):
         )
 
 
-async def test_who_does_not_answer_may_have_it():
+async def test_an_unresponsive_server_may_still_have_a_missing_chunk():
     async with filled() as (world, cluster):
         chunks = await chunks_of(cluster, "v")
         await delete(cluster, chunks[0], 1, 3)

@@ -43,7 +43,7 @@ def cluster():
 
 
 def advanced(cluster):
-    """The next map, made by somebody else."""
+    """The next map, made by another operator."""
     return cluster.map.successor(cluster.map.nodes)
 
 
@@ -63,7 +63,7 @@ async def test_edits_are_staged_one_after_the_other(cluster):
 
 
 @pytest.mark.full
-async def test_every_kind_of_edit_survives_the_register(cluster):
+async def test_every_kind_of_edit_round_trips_through_the_kv_store(cluster):
     edits = (
         Add(new("node5")),
         SetWeight("node5", METADATA, 3.0),
@@ -74,7 +74,7 @@ async def test_every_kind_of_edit_survives_the_register(cluster):
     assert (await members_of(cluster).staged()).edits == edits
 
 
-async def test_what_cannot_be_applied_together_is_not_staged(cluster):
+async def test_incompatible_edits_are_not_staged(cluster):
     members = members_of(cluster)
     await members.stage([Drain("node1")])
     before = dict(cluster.registers)
@@ -87,7 +87,7 @@ async def test_what_cannot_be_applied_together_is_not_staged(cluster):
     assert cluster.registers == before
 
 
-async def test_edits_of_concurrent_operators_come_together(cluster):
+async def test_edits_of_concurrent_operators_are_merged(cluster):
     ours, theirs = Drain("node1"), Add(new("node5"))
     both = SetWeight("node3", CHUNK, 2.0)  # staged before they parted: once is enough
     cluster.registers[REGISTER] = (written(both, theirs), written(both, ours))
@@ -99,7 +99,7 @@ async def test_edits_of_concurrent_operators_come_together(cluster):
     assert cluster.registers[REGISTER] == (written(*more.edits),), "the siblings are resolved"
 
 
-async def test_siblings_are_superseded_by_what_was_seen_and_no_more(cluster):
+async def test_only_siblings_that_were_read_are_superseded(cluster):
     cluster.registers[REGISTER] = (written(Drain("node1")),)
     members = members_of(cluster)
     seen = unseal(REGISTER[1], (await members.staged()).context)
@@ -120,7 +120,7 @@ async def test_siblings_are_superseded_by_what_was_seen_and_no_more(cluster):
         (b"\xc1", "undecodable"),
     ],
 )
-async def test_what_another_version_staged_is_refused_until_it_is_reset(cluster, value, why):
+async def test_edits_staged_by_another_version_are_refused_until_a_reset(cluster, value, why):
     cluster.registers[REGISTER] = (written(Drain("node2")), value)
     members = members_of(cluster)
     for refused, args in (
@@ -144,7 +144,7 @@ async def test_what_another_version_staged_is_refused_until_it_is_reset(cluster,
 async def test_reset_says_whether_there_was_anything(cluster):
     members = members_of(cluster)
     assert await members.reset() == 0
-    assert REGISTER not in cluster.registers, "nothing is written for nothing"
+    assert REGISTER not in cluster.registers, "an empty reset writes nothing"
     await members.stage([Drain("node1")])
     assert await members.reset() == 1
     assert await members.reset() == 0
@@ -239,7 +239,7 @@ async def test_a_node_without_weight_has_only_the_first_step(cluster):
         await members.begin(3)
 
 
-async def test_who_takes_over_a_name_or_an_address_cannot_join_first(cluster):
+async def test_a_node_that_reuses_a_name_or_an_address_cannot_join_first(cluster):
     members = members_of(cluster)
     old = cluster.map.node(2)
     edits = (
@@ -287,7 +287,7 @@ async def test_no_change_begins_while_another_is_under_way(cluster):
 
 
 @pytest.mark.parametrize("edit", [Remove("node4"), Replace("node4", new("node5"))])
-async def test_nobody_leaves_with_the_only_copy_of_a_chunk(cluster, edit):
+async def test_no_node_leaves_with_the_only_copy_of_a_chunk(cluster, edit):
     members = members_of(cluster)
     cluster.answers["node.status"] = lambda *_: ({"number": 4, "single": 2},)
     await members.stage([edit])
@@ -300,7 +300,7 @@ async def test_nobody_leaves_with_the_only_copy_of_a_chunk(cluster, edit):
     assert cluster.proposed
 
 
-async def test_who_is_drained_may_have_single_copies(cluster):
+async def test_a_drained_node_may_have_single_copies(cluster):
     members = members_of(cluster)
     cluster.answers["node.status"] = lambda *_: ({"number": 4, "single": 2},)
     await members.stage([Drain("node4")])
@@ -308,7 +308,7 @@ async def test_who_is_drained_may_have_single_copies(cluster):
     assert cluster.proposed
 
 
-# ------------------------------------------------------------------------------------ what fails
+# ------------------------------------------------------------------------------------ failures
 
 
 async def test_a_step_is_refused_when_the_cluster_moved_on(cluster):
@@ -423,7 +423,7 @@ async def test_the_next_voter_is_asked(cluster, why):
     assert (await members.staged()).edits == ()
 
 
-async def test_without_voters_the_last_failure_is_told(cluster):
+async def test_without_voters_the_last_failure_is_reported(cluster):
     members = members_of(cluster)
     await members.stage([Drain("node4")])
     cluster.answers["map.propose"] = lambda address, _args: NoQuorum(f"{address}: 1 of 3 voters")

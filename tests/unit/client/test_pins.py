@@ -1,4 +1,4 @@
-"""States that are kept while somebody needs them."""
+"""Pins keep restore points while they are in use."""
 
 from copy import copy
 
@@ -42,7 +42,7 @@ async def fail_while_reading(p, pin):
 
 @pytest.mark.full
 @pytest.mark.parametrize("pinned", [True, False])
-async def test_a_state_that_is_read_for_long_stays_though_history_gives_it_up(pinned, monkeypatch):
+async def test_a_pinned_restore_point_outlives_its_retention(pinned, monkeypatch):
     if not pinned:
         monkeypatch.setattr(pins, "PIN_AFTER", 1e9)
     async with past() as p:
@@ -69,7 +69,7 @@ async def test_a_state_that_is_read_for_long_stays_though_history_gives_it_up(pi
 
 
 @pytest.mark.full
-async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
+async def test_a_volume_can_be_deleted_after_the_reader_of_its_history_has_died():
     async with past() as p:
         async with p.open() as v:
             await v.write_bytes("file", b"1")
@@ -90,7 +90,7 @@ async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
             with pytest.raises(InUse, match="its history is being read by dfs cat on "):
                 await delete_volume(p.cluster, "v")
             (second,) = await snapshots(p)
-            assert second != first  # so one can see that he lives
+            assert second != first  # this shows that the reader is alive
             p.world.network.endpoint("reader").close()
             killed.cancel()
         assert await snapshots(p) == [second]
@@ -99,7 +99,7 @@ async def test_a_volume_can_be_deleted_when_who_read_its_past_is_dead():
 
 
 @pytest.mark.full
-async def test_who_reads_for_days_renews_his_pin(monkeypatch):
+async def test_a_long_running_reader_renews_its_pin(monkeypatch):
     monkeypatch.setattr(pins, "LIFETIME", 400 * 10**9)  # a day would take a minute here
     monkeypatch.setattr(pins, "RENEW", 100 * 10**9)
     async with past() as p:

@@ -63,7 +63,7 @@ async def test_a_volume_is_created_listed_opened_and_deleted():
         assert again.volume_id != made.volume_id
 
 
-async def test_an_interrupted_creation_is_taken_up_again():
+async def test_an_interrupted_creation_resumes():
     home = new_home()
     cluster = home.client()
     real = home.handle
@@ -89,7 +89,7 @@ async def test_an_interrupted_creation_is_taken_up_again():
 
 
 @pytest.mark.parametrize("quotas", [(1, 1), (1, 2)])
-async def test_of_two_who_create_a_name_at_once_one_has_created_it(quotas):
+async def test_only_one_of_two_concurrent_creations_succeeds(quotas):
     home = new_home()
     made, refused = [], []
 
@@ -124,7 +124,7 @@ async def test_a_volume_in_use_is_deleted_by_force_only():
                 pass
 
 
-async def test_of_two_who_delete_a_volume_at_once_one_has_deleted_it():
+async def test_only_one_of_two_concurrent_deletions_succeeds():
     home = new_home()
     outcomes = []
 
@@ -143,7 +143,7 @@ async def test_of_two_who_delete_a_volume_at_once_one_has_deleted_it():
     assert sorted(outcomes) == ["", "v"]
 
 
-async def test_a_deletion_that_was_interrupted_goes_on():
+async def test_an_interrupted_deletion_resumes():
     home = new_home()
     async with open_registry(home.client()) as registry:
         made = await registry.create("v")
@@ -152,7 +152,7 @@ async def test_a_deletion_that_was_interrupted_goes_on():
         assert await registry.list() == []
 
 
-async def test_homes_of_an_older_version_still_keep_what_is_written_to():
+async def test_older_replicas_still_protect_a_volume_with_a_writer_from_deletion():
     home = new_home()
     cluster = home.client()
     home._delete = None  # as if it did not know the method
@@ -166,7 +166,7 @@ async def test_homes_of_an_older_version_still_keep_what_is_written_to():
 
 
 @pytest.mark.parametrize("force", [False, True])
-async def test_homes_that_are_gone_keep_a_volume_from_all_but_force(force):
+async def test_a_volume_whose_replicas_are_gone_is_deleted_only_by_force(force):
     home = new_home()
     cluster = home.client()
     real = home.handle
@@ -187,13 +187,13 @@ async def test_homes_that_are_gone_keep_a_volume_from_all_but_force(force):
         assert len(await registry.list()) == (not force)
 
 
-async def test_a_cluster_that_was_not_prepared_says_how_that_is_done():
+async def test_an_unprepared_cluster_fails_with_instructions():
     with pytest.raises(VolumeNotFound, match="`dfs cluster bootstrap`"):
         async with registry(FakeLeader().client(), timeout=5):
             pass
 
 
-async def test_who_may_not_see_all_volumes_sees_his_own():
+async def test_a_restricted_user_lists_only_the_granted_volumes():
     cluster = FakeCluster()
     cluster.answers = {
         "vol.open": Forbidden("not for user alice"),
@@ -206,7 +206,7 @@ async def test_who_may_not_see_all_volumes_sees_his_own():
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a/b", "a b", "x" * 64, "ä"])
-async def test_names_that_no_volume_can_have(name):
+async def test_invalid_volume_names_are_refused(name):
     async with open_registry(new_home().client()) as registry:
         with pytest.raises(InvalidArgument):
             await registry.create(name)
@@ -282,7 +282,7 @@ async def test_the_map_comes_from_any_seed_that_lives(monkeypatch):
 
 
 @pytest.mark.full
-async def test_a_volume_without_a_quorum_is_named_as_people_know_it():
+async def test_a_quorum_error_uses_the_name_of_the_volume():
     async def ask(cluster):
         async with registry(cluster, timeout=5) as volumes:
             found = await volumes.find("v")

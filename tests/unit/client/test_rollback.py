@@ -1,4 +1,4 @@
-"""Rollback in a whole simulated cluster: what mounts see, what is kept, who is in the way."""
+"""Rollback in a simulated cluster: its effect on mounts and restore points, and its refusals."""
 
 import contextlib
 import errno
@@ -26,7 +26,7 @@ async def put(fs, name, data):
 
 
 @pytest.mark.full
-async def test_a_volume_is_as_it_was_and_can_be_had_back():
+async def test_a_rollback_restores_the_volume_and_can_be_undone():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
@@ -51,7 +51,7 @@ async def test_a_volume_is_as_it_was_and_can_be_had_back():
                 assert sorted(await names(fs, ROOT_INO)) == [b"one", b"three"]
 
 
-async def test_who_is_overtaken_by_force_learns_what_to_look_at(monkeypatch):
+async def test_a_rollback_overtaken_by_a_forced_one_fails_with_advice(monkeypatch):
     async def overtaken(*_, **__):
         raise Fenced("session 1 is over")
 
@@ -78,7 +78,7 @@ async def test_quotas_stay_as_they_were_set():
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro"])
-async def test_who_has_the_volume_open_is_named_and_nothing_changes(mode):
+async def test_a_rollback_of_an_open_volume_names_its_clients_and_changes_nothing(mode):
     async with make_whole_cluster(Random(2)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:
@@ -146,7 +146,7 @@ async def test_mounts_that_are_rolled_back_by_force_show_no_mixture(monkeypatch,
 
 
 @pytest.mark.full
-async def test_the_target_is_kept_whoever_deletes_it_and_however_long_it_takes(monkeypatch):
+async def test_the_target_is_kept_during_a_slow_rollback_even_if_it_is_deleted(monkeypatch):
     async def slow(*args, **options):
         await delete_snapshot(volumes, "v", "s")
         pins.extend(s for s in await list_snapshots(volumes, "v") if s.root == target.root)

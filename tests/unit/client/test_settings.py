@@ -166,7 +166,7 @@ async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
 
 
 @pytest.mark.full
-async def test_what_was_set_on_the_copy_stays():
+async def test_settings_made_on_the_copy_are_kept():
     async with new_site() as site:
         await site.copy("d1")
         await site.set("copy", OLD._replace(quota_bytes=9 << 20, secret=key(b"own")))

@@ -40,7 +40,7 @@ async def names_in(cluster, root, salt):
             return [entry[0] for _, value in found for entry in items.decode_entries(value)]
 
 
-async def test_a_snapshot_has_what_was_committed_by_all_and_nothing_later():
+async def test_a_snapshot_has_all_earlier_commits_and_no_later_ones():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         cluster = world.connect("c")
@@ -73,7 +73,7 @@ async def test_a_snapshot_has_what_was_committed_by_all_and_nothing_later():
 
 
 @pytest.mark.parametrize("name", ["", ".", "a/b", "-x", "é", "x" * 128, "a b", "a:b"])
-def test_what_cannot_name_a_snapshot(name):
+def test_invalid_snapshot_names_are_refused(name):
     with pytest.raises(InvalidArgument, match="1 to 127"):
         snapshots.check_snapshot_name(name)
 
@@ -81,9 +81,9 @@ def test_what_cannot_name_a_snapshot(name):
 @pytest.mark.full
 @pytest.mark.parametrize("blind", [False, True])
 async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monkeypatch, blind):
-    """While it sleeps the volume goes on and rounds begin: its tree may have been collected.
+    """The tree may be collected while the client sleeps.
 
-    The home of the system volume finds that out; one that does not would let the old tree in.
+    The leader of the system volume must detect that, or it would accept the old tree.
     """
     if blind:
         monkeypatch.setattr("dfs.volume.conflict_window.ConflictWindow.mark", lambda *_: None)
@@ -112,7 +112,7 @@ async def test_a_client_that_sleeps_between_the_tree_and_its_row_asks_again(monk
     assert (made.root == marks[0].root) is blind
 
 
-async def test_a_round_that_begins_while_the_row_is_on_its_way_is_a_conflict():
+async def test_a_gc_cycle_that_begins_while_the_row_is_in_flight_is_a_conflict():
     async with (
         make_whole_cluster(Random(3)) as world,
         open_session(world.connect("c"), SYSTEM_VOLUME) as session,
@@ -179,7 +179,7 @@ async def test_ten_thousand_snapshots_are_the_limit():
 
 
 @pytest.mark.parametrize("of_snapshot", [True, False])
-async def test_a_clone_has_everything_and_goes_its_own_way(of_snapshot):
+async def test_a_clone_is_complete_and_independent(of_snapshot):
     async with make_whole_cluster(Random(6)) as world:
         await world.create_volume("v")
         cluster = world.connect("c")
@@ -208,7 +208,7 @@ async def test_a_clone_has_everything_and_goes_its_own_way(of_snapshot):
             assert (usage, stats.used, stats.inodes) == (140_000, 70_001, 3)  # orphans are purged
 
 
-async def test_an_interrupted_clone_is_taken_up_again_and_keeps_its_tree(monkeypatch):
+async def test_an_interrupted_clone_resumes_and_keeps_its_tree(monkeypatch):
     async with make_whole_cluster(Random(7)) as world:
         for name in ("v", "other"):
             await world.create_volume(name)
@@ -241,7 +241,7 @@ async def test_an_interrupted_clone_is_taken_up_again_and_keeps_its_tree(monkeyp
                     await clone_volume(volumes, "v", "newer", given_up)
 
 
-async def test_a_state_that_history_keeps_gets_a_name():
+async def test_an_automatic_restore_point_can_become_a_snapshot():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with open_registry(world.connect("c")) as volumes:

@@ -70,7 +70,7 @@ async def test_a_mark_has_all_that_was_committed_and_nothing_later():
 
 
 @pytest.mark.full
-async def test_a_volume_that_has_only_begun_has_no_state():
+async def test_a_new_volume_has_no_restore_point():
     async with make_whole_cluster(Random(3)) as world:
         with trio.fail_after(1), pytest.raises(VolumeNotFound):
             await force_checkpoint(world.connect("c"), b"no journal of it", deadline=600)

@@ -150,7 +150,7 @@ def test_an_old_mounts_pod_stops_only_after_the_takeover():
 
 
 @pytest.mark.parametrize("role", ["metadata", "chunkserver"])
-def test_who_may_ask_how_a_daemon_is(role):
+def test_probes_and_the_network_policy_use_the_metrics_port(role):
     by_kind = {d["kind"]: d for d in documents(BASE / f"{role}.yaml")}
     template = by_kind["StatefulSet"]["spec"]["template"]
     (container,) = template["spec"]["containers"]

@@ -57,7 +57,7 @@ async def test_a_link_leads_to_the_same_target(book, machine):
         assert [m.target for m in keeper.mounts()] == ["/link/m"]
 
 
-async def test_who_has_the_volume_is_waited_for_and_others_are_not(book, machine):
+async def test_attach_retries_only_while_the_volume_is_in_use(book, machine):
     async with keeping(book, machine) as keeper:
         machine.refuse = [InUse("by node2"), InUse("by node2")]
         await keeper.attach(MOUNT, 30)

@@ -1,4 +1,4 @@
-"""Sending and receiving while the collector takes all that it may."""
+"""Sending and receiving during aggressive garbage collection."""
 
 import contextlib
 import errno
@@ -32,7 +32,7 @@ def small_frames(monkeypatch):
 
 @contextlib.asynccontextmanager
 async def collecting(world, every=1):
-    """Rounds one after the other, in which everything goes that nothing names."""
+    """Run GC cycles continuously, deleting everything that is unreferenced."""
     counts = RefCounts(":memory:")
     cluster = world.connect("collector")
     reports = []
@@ -49,14 +49,14 @@ async def collecting(world, every=1):
 
 
 class Broken(Parts):
-    """Nobody reads."""
+    """A sink whose reader is gone."""
 
     async def write(self, buffers):
         raise BrokenPipeError
 
 
 class Slow(Parts):
-    """A reader that takes his time, some rounds for each piece."""
+    """A slow reader that takes several GC cycles for each piece."""
 
     async def write(self, buffers):
         await trio.sleep(12)
@@ -78,14 +78,14 @@ async def unpin(world, volume):
 
 
 async def without_history(world, volume):
-    """Nothing but what is pinned keeps what was."""
+    """Disable the history, so that only pins keep old data."""
     async with registry(world) as volumes:
         await volumes.create(volume, {"history": "none"})
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("pinned", [True, False])
-async def test_what_is_sent_stays_until_it_is(pinned):
+async def test_data_is_kept_until_it_has_been_sent(pinned):
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await without_history(world, "photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -112,7 +112,7 @@ async def test_what_is_sent_stays_until_it_is(pinned):
 
 
 @pytest.mark.full
-async def test_what_arrives_stays_however_slowly():
+async def test_received_data_is_kept_however_slowly_it_arrives():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -133,7 +133,7 @@ async def test_what_arrives_stays_however_slowly():
 
 
 @pytest.mark.full
-async def test_who_could_not_begin_keeps_nothing(monkeypatch):
+async def test_a_send_that_fails_to_start_leaves_no_pin(monkeypatch):
     async def read(_session, _op):
         raise FsError("a part of the tree is lost", errno.EIO)
 
@@ -148,7 +148,7 @@ async def test_who_could_not_begin_keeps_nothing(monkeypatch):
 
 
 @pytest.mark.full
-async def test_pins_of_the_dead_are_given_up():
+async def test_pins_of_dead_senders_expire():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         with pytest.raises(BrokenPipeError):
@@ -158,7 +158,8 @@ async def test_pins_of_the_dead_are_given_up():
             assert pin.name.startswith("sending-until-")
             info = await volumes.find("photos")
             old = pin._replace(name="sending-until-20200912T000000Z-5f2c")  # a day ago
-            other = pin._replace(name="sending-until-later")  # what people call something is theirs
+            # snapshots that users have named are left alone
+            other = pin._replace(name="sending-until-later")
             for state in (old, other):
                 await volumes.session.transact(
                     partial(states.put_snapshot, volume_id=info.volume_id, state=state)

@@ -1,4 +1,4 @@
-"""The stream of `dfs send`: its golden file, and what becomes of streams that are no good."""
+"""The stream of `dfs send`: its golden file, and the handling of invalid streams."""
 
 from dataclasses import replace
 
@@ -69,7 +69,7 @@ async def test_every_byte_that_changes_is_found():
 
 
 @pytest.mark.full
-async def test_every_cut_is_found():
+async def test_every_truncation_is_detected():
     data = two_parts()
     for at in range(1, len(data)):
         with pytest.raises(Cut, match=f"ends after {at} bytes"):
@@ -98,12 +98,12 @@ async def test_frames_that_are_left_out_or_exchanged_are_found():
         (two_parts().replace(b"\n", b"\r\n"), "ssh -T"),
     ],
 )
-async def test_what_is_no_stream_is_said(data, told):
+async def test_input_that_is_not_a_stream_is_refused(data, told):
     with pytest.raises(Corrupt, match=told):
         await frames(data)
 
 
-async def test_what_follows_a_stream_is_found():
+async def test_trailing_data_is_detected():
     golden = GOLDEN.read_bytes()
     head, found = await check(reading(golden))
     assert (head, found.items) == (HEAD, 3)
@@ -143,7 +143,7 @@ async def test_keys_of_a_later_head_are_ignored():
         ((items.extent_key(5, 0), items.encode_chunk(10, b"i" * 32, 0, 5)),),
     ],
 )
-async def test_items_that_no_volume_has_are_refused(changed):
+async def test_invalid_items_are_refused(changed):
     writer = StreamWriter()
     data = joined(writer.head(HEAD), writer._frame(stream.ITEMS, pack(changed)))
     with pytest.raises(Corrupt, match="damaged at byte"):
@@ -162,12 +162,12 @@ async def test_items_that_no_volume_has_are_refused(changed):
         replace(HEAD, params=()),
     ],
 )
-async def test_heads_that_cannot_be_are_refused(head):
+async def test_invalid_heads_are_refused(head):
     with pytest.raises(Corrupt):
         await reading(joined(StreamWriter().head(head))).head()
 
 
-async def test_no_room_is_made_for_what_a_frame_claims():
+async def test_no_memory_is_allocated_for_the_claimed_size_of_a_frame():
     asked = []
 
     async def read(length):

@@ -93,7 +93,7 @@ async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
         async with registry(world) as volumes:
             assert await list_snapshots(volumes, "photos") == []  # the pin is gone
         at, tries = 0, 0
-        while at < len(stream):  # cut later and later: each attempt goes on with what there is
+        while at < len(stream):  # each attempt is cut later, and resumes from the previous one
             at += len(stream) // 7 + 1
             if at >= len(stream):
                 break
@@ -113,7 +113,7 @@ async def test_another_cluster_gets_the_same_tree_and_only_then_the_volume():
 
 
 @pytest.mark.full
-async def test_a_stream_that_was_cut_is_continued_from_where_it_was():
+async def test_an_interrupted_stream_resumes_at_its_position():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -123,7 +123,7 @@ async def test_a_stream_that_was_cut_is_continued_from_where_it_was():
         with pytest.raises(BrokenPipeError):
             await send(world, "photos", half)
         async with registry(other) as volumes:
-            assert await token(volumes, "copy") == ""  # so the same command line begins and goes on
+            assert await token(volumes, "copy") == ""  # so the same command line starts and resumes
         with pytest.raises(Cut):
             await take(other, "copy", half.all())
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -154,7 +154,7 @@ def failing_after(write, size):
 
 @pytest.mark.full
 @pytest.mark.parametrize("broken", [False, True])
-async def test_no_session_gives_out_numbers_that_a_file_from_elsewhere_has(broken, monkeypatch):
+async def test_no_session_reuses_the_inode_numbers_of_received_files(broken, monkeypatch):
     if broken:
 
         async def is_free(*_):
@@ -186,7 +186,7 @@ async def owner_of(world, volume):
 
 
 @pytest.mark.full
-async def test_a_newer_state_is_laid_over_what_was_cut():
+async def test_a_newer_stream_reuses_the_data_of_an_interrupted_one():
     async with make_whole_cluster(Random(3)) as world, make_whole_cluster(Random(4)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -232,14 +232,14 @@ async def test_a_receiver_that_is_killed_at_any_moment_loses_nothing(seed):
                     await root_of(other, "copy")
                 victim = random.choice(other.machines)
                 victim.crash()
-                await trio.sleep(20)  # the session of the one who was killed is over
+                await trio.sleep(20)  # the session of the killed receiver has expired
                 await victim.start()
             limit *= 1.5
         assert await root_of(other, "copy") == await root_of(world, "photos")
         assert await content(other, "copy") == files
 
 
-async def test_a_file_that_cannot_be_read_is_named_with_what_to_do():
+async def test_a_file_that_cannot_be_read_is_named_with_advice():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         cluster = world.connect("writer")
@@ -280,7 +280,7 @@ async def test_two_receivers_of_one_volume_do_not_mix():
 
 
 async def change(world, volume, number):
-    """Some files are new, some changed, some gone; what there is then."""
+    """Create, change and delete some files, and return the resulting contents."""
     async with world.filesystem(world.connect("writer"), volume) as fs:
         directory = await fs.lookup(ROOT_INO, b"d%d" % number)
         for name in (b"file", b"symlink"):
@@ -302,7 +302,7 @@ async def roots(world, volume):
 
 
 @pytest.mark.full
-async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypatch):
+async def test_an_increment_has_only_the_changes_and_applies_atomically(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
     async with make_whole_cluster(Random(5)) as world, make_whole_cluster(Random(6)) as other:
         await world.create_volume("photos")
@@ -341,7 +341,7 @@ async def test_only_what_has_changed_travels_and_the_copy_moves_at_once(monkeypa
 
 
 @pytest.mark.full
-async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
+async def test_a_user_volume_with_the_staging_name_is_not_overwritten():
     async with make_whole_cluster(Random(5)) as world:
         await world.create_volume("photos")
         async with registry(world) as volumes:
@@ -358,7 +358,7 @@ async def test_a_volume_that_is_called_like_a_staging_one_is_nobody_elses():
 
 
 @pytest.mark.full
-async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
+async def test_local_changes_of_a_copy_are_kept_when_an_increment_arrives():
     async with make_whole_cluster(Random(5)) as world, make_whole_cluster(Random(6)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -383,7 +383,7 @@ async def test_what_somebody_changed_in_a_copy_is_kept_when_it_moves():
 
 
 @pytest.mark.full
-async def test_a_volume_that_comes_back_from_elsewhere_has_numbers_from_there():
+async def test_a_volume_received_back_from_another_cluster_is_marked_as_having_foreign_numbers():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -400,10 +400,10 @@ async def test_a_volume_that_comes_back_from_elsewhere_has_numbers_from_there():
         async with registry(world) as volumes:
             assert (await volumes.find("photos")).params[FOREIGN]  # clones have them, too
         async with world.filesystem(world.connect("writer"), "photos") as fs:
-            assert fs.session.params[TIMELINE]  # by which its homes know
+            assert fs.session.params[TIMELINE]  # this is how its replicas know
 
 
-async def test_who_sends_all_again_is_told_what_to_do():
+async def test_a_repeated_full_stream_is_refused_with_advice():
     async with make_whole_cluster(Random(1)) as world:
         for name in ("photos", "other"):
             await world.create_volume(name)
@@ -418,7 +418,7 @@ async def test_who_sends_all_again_is_told_what_to_do():
 
 
 @pytest.mark.full
-async def test_a_copy_is_before_or_after_whenever_its_receiver_is_killed(monkeypatch):
+async def test_a_killed_receiver_leaves_the_old_or_the_new_state(monkeypatch):
     monkeypatch.setattr(sending, "ITEMS", 5)
     seed = 112  # kills it before and after the volume has moved
     random = Random(seed)
@@ -450,7 +450,7 @@ async def test_a_copy_is_before_or_after_whenever_its_receiver_is_killed(monkeyp
             assert [v.name for v in await volumes.list()] == ["copy"]
 
 
-async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
+async def test_valid_volume_settings_are_transferred_and_invalid_ones_refused():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         chosen = {"compress": False, "quota_bytes": 1 << 30, "history": "1h:1d"}
         async with registry(world) as volumes:
@@ -469,7 +469,7 @@ async def test_what_was_chosen_for_a_volume_travels_unless_it_cannot_be():
 
 
 @pytest.mark.full
-async def test_a_receiver_goes_on_once_disks_have_room_again():
+async def test_a_receiver_resumes_once_disks_have_free_space():
     async with make_whole_cluster(Random(1)) as world, make_whole_cluster(Random(2)) as other:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -488,7 +488,7 @@ async def test_a_receiver_goes_on_once_disks_have_room_again():
 
 
 @pytest.mark.full
-async def test_nobody_finishes_a_volume_that_has_not_arrived():
+async def test_an_incompletely_received_volume_cannot_be_finished():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         async with world.filesystem(world.connect("writer"), "photos") as fs:
@@ -510,7 +510,7 @@ async def test_nobody_finishes_a_volume_that_has_not_arrived():
                     )
 
 
-async def test_who_goes_on_with_a_state_that_is_gone_is_told_what_to_do():
+async def test_resuming_from_an_expired_state_fails_with_advice():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("photos")
         where = str(ResumeToken(b"r" * 32, b"key"))

@@ -141,7 +141,7 @@ async def world(path, count=1, **options):
 
 
 @pytest.mark.parametrize("kind", ["random", "text", "mixed"])
-async def test_every_range_is_what_was_written(tmp_path, kind):
+async def test_every_range_returns_the_written_bytes(tmp_path, kind):
     async with world(tmp_path) as w:
         rng = random.Random(2)
         text = b"the same again and again " * (SIZE // 25 + 1)
@@ -218,7 +218,7 @@ async def test_another_machine_reads_over_the_network(tmp_path):
             assert w.held() == 0
 
 
-async def test_a_server_that_ends_takes_its_descriptors_along(tmp_path):
+async def test_descriptors_are_closed_when_their_server_stops(tmp_path):
     async with world(tmp_path, 2) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
@@ -233,12 +233,13 @@ async def test_a_server_that_ends_takes_its_descriptors_along(tmp_path):
         await settle(lambda: w.held() == 0)
         await w.start(place.node)
         with trio.fail_after(10):
-            while not w.held():  # it is back: its door is found again by itself
+            # the server is back, and its descriptor socket is found automatically
+            while not w.held():
                 assert bytes(await w.client.read(chunk_id, 0, SIZE)) == data
                 await trio.sleep(0.1)
 
 
-async def test_a_server_that_stands_still_does_not_stop_readers(tmp_path):
+async def test_a_hung_server_does_not_block_readers(tmp_path):
     async with world(tmp_path) as w:
         data = random.Random(2).randbytes(SIZE)
         chunk_id = await w.put(data)
@@ -264,17 +265,19 @@ async def test_a_deleted_chunk_is_not_found_and_its_segment_given_back(tmp_path)
         assert w.held() == 6
         store = w.nodes[1].store
         await store.delete([ids[0]], w.clock.time_ns())
-        with pytest.raises(NotFound):  # punched: the descriptor shows zeros, which nobody gets
+        # punched: the descriptor reads zeros, which are never returned
+        with pytest.raises(NotFound):
             await w.client.read(ids[0], 100_000, 200_000)
         assert w.client.read_nowait(ids[0], 0, 65_536) is None
-        assert w.client.statistics()["local_corrupt"] == 0  # gone is not bad
+        # a deleted chunk does not count as corrupt
+        assert w.client.statistics()["local_corrupt"] == 0
         await store.delete(ids[1:4], w.clock.time_ns())
         await trio.sleep(0.01)
         await store.delete([ids[4]], w.clock.time_ns())  # reaps what is empty and old
         await settle(lambda: w.held() < 6)
         for chunk_id, data in zip(ids[5:], datas[5:], strict=True):
             assert bytes(await w.client.read(chunk_id, 0, SIZE)) == data
-        # The same chunk at another place: what is remembered of the old one does no harm.
+        # The same chunk at a new location: the cached old location does no harm.
         assert await w.put(datas[0]) == ids[0]
         assert bytes(await w.client.read(ids[0], 0, SIZE)) == datas[0]
 
@@ -326,7 +329,7 @@ async def test_a_bad_header_is_reported_too(tmp_path):
         assert statistics["local_corrupt"] + statistics["corrupt"] <= 4
 
 
-async def test_places_are_forgotten_in_order_of_use(tmp_path, monkeypatch):
+async def test_locations_are_evicted_in_lru_order(tmp_path, monkeypatch):
     monkeypatch.setattr(short_circuit, "MAX_LOCATIONS", 2)
     async with world(tmp_path) as w:
         rng = random.Random(3)
@@ -417,15 +420,13 @@ async def test_cold_short_reads_of_a_quick_medium_need_no_thread(tmp_path, monke
 
 
 def _unverified(place, offset, length, _flags):
-    """What is read is what is returned."""
+    """A mutant that returns data without verifying it."""
     return os.pread(place.file.fd, length, place.base + offset)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", ["", "unverified", "never revoked", "never reported"])
-async def test_what_keeps_readers_and_space_safe_is_missed_when_it_is_gone(
-    tmp_path, monkeypatch, mutant
-):
+async def test_removing_a_safeguard_for_readers_or_space_is_detected(tmp_path, monkeypatch, mutant):
     if mutant == "unverified":
         monkeypatch.setattr(short_circuit, "_read_range", _unverified)
     if mutant == "never revoked":

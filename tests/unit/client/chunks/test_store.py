@@ -78,7 +78,7 @@ async def test_a_put_that_fails_can_be_repeated_and_is_readable_as_long_as_it_is
         data = rng.randbytes(5_000)
         prepared = await client.prepare(data)
         again = await client.prepare(data)
-        assert again is prepared  # equal data: whoever is first to end does not hide it
+        assert again is prepared  # equal data: the put that ends first must not hide the chunk
         with pytest.raises(NoQuorum):
             await client.put_prepared(prepared)
         assert bytes(await client.read(prepared.chunk_id, 7, 5)) == data[7:12]

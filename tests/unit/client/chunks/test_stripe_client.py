@@ -128,7 +128,7 @@ async def test_a_damaged_fragment_is_decoded_and_repaired():
         assert not await cluster.misplaced([stripe_id])
 
 
-async def test_errors_tell_an_outage_from_a_loss():
+async def test_errors_distinguish_an_outage_from_a_loss():
     async with written() as (cluster, client, stripe_id, homes):
         for number in homes[:3]:
             cluster.crash(number)
@@ -277,7 +277,7 @@ async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments
             await renew_chunks(client, cluster.clock, {stripe_id: SIZE})
 
 
-async def test_fragments_far_from_home_are_found_and_renewed():
+async def test_misplaced_fragments_are_found_and_renewed():
     async with written() as (cluster, client, _, _):
         stripe = await client.prepare(other(0))
         for chunk_id, part in zip(stored_ids(stripe.chunk_id), stripe.fragments, strict=True):

@@ -1,4 +1,4 @@
-"""Appends of several clients to one file: each is there once, in one piece, after those before it."""
+"""Concurrent appends of several clients each appear once, whole and in order."""
 
 import random
 
@@ -26,7 +26,7 @@ def judge(content, wanted, *, excused=()):
 
 @pytest.mark.parametrize("size", [1, 700, 3000])
 @pytest.mark.parametrize("sync", [True, False])
-async def test_nothing_is_lost_and_nobody_waits_for_ever(size, sync):
+async def test_concurrent_appends_lose_nothing_and_all_finish(size, sync):
     home = new_home()
     wanted = [lines(who, 40, size) for who in range(4)]
     async with filesystem(home, seed=9) as fs:
@@ -51,7 +51,7 @@ async def test_nothing_is_lost_and_nobody_waits_for_ever(size, sync):
         judge(await read_file(fs, ino), wanted)
 
 
-async def test_what_was_appended_is_read_after_what_others_appended_before():
+async def test_an_append_lands_after_the_earlier_appends_of_other_clients():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"0")
@@ -79,8 +79,8 @@ async def test_what_was_appended_is_read_after_what_others_appended_before():
         assert await read_file(b, ino) == b"0zx"
 
 
-async def test_what_comes_in_two_requests_stays_in_one_piece():
-    """A kernel divides what is written where a page ends, and anybody may have it committed then."""
+async def test_an_append_split_into_two_requests_stays_contiguous():
+    """The kernel splits a write at a page boundary, and a commit may happen between the parts."""
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"")
@@ -132,7 +132,7 @@ async def test_large_appends_are_whole():
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_lost_answer_doubles_nothing(seed):
-    """Sessions end while commits are on their way; who is told EIO may not find his line, or once."""
+    """Sessions end during commits. The line of a writer that gets EIO appears at most once."""
     home, rnd = new_home(), random.Random(seed)
     wanted, excused = [lines(who, 60) for who in range(2)], set()
     async with filesystem(home, seed=9) as fs:
@@ -144,7 +144,7 @@ async def test_a_lost_answer_doubles_nothing(seed):
                 for line in wanted[who]:
                     own.rpc.lose_answer = 0.4
                     if rnd.random() < 0.1:
-                        own.rpc.lose_answer = 1.0  # it is executed, and nobody hears of it
+                        own.rpc.lose_answer = 1.0  # the commit is executed, but its reply is lost
                     try:
                         await own.append(handle, line)
                         await own.fsync(handle)
@@ -167,14 +167,14 @@ async def test_a_lost_answer_doubles_nothing(seed):
     assert excused
 
 
-async def test_each_who_appended_is_told_that_nobody_knows_whether_his_line_is_there():
+async def test_an_unknown_outcome_is_reported_to_every_appender():
     home = new_home()
     async with filesystem(home, seed=9) as fs, filesystem(home, deadline=3.0) as own:
         ino = await write_file(fs, 1, b"log", b"")
         handles = [await own.open(ino, writable=True) for _ in range(4)]
         for n, handle in enumerate(handles):
             await own.append(handle, b"%d" % n)
-        own.rpc.lose_answer = 1.0  # it is executed, and nobody hears of it
+        own.rpc.lose_answer = 1.0  # the commit is executed, but its reply is lost
         with pytest.raises(FsError):  # it may be there, or come yet
             await own.fsync(handles[0])
         home.fence(VOLUME, own.session.sid)

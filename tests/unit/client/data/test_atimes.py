@@ -9,7 +9,7 @@ from dfs.errors import FsError
 from tests.unit.client.support import filesystem, new_home, write_file
 
 
-async def test_they_move_when_older_than_a_change_or_a_day():
+async def test_atime_is_updated_when_older_than_a_change_or_a_day():
     async with filesystem(new_home()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
@@ -28,7 +28,7 @@ async def test_they_move_when_older_than_a_change_or_a_day():
         assert not await moves(now - DAY + 10**9, now - 2 * DAY, now - 2 * DAY)
 
 
-async def test_they_are_shown_at_once_and_committed_later():
+async def test_atime_is_visible_at_once_and_committed_later():
     async with filesystem(new_home()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
@@ -52,7 +52,7 @@ async def test_they_are_shown_at_once_and_committed_later():
         assert caught.value.errno == errno.ESTALE
 
 
-async def test_one_that_was_set_meanwhile_stays():
+async def test_an_atime_that_was_set_meanwhile_is_kept():
     async with filesystem(new_home()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")

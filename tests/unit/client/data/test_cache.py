@@ -1,4 +1,4 @@
-"""The cache of chunk parts: what is read ahead comes several parts at a time."""
+"""The cache of chunk parts, whose read-ahead fetches several parts at a time."""
 
 import contextlib
 
@@ -57,7 +57,7 @@ async def test_parts_that_are_read_ahead_come_together():
         assert cache.statistics()["fetching"] == 0
 
 
-async def test_what_is_there_is_not_fetched_again():
+async def test_cached_parts_are_not_fetched_again():
     chunks = Chunks()
     async with cache_of(chunks) as cache:
         await content(cache, LARGE, 10)
@@ -70,7 +70,7 @@ async def test_what_is_there_is_not_fetched_again():
         ]
 
 
-async def test_one_bad_part_does_not_take_the_others_with_it():
+async def test_one_bad_part_does_not_fail_the_others():
     chunks = Chunks(bad=LARGE + 5)
     async with cache_of(chunks) as cache:
         cache.prefetch(CHUNK, 0, LENGTH, LENGTH)

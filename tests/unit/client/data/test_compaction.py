@@ -1,4 +1,4 @@
-"""What compaction writes, and what a small write looks at."""
+"""How much compaction writes, and how many extents a small write reads."""
 
 import random
 
@@ -46,14 +46,14 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
 
 
 @pytest.mark.full
-async def test_that_test_sees_a_compaction_that_joins_everything(monkeypatch):
+async def test_a_compaction_that_joins_everything_is_detected(monkeypatch):
     monkeypatch.setattr(compaction, "LARGE", 1 << 40)
     with violates("assert written < limit * len(data)"):
         await test_small_appends_are_not_written_again_and_again(monkeypatch, 1, 2.5)
 
 
 @pytest.mark.full
-async def test_what_a_range_touches_is_found_among_many():
+async def test_the_extents_of_a_range_are_found_among_many():
     home = new_home()
     rng = random.Random(2)
     async with filesystem(home) as fs:
@@ -90,7 +90,7 @@ async def test_what_a_range_touches_is_found_among_many():
 
 
 @pytest.mark.full
-async def test_who_syncs_all_the_time_is_not_disturbed_for_long():
+async def test_compaction_only_briefly_delays_a_writer_that_syncs_constantly():
     home = new_home()
     home.delegates = True
     async with filesystem(home, delegate=True) as fs:
@@ -162,7 +162,7 @@ async def write_here_and_there(fs, seconds, low, high):
 
 
 @pytest.mark.full
-async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended():
+async def test_scattered_writes_are_compacted_after_they_end():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
         attr, fh, content, at = await write_here_and_there(
@@ -177,7 +177,7 @@ async def test_what_is_written_here_and_there_is_compacted_when_that_has_ended()
 
 
 @pytest.mark.full
-async def test_what_is_written_for_long_is_compacted_meanwhile():
+async def test_a_continuously_written_file_is_compacted_meanwhile():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
         attr, fh, content, at = await write_here_and_there(
@@ -191,7 +191,7 @@ async def test_what_is_written_for_long_is_compacted_meanwhile():
 
 class AtOnce(compaction.Compactor):
     async def _wait_file_idle(self, file):
-        """Whoever writes may be in the midst of it."""
+        """A mutant that does not wait for the writer to pause."""
 
 
 class MuchLater(compaction.Compactor):
@@ -205,13 +205,17 @@ class MuchLater(compaction.Compactor):
     [
         (
             AtOnce,
-            test_what_is_written_here_and_there_is_compacted_when_that_has_ended,
+            test_scattered_writes_are_compacted_after_they_end,
             "assert at is None",
         ),
-        (MuchLater, test_what_is_written_for_long_is_compacted_meanwhile, "assert at is not None"),
+        (
+            MuchLater,
+            test_a_continuously_written_file_is_compacted_meanwhile,
+            "assert at is not None",
+        ),
     ],
 )
-async def test_that_those_tests_see_when_it_is_compacted(monkeypatch, mutant, test, violation):
+async def test_mutants_of_the_compaction_timing_are_detected(monkeypatch, mutant, test, violation):
     monkeypatch.setattr(files, "Compactor", mutant)
     with violates(violation):
         await test()
@@ -233,7 +237,7 @@ async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too
 
 
 @pytest.mark.full
-async def test_who_changes_something_is_not_disturbed_for_long(monkeypatch):
+async def test_compaction_only_briefly_delays_other_changes(monkeypatch):
     """Files are made all the while, without a sync: a window is compacted every few seconds."""
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     async with filesystem(new_home()) as fs:

@@ -55,7 +55,7 @@ async def test_small_appends_do_not_pile_up_as_items():
         assert await read_file(fs, attr.ino) == b"".join(b"%0100d" % n for n in range(200))
 
 
-async def test_whole_windows_are_uploaded_before_anybody_asks():
+async def test_whole_windows_are_uploaded_before_a_sync():
     home = new_home()
     async with filesystem(home) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
@@ -132,7 +132,7 @@ async def test_writes_during_a_commit_are_kept():
 
 
 @pytest.mark.parametrize("over", [(0, 100_000), (0, 200_000), (10, 99_980)])
-async def test_what_is_written_over_during_its_commit_is_committed_as_it_was(over):
+async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_form(over):
     """A file that changes faster than its chunks are stored is durable after fsync nevertheless."""
     home = new_home()
     home.chunks.delay = 0.05
@@ -255,7 +255,7 @@ async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
         assert (await other.statfs()).inodes == 1
 
 
-async def test_a_sequential_reader_is_ahead_of_itself_and_fetches_everything_once():
+async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", random.Random(1).randbytes(20 * MIB))
@@ -336,7 +336,7 @@ async def test_a_lost_session_fails_dirty_files_once_and_keeps_their_data():
 
 
 async def remove_at_once(fs, name):
-    """As programs do that know nothing of files which others have open."""
+    """Remove a file like an older client, which ignores the open files of other clients."""
     unlink = fs.namespace.unlink
     await fs.session.refresh()
     await fs.session.transact(lambda txn: unlink(txn, 1, name, 1, lambda _: False))
@@ -371,7 +371,7 @@ async def test_a_writer_that_is_faster_than_the_cluster_waits():
         assert (await fs.getattr(attr.ino)).size == 200 * MIB
 
 
-async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
+async def test_a_fragmented_file_is_compacted_without_changing_its_content():
     home = new_home()
     async with filesystem(home) as fs:
         rng = random.Random(2)
@@ -394,7 +394,7 @@ async def test_a_file_cut_to_pieces_is_compacted_and_stays_the_same():
         await fs.release(fh)
 
 
-async def test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch):
+async def test_compaction_never_undoes_concurrent_writes(monkeypatch):
     monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it waits for nobody
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     home = new_home()
@@ -416,7 +416,7 @@ async def test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch):
         await b.release(two)
 
 
-async def test_that_test_sees_a_compaction_that_does_not_look_again(monkeypatch):
+async def test_a_compaction_that_does_not_recheck_is_detected(monkeypatch):
     def replace(self, txn, ino, seen, new):
         start, end = seen[0].offset, seen[-1].end
         old = contents.scan_extents(txn, ino, start, end)
@@ -425,11 +425,11 @@ async def test_that_test_sees_a_compaction_that_does_not_look_again(monkeypatch)
 
     monkeypatch.setattr(contents.FileContents, "replace", replace)
     with violates("assert intact"):
-        await test_compaction_never_undoes_what_was_written_meanwhile(monkeypatch)
+        await test_compaction_never_undoes_concurrent_writes(monkeypatch)
 
 
 async def test_two_first_contents_of_a_file_conflict():
-    """Who puts the first content of a file looks at nothing, but relies on nobody having done so."""
+    """The first write to a file reads no extents, and relies on being the first."""
     home = new_home()
     async with filesystem(home) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -448,7 +448,7 @@ async def test_two_first_contents_of_a_file_conflict():
         assert await extents_of(fs, attr.ino) == [extents.inline(0, b"1")]
 
 
-# ------------------------------------------------------------------ what else happens meanwhile
+# ------------------------------------------------------------------ concurrent operations
 
 
 async def meanwhile(first, *others, after=0.02):
@@ -460,7 +460,7 @@ async def meanwhile(first, *others, after=0.02):
 
 
 async def test_a_file_is_never_seen_half_truncated():
-    """Neither what is not committed without the rest, nor the rest without that."""
+    """The committed and the uncommitted data are truncated together."""
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
@@ -484,7 +484,7 @@ async def test_a_file_is_never_seen_half_truncated():
         assert await read_file(fs, ino) == b"b" * 5000 + bytes(7000)
 
 
-async def test_what_is_written_beyond_a_truncation_under_way_comes_after_it():
+async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
@@ -503,7 +503,7 @@ async def test_what_is_written_beyond_a_truncation_under_way_comes_after_it():
 
 
 @pytest.mark.parametrize(("append", "size"), [(False, 3), (False, 9), (True, 3)])
-async def test_what_a_truncation_leaves_is_not_lost_without_it(append, size):
+async def test_data_below_a_truncation_is_committed_with_it(append, size):
     """Zeros in its place would be neither what was there before nor after."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
@@ -515,7 +515,7 @@ async def test_what_a_truncation_leaves_is_not_lost_without_it(append, size):
         await fs.release(handle)
 
 
-async def test_a_truncation_that_fails_leaves_what_was_written():
+async def test_a_failed_truncation_keeps_the_written_data():
     home = new_home()
     async with filesystem(home, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
@@ -541,7 +541,7 @@ async def test_a_truncation_that_fails_leaves_what_was_written():
 async def test_the_mutant_that_keeps_what_a_failed_truncation_cut_is_found(monkeypatch):
     monkeypatch.setattr(WriteBuffer, "restore", lambda *_: None)
     with violates('["uncommitted"] == 100'):
-        await test_a_truncation_that_fails_leaves_what_was_written()
+        await test_a_failed_truncation_keeps_the_written_data()
 
 
 async def test_fsync_beside_a_truncation_waits_for_it():
@@ -564,7 +564,7 @@ async def test_fsync_beside_a_truncation_waits_for_it():
         await fs.release(fh)
 
 
-async def test_who_opens_a_file_while_it_is_truncated_does_not_see_the_rest_afterwards():
+async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
@@ -587,7 +587,7 @@ async def test_who_opens_a_file_while_it_is_truncated_does_not_see_the_rest_afte
         await fs.release(opened[0])
 
 
-async def test_the_time_of_a_truncation_is_not_set_back_by_what_was_written_before():
+async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
     home = new_home()
     async with filesystem(home) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -599,7 +599,7 @@ async def test_the_time_of_a_truncation_is_not_set_back_by_what_was_written_befo
         await fs.release(fh)
 
 
-async def test_data_given_up_while_its_chunks_are_sent_is_not_committed_after_all():
+async def test_data_discarded_during_its_upload_is_not_committed():
     """The session was lost with the delegation: others may have changed the file since."""
     home = new_home()
     home.delegates = True
@@ -632,7 +632,7 @@ async def test_data_given_up_while_its_chunks_are_sent_is_not_committed_after_al
 
 
 @pytest.mark.parametrize("how", ["close", "chmod", "utimes"])
-async def test_an_error_is_told_to_who_syncs_not_spent_on_who_closes_or_sets_a_mode(how):
+async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(how):
     home = new_home()
     async with filesystem(home) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -699,7 +699,7 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
         await fs.release(fh)
 
 
-async def test_what_goes_wrong_with_a_file_is_not_told_to_the_writer_of_another(monkeypatch):
+async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(monkeypatch):
     for module in ("dirty", "writeback"):
         monkeypatch.setattr(f"dfs.client.data.{module}.MAX_DIRTY", 100_000)
     home = new_home()

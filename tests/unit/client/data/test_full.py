@@ -1,7 +1,7 @@
-"""Homes on whose disks not a byte is left: who waits is told ENOSPC within a second or so.
+"""Metadata replicas with completely full disks.
 
-Nothing that was acknowledged is lost, what may have been accepted takes effect once, and the session
-goes on when there is room.
+A waiting caller gets ENOSPC within about a second. No acknowledged change is lost, a change with an
+unknown outcome takes effect once, and the session continues when space is freed.
 """
 
 import errno
@@ -48,7 +48,7 @@ async def dirty(fs, name, data):
 
 
 @pytest.mark.parametrize("size", [100, 100_000])
-async def test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(size):
+async def test_fsync_under_the_delegation_reports_enospc_and_the_next_one_succeeds(size):
     home = delegating()
     async with holder(home) as fs:
         sid = fs.session.sid
@@ -75,7 +75,7 @@ async def test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(size
 
 
 @pytest.mark.parametrize("size", [100, 100_000])
-async def test_fsync_without_the_delegation_says_so_and_the_next_one_succeeds(size):
+async def test_fsync_without_the_delegation_reports_enospc_and_the_next_one_succeeds(size):
     home = new_home()
     async with filesystem(home) as fs:
         sid = fs.session.sid
@@ -95,7 +95,7 @@ async def test_fsync_without_the_delegation_says_so_and_the_next_one_succeeds(si
         assert await read_file(other, ino) == b"x" * size
 
 
-async def test_what_was_accepted_before_the_disks_filled_takes_effect_once():
+async def test_a_change_accepted_before_the_disks_filled_takes_effect_once():
     """The request's outcome is unknown: its answer was lost."""
     home = new_home()
     async with filesystem(home, deadline=20.0) as fs:
@@ -115,8 +115,8 @@ async def test_what_was_accepted_before_the_disks_filled_takes_effect_once():
         assert await read_file(other, ino) == b"new" * 10
 
 
-async def test_an_operation_that_never_left_is_refused_for_certain():
-    """The one on its way is not: it waits, its session lives, and it has one outcome."""
+async def test_an_unsent_operation_is_definitely_refused():
+    """The operation in flight is not refused: it waits, keeps its session and has one outcome."""
     home = new_home()
     async with filesystem(home, deadline=10.0) as fs:
         sid = fs.session.sid
@@ -136,7 +136,7 @@ async def test_an_operation_that_never_left_is_refused_for_certain():
         assert told[b"sent"].code == errno.EIO
         assert 10 <= told[b"sent"].seconds < 12
         assert fs.session.sid == sid
-        assert await names(fs, ROOT_INO) == []  # no disk is needed to look
+        assert await names(fs, ROOT_INO) == []  # reads need no disk space
         home.full = set()
         await trio.sleep(1)
         assert await names(fs, ROOT_INO) == [b"sent"]
@@ -145,7 +145,7 @@ async def test_an_operation_that_never_left_is_refused_for_certain():
 
 
 @pytest.mark.full
-async def test_too_much_that_is_pending_is_refused_and_not_waited_for():
+async def test_too_many_pending_changes_are_refused_without_waiting():
     home = delegating()
     async with holder(home) as fs:
         home.full = {1, 2, 3}
@@ -164,7 +164,7 @@ async def test_too_much_that_is_pending_is_refused_and_not_waited_for():
 
 
 @pytest.mark.parametrize("delegate", [True, False])
-async def test_an_unmount_waits_for_room(delegate):
+async def test_an_unmount_waits_for_free_space(delegate):
     home = delegating() if delegate else new_home()
     opened = holder(home) if delegate else filesystem(home)
     async with opened as fs:
@@ -186,7 +186,7 @@ async def test_an_unmount_waits_for_room(delegate):
             assert await read_file(other, ino) == b"2"
 
 
-async def test_an_unmount_gives_up_when_no_room_comes():
+async def test_an_unmount_gives_up_when_no_space_is_freed():
     home = delegating()
     async with holder(home, deadline=8.0, flush=False) as fs:
         await dirty(fs, b"f", b"2")
@@ -196,7 +196,7 @@ async def test_an_unmount_gives_up_when_no_room_comes():
         assert 8 <= told.seconds < 10
 
 
-async def test_one_full_disk_is_not_the_reason_and_neither_is_silence():
+async def test_neither_one_full_disk_nor_unresponsive_replicas_cause_enospc():
     home = new_home()
     async with filesystem(home, deadline=5.0, flush=False) as fs:
         home.full = {2}
@@ -218,7 +218,7 @@ async def dirty_without_create(fs):
     return made
 
 
-async def test_nobody_looks_for_a_reason_while_commits_are_answered():
+async def test_disks_are_not_probed_while_commits_succeed():
     home = delegating()
     async with holder(home) as fs:
         before = home.calls.get("node.space", 0)
@@ -231,7 +231,7 @@ async def test_nobody_looks_for_a_reason_while_commits_are_answered():
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
-async def test_a_session_is_not_opened_and_not_waited_for(mode):
+async def test_opening_a_session_on_full_disks_fails_without_waiting(mode):
     home = new_home()
     home.full = {1, 2}
     session = Session(home.client(), VOLUME, mode=mode)
@@ -240,7 +240,7 @@ async def test_a_session_is_not_opened_and_not_waited_for(mode):
     assert told.seconds < SOON
 
 
-async def test_a_lost_session_is_opened_again_when_there_is_room():
+async def test_a_lost_session_is_opened_again_when_there_is_free_space():
     home = new_home()
     async with filesystem(home) as fs:
         await write_file(fs, ROOT_INO, b"f", b"x")
@@ -258,7 +258,7 @@ async def test_a_lost_session_is_opened_again_when_there_is_room():
 
 def late(monkeypatch):
     monkeypatch.setattr(stall, "STALLED", 5.0)
-    return test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(100)
+    return test_fsync_under_the_delegation_reports_enospc_and_the_next_one_succeeds(100)
 
 
 def any_reason(monkeypatch):
@@ -266,7 +266,7 @@ def any_reason(monkeypatch):
         return "silence is taken for full disks"
 
     monkeypatch.setattr(stall, "stalled_by_disks", always)
-    return test_one_full_disk_is_not_the_reason_and_neither_is_silence()
+    return test_neither_one_full_disk_nor_unresponsive_replicas_cause_enospc()
 
 
 def gives_up(monkeypatch):
@@ -277,16 +277,16 @@ def gives_up(monkeypatch):
         self._state.lose("the disks are full")
 
     monkeypatch.setattr(committer.Committer, "_fail_waiters", refuse)
-    return test_fsync_under_the_delegation_says_so_and_the_next_one_succeeds(100)
+    return test_fsync_under_the_delegation_reports_enospc_and_the_next_one_succeeds(100)
 
 
 def for_certain(monkeypatch):
-    """Also who waits for the request on its way is told that nothing was done."""
+    """A mutant that also reports the request in flight as definitely refused."""
     real = committer.Submission.__init__
     monkeypatch.setattr(
         committer.Submission, "__init__", lambda self, *a, **_: real(self, *a, kept=True)
     )
-    return test_an_operation_that_never_left_is_refused_for_certain()
+    return test_an_unsent_operation_is_definitely_refused()
 
 
 @pytest.mark.parametrize(
@@ -298,13 +298,13 @@ def for_certain(monkeypatch):
         (for_certain, 'assert told.keys() == {b"queued"}'),
     ],
 )
-async def test_a_broken_one_is_found(mutant, monkeypatch, violation):
+async def test_mutants_of_the_full_disk_handling_are_detected(mutant, monkeypatch, violation):
     with violates(violation):
         await mutant(monkeypatch)
 
 
-async def test_an_end_that_has_failed_is_not_tried_again():
-    """Whoever unmounts waits for a quorum once."""
+async def test_a_failed_shutdown_is_not_retried():
+    """An unmount waits for a quorum only once."""
     home = delegating()
     cluster = home.client(seed=3)
     began = []

@@ -16,7 +16,7 @@ from tests.unit.client.support import (
     write_file,
 )
 
-SOON = 3.0  # seconds until what nobody has open is gone
+SOON = 3.0  # seconds until an unused orphan is purged
 
 
 async def inodes(fs):
@@ -30,7 +30,7 @@ async def read(fs, handle):
 
 @pytest.mark.parametrize("how", ["unlink", "replace"])
 @pytest.mark.parametrize("mode", ["rw", "ro"])
-async def test_what_another_client_removes_lives_until_the_last_close(how, mode):
+async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, mode):
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1, mode=mode) as b:
         ino = await write_file(a, 1, b"f", b"old")
@@ -57,7 +57,7 @@ async def test_what_another_client_removes_lives_until_the_last_close(how, mode)
 
 
 @pytest.mark.full
-async def test_what_nobody_has_open_is_gone_soon_many_at_a_time():
+async def test_unused_orphans_are_purged_soon_and_in_batches():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         for n in range(300):
@@ -73,7 +73,7 @@ async def test_what_nobody_has_open_is_gone_soon_many_at_a_time():
 
 
 @pytest.mark.full
-async def test_of_very_many_some_are_remembered_and_the_others_found(monkeypatch):
+async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypatch):
     monkeypatch.setattr(orphans, "MAX_TRACKED", 30)
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
@@ -107,7 +107,7 @@ async def test_short_sessions_do_not_postpone_the_scan_forever():
         assert await inodes(a) == 1
 
 
-async def test_who_is_alone_pays_nothing():
+async def test_a_lone_client_purges_without_extra_requests():
     home = new_home()
     async with filesystem(home) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
@@ -119,8 +119,8 @@ async def test_who_is_alone_pays_nothing():
         assert not {"vol.held", "vol.follow"} & home.calls.keys()
 
 
-async def test_who_comes_while_a_file_is_removed_may_have_it_open():
-    """The removal was worked out by who believed to be alone."""
+async def test_a_client_that_joins_during_a_removal_can_keep_the_file_open():
+    """The removing client prepared the removal while it believed that it was alone."""
     home = new_home()
     async with filesystem(home) as a:
         ino = await write_file(a, 1, b"f", b"x")
@@ -169,7 +169,7 @@ async def test_a_dead_client_holds_nothing_for_long():
         assert await inodes(a) == 1
 
 
-async def test_removed_files_give_their_quota_back_to_who_needs_it():
+async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
     home = new_home(quota_bytes=100_000, quota_inodes=10)
     async with filesystem(home) as a, filesystem(home, seed=1):
         for size, names in ((90_000, [b"f"]), (1, [b"%d" % n for n in range(9)])):
@@ -195,7 +195,7 @@ async def test_removed_files_give_their_quota_back_to_who_needs_it():
 
 
 @pytest.mark.full
-async def test_homes_of_an_older_version_go_on():
+async def test_removal_works_with_replicas_of_an_older_version():
     home = new_home()
     home.older = True
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
@@ -212,7 +212,7 @@ async def test_homes_of_an_older_version_go_on():
         assert await inodes(a) == 1
 
 
-async def test_who_lost_his_session_is_told_what_is_gone_and_keeps_the_rest():
+async def test_after_a_lost_session_purged_files_are_reported_and_the_others_stay_open():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         gone, kept = [await write_file(a, 1, name, b"x") for name in (b"gone", b"kept")]
@@ -234,7 +234,7 @@ async def test_who_lost_his_session_is_told_what_is_gone_and_keeps_the_rest():
         assert not b.files.table.files
 
 
-async def test_what_is_made_and_removed_at_once_by_another_is_open_all_the_same():
+async def test_a_new_file_stays_open_if_another_client_removes_it_at_once():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         for n in range(20):
@@ -259,7 +259,7 @@ async def test_what_is_made_and_removed_at_once_by_another_is_open_all_the_same(
             await a.release(handle)
 
 
-async def test_data_of_a_file_that_others_removed_is_read_by_all_who_have_it_open():
+async def test_a_removed_file_is_readable_by_all_clients_that_have_it_open():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x" * 10_000)
@@ -279,7 +279,7 @@ async def test_data_of_a_file_that_others_removed_is_read_by_all_who_have_it_ope
         assert await inodes(a) == 1
 
 
-async def test_a_file_that_is_made_without_a_name_is_gone_when_it_is_closed_unless_it_got_one():
+async def test_an_unnamed_file_is_purged_at_close_unless_it_was_linked():
     home = new_home()
     async with filesystem(home) as a, filesystem(home, seed=1) as b:
         before = await inodes(b)
@@ -288,12 +288,12 @@ async def test_a_file_that_is_made_without_a_name_is_gone_when_it_is_closed_unle
         assert (attr.nlink, attr.mode) == (0, 0o640)
         assert await names(b, 1) == []
         await a.write(kept, 0, b"content")
-        await trio.sleep(60)  # others look for what nobody has open
+        await trio.sleep(60)  # other clients scan for unused orphans
         assert await inodes(b) == before + 2
         await a.release(dropped)
         await trio.sleep(SOON)
         assert await inodes(b) == before + 1
-        with pytest.raises(FsError, match="No such file"):  # it is not b's to name
+        with pytest.raises(FsError, match="No such file"):  # b may not link it
             await b.link(attr.ino, 1, b"theirs")
         assert (await a.link(attr.ino, 1, b"f")).nlink == 1
         await a.release(kept)

@@ -60,7 +60,7 @@ async def test_a_window_is_rewritten_only_after_many_overwrites():
 
 
 @pytest.mark.full
-async def test_that_test_sees_an_eager_compaction(monkeypatch):
+async def test_an_eager_compaction_is_detected(monkeypatch):
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     with violates("assert written < 4 * 750 * PAGE"):
         await test_a_window_is_rewritten_only_after_many_overwrites()
@@ -107,7 +107,7 @@ async def test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets():
 
 
 @pytest.mark.full
-async def test_that_test_sees_a_reader_that_fetches_megabytes(monkeypatch):
+async def test_a_reader_that_fetches_megabytes_is_detected(monkeypatch):
     monkeypatch.setattr(reader, "barely_used", lambda plan: ())
     with violates("assert fetched < 3 << 20"):
         await test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets()

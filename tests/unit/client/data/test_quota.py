@@ -1,4 +1,4 @@
-"""Quotas: refused when something is written or made, never when what was accepted is committed."""
+"""Quotas refuse writes and creations, but never the commit of accepted data."""
 
 import contextlib
 import errno
@@ -31,7 +31,7 @@ async def set_quota(fs, size, inodes):
 
 
 @pytest.mark.parametrize("delegates", [False, True])
-async def test_a_write_over_the_quota_is_refused_at_once_and_what_was_accepted_is_kept(delegates):
+async def test_a_write_over_the_quota_is_refused_at_once_and_accepted_data_is_kept(delegates):
     home = new_home(quota_bytes=100_000)
     home.delegates = delegates
     async with filesystem(home, delegate=delegates) as fs:
@@ -40,7 +40,7 @@ async def test_a_write_over_the_quota_is_refused_at_once_and_what_was_accepted_i
             await fs.write(fh, at, b"x" * 10_000)
         with over_quota():
             await fs.write(fh, 100_000, b"y")
-        await fs.write(fh, 50_000, b"z" * 50_000)  # over what is there: nothing more
+        await fs.write(fh, 50_000, b"z" * 50_000)  # an overwrite needs no more quota
         await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 50_000 + b"z" * 50_000
@@ -48,7 +48,7 @@ async def test_a_write_over_the_quota_is_refused_at_once_and_what_was_accepted_i
         assert (await fs.statfs()).free == 0
 
 
-async def test_what_other_files_hold_counts():
+async def test_data_of_other_files_counts_against_the_quota():
     home = new_home(quota_bytes=100_000)
     async with filesystem(home) as fs:
         one, two = [(await fs.create(1, name, 0o644))[1] for name in (b"a", b"b")]
@@ -64,7 +64,7 @@ async def test_what_other_files_hold_counts():
         await fs.release(two)
 
 
-async def test_deleting_and_cutting_give_back():
+async def test_deleting_and_truncating_release_quota():
     home = new_home(quota_bytes=100_000)
     async with filesystem(home) as fs:
         await write_file(fs, 1, b"a", b"x" * 60_000)
@@ -81,7 +81,7 @@ async def test_deleting_and_cutting_give_back():
         assert await read_file(fs, ino) == b"x" * 10_000 + b"y" * 90_000
 
 
-async def test_dirty_data_that_is_given_up_is_given_back():
+async def test_discarded_dirty_data_releases_its_quota():
     home = new_home(quota_bytes=100_000)
     async with filesystem(home) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
@@ -140,7 +140,7 @@ async def test_inodes_are_counted_too_the_root_among_them():
         await fs.mkdir(1, b"a", 0o755)
 
 
-async def test_a_new_quota_is_heard_of_by_every_client_and_overrides_the_first():
+async def test_a_new_quota_reaches_every_client_and_overrides_the_first():
     home = new_home(quota_bytes=10_000)
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         await write_file(fs, 1, b"a", b"x" * 10_000)
@@ -162,7 +162,7 @@ async def test_a_new_quota_is_heard_of_by_every_client_and_overrides_the_first()
         assert not fs.namespace.quota.limited
 
 
-async def test_it_is_found_in_a_checkpoint():
+async def test_the_quota_is_read_from_a_checkpoint():
     home = new_home()
     async with filesystem(home) as fs:
         await set_quota(fs, 10_000, 0)
@@ -174,7 +174,7 @@ async def test_it_is_found_in_a_checkpoint():
         await fs.release(fh)
 
 
-async def test_several_clients_exceed_it_by_what_they_hold_and_lose_nothing():
+async def test_several_clients_exceed_the_quota_only_by_their_buffers_and_lose_nothing():
     home = new_home(quota_bytes=100_000)
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         written = []
@@ -192,7 +192,7 @@ async def test_several_clients_exceed_it_by_what_they_hold_and_lose_nothing():
             assert await read_file(each, ino) == name * 80_000
 
 
-async def test_a_volume_without_a_quota_looks_once(monkeypatch):
+async def test_a_volume_without_a_quota_reads_its_limits_once(monkeypatch):
     looks = []
     limits = Quota.limits
     monkeypatch.setattr(Quota, "limits", lambda self, get: looks.append(1) or limits(self, get))
@@ -203,7 +203,7 @@ async def test_a_volume_without_a_quota_looks_once(monkeypatch):
 
 
 class Forgetful(Quota):
-    """A mutant: what was accepted is not held."""
+    """A mutant that reserves no quota for accepted data."""
 
     def _reserve(self, file, end, get):
         held = super()._reserve(file, end, get)
@@ -211,13 +211,13 @@ class Forgetful(Quota):
         return held
 
 
-async def test_a_quota_that_holds_nothing_is_found(monkeypatch):
+async def test_a_quota_without_reservations_is_detected(monkeypatch):
     monkeypatch.setattr("dfs.client.filesystem.Quota", Forgetful)
     with violates("DID NOT RAISE FsError"):
-        await test_what_other_files_hold_counts()
+        await test_data_of_other_files_counts_against_the_quota()
 
 
-async def test_a_full_cluster_is_met_like_a_quota_and_what_was_accepted_is_committed():
+async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
     async with filesystem(new_home()) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 10 * KIB)
@@ -271,7 +271,7 @@ async def test_writes_wait_while_the_collector_makes_room():
         await fs.release(fh)
 
 
-async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_room():
+async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_free_space():
     home = new_home()
     looks = []
     async with filesystem(home) as fs:
@@ -290,7 +290,7 @@ async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_room():
         await fs.release(fh)
 
 
-async def test_a_chunk_that_finds_no_room_is_told_though_some_seem_to_have_it():
+async def test_lack_of_space_for_a_chunk_is_reported_although_some_servers_have_space():
     """A server is full, one is down, and the collector says that it makes room."""
     home = new_home()
     watch = SimpleNamespace(look=lambda: None)
@@ -307,7 +307,7 @@ async def test_a_chunk_that_finds_no_room_is_told_though_some_seem_to_have_it():
         assert trio.current_time() - began < 130
 
 
-async def test_homes_that_take_nothing_because_they_are_full_are_enospc_to_fsync():
+async def test_fsync_returns_enospc_when_the_metadata_replicas_are_full():
     home = new_home()
     home.delegates = True
     async with filesystem(home, delegate=True, deadline=3.0) as fs:

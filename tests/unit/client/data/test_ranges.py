@@ -1,4 +1,4 @@
-"""Holes, room and copies by reference, against arrays of bytes."""
+"""Holes, preallocation and copies by reference, compared with byte arrays."""
 
 import contextlib
 import errno
@@ -62,7 +62,7 @@ async def test_a_copy_costs_no_chunks_and_outlives_its_source():
         assert await read_file(fs, attr.ino) == data
 
 
-async def test_what_cannot_be_is_refused():
+async def test_invalid_range_operations_are_refused():
     async with filesystem(new_home(quota_bytes=MIB)) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 1000)
         reader, writer = await fs.open(ino), await fs.open(ino, writable=True)
@@ -93,7 +93,7 @@ def put(content, at, data):
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("delegate", [False, True])
-async def test_any_sequence_leaves_what_arrays_would_have(seed, delegate):
+async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, delegate):
     rng = random.Random(seed)
     async with filesystem(new_home(), delegate=delegate) as fs:
         inos = [await write_file(fs, 1, b"%d" % n, b"") for n in range(2)]
@@ -144,7 +144,7 @@ async def test_any_sequence_leaves_what_arrays_would_have(seed, delegate):
 
 
 @pytest.mark.parametrize("counted", [1000, 3])
-async def test_blocks_are_those_of_data(monkeypatch, counted):
+async def test_the_block_count_excludes_holes(monkeypatch, counted):
     monkeypatch.setattr(contents, "MAX_COUNTED", counted)
     rnd = random.Random(5)
     async with filesystem(new_home()) as fs:

@@ -57,7 +57,7 @@ async def test_scattered_reads_of_a_file_of_few_extents_stop_looking_them_up(mon
             assert bytes(await fs.read(handle, at, 5000)) == content[at : at + 5000]
 
 
-async def test_of_a_file_of_many_extents_only_a_part_is_kept(monkeypatch):
+async def test_only_some_extents_of_a_fragmented_file_are_cached(monkeypatch):
     monkeypatch.setattr(reader, "MAX_CACHED", 8)
     async with filesystem(new_home()) as fs:
         size = 96 * MIB
@@ -123,7 +123,7 @@ async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatc
         assert max(decoded) <= 64
 
 
-async def test_who_reads_and_writes_in_turns_looks_up_only_what_he_reads(monkeypatch):
+async def test_alternating_reads_and_writes_look_up_only_the_ranges_read(monkeypatch):
     async with filesystem(new_home()) as fs:
         monkeypatch.setattr(contents, "FRAGMENTED", 1 << 30)  # no compaction
         handle, content = await make(fs, range(0, 100 * 8192, 8192), MIB)

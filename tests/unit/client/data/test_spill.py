@@ -72,7 +72,7 @@ async def test_a_log_does_not_pass_through_the_journal_and_small_files_do():
 
 
 async def test_files_that_are_written_together_share_no_chunk():
-    """Or what is left of one would keep what was purged of the other."""
+    """Otherwise the remaining file would keep the data of a purged one alive."""
     async with writing() as (_, fs, (one, other, *_)):
         await trio.sleep(1)
         for n in range(20):
@@ -88,7 +88,7 @@ async def test_files_that_are_written_together_share_no_chunk():
 
 @pytest.mark.full
 @pytest.mark.parametrize("count", [1, 2])
-async def test_what_was_spilled_outlives_a_power_cut(count):
+async def test_spilled_data_survives_a_power_loss(count):
     async with writing() as (world, fs, logs):
         await trio.sleep(1)
         for n in range(20):
@@ -101,7 +101,7 @@ async def test_what_was_spilled_outlives_a_power_cut(count):
             await machine.start()
 
 
-async def test_without_chunkservers_it_does_and_nobody_waits_for_them():
+async def test_without_chunkservers_a_log_goes_through_the_journal_without_waiting():
     async with writing() as (world, fs, (log, *_)):
         for number in (1, 2, 3):
             world.network.isolate(f"c{number}")
@@ -112,7 +112,7 @@ async def test_without_chunkservers_it_does_and_nobody_waits_for_them():
         assert await log.inline() == 20 * 4096
 
 
-async def test_what_came_too_late_for_one_spill_goes_with_the_next(monkeypatch):
+async def test_data_that_misses_one_spill_goes_with_the_next(monkeypatch):
     put = ChunkClient.put_prepared
 
     async def overtaken(*args, **options):
@@ -146,7 +146,9 @@ async def cut(log, size):
         (lambda log: cut(log, 0), 0),
     ],
 )
-async def test_what_is_written_or_cut_meanwhile_is_not_undone(monkeypatch, meanwhile, spilled):
+async def test_a_spill_does_not_undo_concurrent_writes_or_truncations(
+    monkeypatch, meanwhile, spilled
+):
     put, came = ChunkClient.put_prepared, []
 
     async def overtaken(*args, **options):

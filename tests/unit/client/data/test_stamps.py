@@ -1,4 +1,4 @@
-"""Commits tell how long ago the chunks they name were put: else they could be collected before."""
+"""Commits report the age of their chunks, which might otherwise have been collected already."""
 
 import contextlib
 import random
@@ -34,7 +34,7 @@ class SkewedClock(SimClock):
 
 
 class Stand:
-    """A file system on simulated chunkservers, and what its commits said."""
+    """A file system on simulated chunkservers, with a record of its commits."""
 
     def __init__(self, fs, servers, chunks):
         self.fs, self.servers, self.chunks = fs, servers, chunks
@@ -123,7 +123,7 @@ async def test_a_commit_carries_the_stamp_of_its_oldest_chunk_however_late_it_co
 
 
 @pytest.mark.parametrize("hours", [-500_000, -13, -1, 1, 13])
-async def test_a_client_whose_clock_is_wrong_commits_and_what_it_put_is_not_old(hours):
+async def test_a_client_with_a_wrong_clock_commits_chunks_with_the_right_age(hours):
     async with on_chunkservers(skew=hours * 3600.0) as stand:
         fs, servers = stand.fs, stand.servers
         fh = await make(fs, b"skewed")
@@ -239,7 +239,9 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
 
 @pytest.mark.full
 @pytest.mark.parametrize("lie", [0, 3600 * 10**9])
-async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie, monkeypatch):
+async def test_the_fake_leader_detects_a_commit_that_understates_the_age_of_its_chunks(
+    lie, monkeypatch
+):
     store = commits.FileCommitter._store_chunks
 
     async def lying(self, ino, buffer):
@@ -256,7 +258,7 @@ async def test_the_fake_home_finds_a_commit_that_says_its_chunks_are_younger(lie
             await fs.fsync(fh)
 
 
-async def test_what_restarted_servers_lost_is_put_again_a_few_at_a_time():
+async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches():
     async with on_chunkservers() as stand:
         client, servers = stand.chunks, stand.servers
         ids = [await client.put(servers.random.randbytes(3000)) for _ in range(30)]
@@ -286,7 +288,7 @@ async def test_what_restarted_servers_lost_is_put_again_a_few_at_a_time():
 
 
 @pytest.mark.full
-async def test_a_barrier_that_fails_keeps_what_is_not_proven_and_tries_it_all_again():
+async def test_a_failed_barrier_keeps_unconfirmed_chunks_and_retries_them_all():
     async with on_chunkservers() as stand:
         client, servers = stand.chunks, stand.servers
         ids = [await client.put(servers.random.randbytes(3000)) for _ in range(30)]

@@ -1,4 +1,4 @@
-"""Which writes are expected to be followed by a sync, and what is begun then."""
+"""Predicting which writes a sync will follow, and starting their commit early."""
 
 import trio
 
@@ -20,7 +20,7 @@ def interval(predictor, file, writes):
     return expected
 
 
-def test_what_was_done_twice_is_expected():
+def test_a_sync_interval_seen_twice_is_predicted():
     predictor, file = SyncPredictor(), OpenFile(1)
     predictor.opened(file)
     assert [interval(predictor, file, n) for n in (2, 2, 2, 2)] == [[], [], [2], [2]]
@@ -112,7 +112,7 @@ async def test_a_sync_that_comes_early_waits_for_the_same_commit():
 
 
 async def test_a_sync_behind_a_kernel_that_keeps_writes_back_is_one_commit():
-    """It sends what was written, then its times, then asks: all three are answered before."""
+    """The kernel sends the data, the times and then the sync."""
     home = delegating()
     async with holder(home, kernel_times=True) as fs:
         attr, fh = await fs.create(ROOT_INO, b"log", 0o644)

@@ -86,7 +86,7 @@ def run(todo):
 
 @pytest.mark.full
 @given(steps, st.sampled_from([16, 4 << 20]))
-def test_it_holds_what_was_written_and_not_committed(todo, window):
+def test_the_buffer_holds_exactly_the_uncommitted_writes(todo, window):
     with mock.patch.object(writebuffer, "WINDOW", window):
         run(todo)
 

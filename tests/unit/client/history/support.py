@@ -1,4 +1,4 @@
-"""A volume with a past, in a whole simulated cluster."""
+"""A volume with history, in a whole simulated cluster."""
 
 import contextlib
 from functools import partial
@@ -23,7 +23,7 @@ CHUNKS = partial(ChunkClient, offload=inline, machine=b"")
 
 
 async def keep(cluster, volume, name="", *, made_by=()):
-    """Keep the state of now as the collector and people do: by policy, or with a name."""
+    """Create a restore point: an automatic one, or a snapshot if it has a name."""
     info = await open_volume_by_name(cluster, volume)
     now = await current_state(cluster, info.volume_id)
     state = State(now.seq, cluster.clock.time_ns(), now.root, name, made_by)
@@ -51,7 +51,7 @@ class Past:
         return state
 
     async def session(self):
-        """One that looks at any state."""
+        """A session that reads any restore point."""
         info = await open_volume_by_name(self.cluster, "v")
         return FixedSession(self.cluster, info.volume_id, info.params, b"", 0)
 

@@ -64,7 +64,7 @@ async def test_states_are_found_by_name_and_by_time():
         assert (await fs.lookup(TOP, b"..")).ino == ROOT_INO
 
 
-async def test_nothing_of_it_can_be_changed():
+async def test_the_snapshots_directory_is_read_only():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("f", b"1")
         await v.mkdir("d")
@@ -125,7 +125,7 @@ async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
 
 
 @pytest.mark.full
-async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
+async def test_a_restore_point_is_kept_while_it_is_browsed():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("f", BIG)
         state = await p.keep()
@@ -133,7 +133,8 @@ async def test_a_state_that_is_browsed_stays_until_nobody_looks_at_it():
         place = f".snapshots/{utc_name(state.time)}/f"
         ino = (await v.stat(place)).ino
         info = await open_volume_by_name(p.cluster, "v")
-        async with open_registry(p.cluster) as volumes:  # as when the state before is given up
+        # as when the previous restore point expires
+        async with open_registry(p.cluster) as volumes:
             heir = state._replace(made_by=("somebody",))
             await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, heir))
         await trio.sleep(pool.LIST_TTL + 1)
@@ -158,7 +159,7 @@ async def listed(fs):
 
 
 @pytest.mark.full
-async def test_without_a_quorum_what_was_known_last_is_listed():
+async def test_without_a_quorum_the_last_known_listing_is_used():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await p.keep("one")
         assert (await listed(v.fs))[0] == {"one"}
@@ -168,7 +169,7 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
         names, took = await listed(v.fs)
         assert names == {"one"}
         assert took == pytest.approx(pool.LIST_TIMEOUT, abs=0.1)
-        assert (await listed(v.fs))[1] < 0.1  # the question is still open
+        assert (await listed(v.fs))[1] < 0.1  # the request is still pending
         assert (await v.fs.lookup(TOP, b"one")).is_dir
         began = trio.current_time()
         with pytest.raises(FsError) as unknown:  # it may have been made meanwhile
@@ -182,7 +183,7 @@ async def test_without_a_quorum_what_was_known_last_is_listed():
         assert (await listed(v.fs))[0] == {"one", "two"}
 
 
-async def test_a_slow_answer_is_awaited_by_who_asks_for_what_is_not_known(monkeypatch):
+async def test_a_lookup_of_an_unknown_name_waits_for_a_slow_reply(monkeypatch):
     real = pool.open_session
 
     @contextlib.asynccontextmanager
@@ -220,7 +221,7 @@ def test_numbers_are_remembered_as_long_as_the_kernel_holds_them(monkeypatch):
         numbers.resolve(given[1])
 
 
-def test_every_operation_on_a_handle_knows_of_the_past():
+def test_every_handle_operation_supports_snapshot_files():
     """A new fast path that is not overridden would answer EBADF in `.snapshots`."""
     on_handles = {
         name
@@ -232,7 +233,7 @@ def test_every_operation_on_a_handle_knows_of_the_past():
     assert on_handles - vars(BrowsingFileSystem).keys() == writing | aliases
 
 
-async def test_a_file_of_the_past_is_locked_and_unlocked():
+async def test_a_snapshot_file_can_be_locked_and_unlocked():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("file", b"x")
         await p.keep("then")

@@ -69,7 +69,7 @@ async def test_the_root_has_attributes_too():
 
 
 @pytest.mark.full
-async def test_a_change_is_told_once_by_a_name_that_the_file_had_before():
+async def test_a_change_is_reported_once_under_an_earlier_name_of_the_file():
     async with past() as p, p.open() as v:
         await v.mkdir("a")
         await v.mkdir("b")
@@ -97,7 +97,7 @@ async def paths(v):
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(8))
-async def test_the_changes_make_one_state_of_the_other(seed):
+async def test_the_changes_turn_the_first_state_into_the_second(seed):
     """Applied to the paths of the first state they give those of the second."""
     random = Random(seed)
     async with past(seed) as p, p.open() as v:

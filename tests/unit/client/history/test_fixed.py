@@ -1,4 +1,4 @@
-"""A volume as it was: reads everything, changes nothing, asks no home."""
+"""A session on a restore point is read-only and never contacts the leader."""
 
 import errno
 
@@ -59,7 +59,7 @@ async def test_writes_are_refused():
                 assert refused.value.errno == errno.EROFS
 
 
-async def test_no_home_is_asked_for_anything():
+async def test_the_leader_is_never_contacted():
     async with past() as p:
         async with p.open() as volume:
             await fill(volume)
@@ -83,7 +83,7 @@ async def test_no_home_is_asked_for_anything():
 
 
 @pytest.mark.full
-async def test_what_was_given_up_meanwhile_is_stale(monkeypatch):
+async def test_a_restore_point_that_expired_meanwhile_is_stale(monkeypatch):
     async with past() as p:
         async with p.open() as volume:
             await fill(volume)
@@ -105,7 +105,7 @@ async def test_what_was_given_up_meanwhile_is_stale(monkeypatch):
             assert read.value.errno == looked.value.errno == errno.ESTALE
 
 
-async def test_an_empty_volume_has_a_past_too():
+async def test_an_empty_volume_has_history_too():
     async with past() as p:
         state = await p.keep("empty")
         async with p.open(at="empty") as volume:

@@ -1,4 +1,4 @@
-"""Giving up the states that have a file which must be gone."""
+"""Purging the restore points that contain a given file."""
 
 import pytest
 
@@ -19,7 +19,7 @@ async def purged(p, path):
 
 
 @pytest.mark.full
-async def test_states_that_have_a_file_by_any_name_are_given_up_and_no_others():
+async def test_exactly_the_restore_points_that_have_the_file_under_any_name_are_purged():
     async with past() as p, p.open() as v:
         await v.write_bytes("other", b"o" * 9000)
         before = await p.keep()
@@ -38,7 +38,7 @@ async def test_states_that_have_a_file_by_any_name_are_given_up_and_no_others():
         assert [s.seq for s in left[:2]] == [before.seq, after.seq]
 
 
-async def test_what_was_never_there_is_told():
+async def test_a_path_that_never_existed_is_reported():
     async with past() as p, p.open() as v:
         await v.write_bytes("a", b"a")
         await p.keep()
@@ -46,7 +46,7 @@ async def test_what_was_never_there_is_told():
             await purged(p, b"b")
 
 
-async def test_a_file_that_a_program_has_open_is_there():
+async def test_an_open_file_counts_as_still_present():
     async with past() as p, p.open() as v:
         await v.write_bytes("secret", b"s" * 9000)
         with_secret = await p.keep()
@@ -58,7 +58,7 @@ async def test_a_file_that_a_program_has_open_is_there():
         assert [s.seq for s in done.given_up] == [with_secret.seq]
 
 
-async def test_a_round_that_had_looked_before_does_not_list_the_file_again():
+async def test_a_gc_cycle_that_started_earlier_does_not_list_the_file_again():
     async with past() as p, p.open() as v:
         await v.write_bytes("secret", b"s" * 9000)
         info = await open_volume_by_name(p.cluster, "v")

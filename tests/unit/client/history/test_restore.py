@@ -1,4 +1,4 @@
-"""Files and trees that come back as they were."""
+"""Restoring files and trees."""
 
 import errno
 
@@ -31,7 +31,7 @@ async def restore(p, v, state, source, target=None, *, force=False, unreadable=r
         return done
 
 
-async def test_a_tree_comes_back_with_everything_it_had():
+async def test_a_tree_is_restored_with_all_data_and_attributes():
     async with past() as p, p.open() as v:
         await fill(v)
         before = await described(v, "a")
@@ -77,7 +77,7 @@ async def test_every_step_leaves_a_sound_volume(monkeypatch):
         assert await described(v, "copy") == before
 
 
-async def test_what_exists_is_replaced_only_by_force():
+async def test_an_existing_target_is_replaced_only_by_force():
     async with past() as p, p.open() as v:
         await fill(v)
         state = await p.keep()
@@ -97,7 +97,7 @@ async def test_what_exists_is_replaced_only_by_force():
         assert await sound(p, v) == []
 
 
-async def test_directories_above_are_made_as_they_were():
+async def test_missing_parents_are_restored_as_they_were():
     async with past() as p, p.open() as v:
         await fill(v)
         then = await v.stat("a/b")
@@ -142,7 +142,7 @@ async def test_chunks_are_renewed_or_put_again_before_they_are_named(monkeypatch
         assert steps[:3] == ["renew", "put", "commit of chunks"]
 
 
-async def test_what_fails_leaves_nothing_behind(monkeypatch):
+async def test_a_failed_restore_leaves_nothing_behind(monkeypatch):
     monkeypatch.setattr(module, "BATCH", 2)
     async with past() as p, p.open() as v:
         await fill(v)
@@ -174,7 +174,7 @@ async def lose(p, v, path, which=0):
         await p.cluster.rpc.call(node.chunk_addr, "chunk.delete", ((chunk_id,), 0), timeout=10)
 
 
-async def test_a_file_whose_data_is_lost_is_told_and_the_rest_restored():
+async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
     async with past() as p, p.open() as v:
         await fill(v)
         for i in range(3):
@@ -194,7 +194,7 @@ async def test_a_file_whose_data_is_lost_is_told_and_the_rest_restored():
         assert done.files == sum(not path or x[0] != DIR for path, x in before.items()) - 1
         assert await v.read_bytes("copy/b/other1") == BIG[2:]
         assert [name for name in await v.list() if name.startswith(".")] == []
-        # What exists is worth more than what lacks a file, and a file alone has no rest.
+        # An incomplete tree does not replace an existing one, and a single lost file fails.
         with pytest.raises(FsError, match="unchanged, because 1 file cannot be restored"):
             await restore(p, v, state, "a", force=True, unreadable=told.__setitem__)
         with pytest.raises(FsError, match="its data cannot be read"):
@@ -226,7 +226,7 @@ async def test_a_file_that_was_begun_is_removed_when_the_rest_of_it_is_lost(monk
         assert await sound(p, v) == []
 
 
-async def test_a_quota_is_kept():
+async def test_a_restore_obeys_the_quota():
     async with past() as p, p.open() as v:
         await v.write_bytes("f", BIG)
         state = await p.keep()
@@ -238,7 +238,7 @@ async def test_a_quota_is_kept():
         assert await v.list() == ["f"]
 
 
-async def test_what_is_replaced_does_not_count_against_the_quota():
+async def test_replaced_files_do_not_count_against_the_quota():
     async def limit(size, inodes):
         async with p.open() as other:
             await set_limits(other.fs.session, size, inodes)
@@ -272,7 +272,7 @@ async def test_volumes_that_share_no_data_are_refused():
             assert (await v.fs.getattr(ROOT_INO)).size == 0
 
 
-async def test_a_file_with_more_items_than_a_commit_holds_comes_back(monkeypatch):
+async def test_a_file_with_more_items_than_a_commit_holds_is_restored(monkeypatch):
     monkeypatch.setattr(module, "BATCH_BYTES", 16 << 10)
     async with past() as p, p.open() as v:
         await v.mkdir("a")

@@ -1,4 +1,4 @@
-"""Which kept state somebody means."""
+"""Resolving a name or a time to a restore point."""
 
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -46,7 +46,7 @@ def test_a_time_means_the_newest_state_that_is_not_later(when, found):
     assert KEPT.find(when, NOW, UTC) is found
 
 
-def test_a_reference_leads_back():
+def test_a_reference_resolves_to_its_restore_point():
     for state in (*HISTORY, *NAMED):
         assert KEPT.find(reference(state), NOW) is state
 
@@ -62,17 +62,17 @@ def test_a_reference_leads_back():
         ("monday", InvalidArgument, "write 'time:monday' or 'snapshot:monday'"),
     ],
 )  # fmt: skip
-def test_what_is_not_found_says_what_there_is(when, error, told):
+def test_a_failed_lookup_describes_the_available_restore_points(when, error, told):
     with pytest.raises(error, match=told):
         KEPT.find(when, NOW, UTC)
 
 
-def test_without_a_past_nothing_is_found():
+def test_without_history_nothing_is_found():
     with pytest.raises(NotFound, match="it has no restore points yet"):
         RestorePoints("photos", [], []).find("now", NOW)
 
 
-async def test_the_present_has_what_was_closed_under_a_delegation():
+async def test_the_current_state_includes_files_closed_under_a_write_lease():
     async with past() as p, p.open() as volume:
         for i in range(10):  # enough to be given the delegation
             await volume.write_bytes(f"file{i}", b"data")

@@ -1,4 +1,4 @@
-"""Volumes whose tree has lost nodes on all homes, and what comes back of them."""
+"""Salvaging volumes whose tree has lost nodes on all replicas."""
 
 import contextlib
 import errno
@@ -48,7 +48,7 @@ def leaf(nodes, key):
 
 
 async def forget(p):
-    """Have the homes know no more of the journal than they keep for certain."""
+    """Make the replicas drop all journal entries that they need not keep."""
     for machine in p.world.machines:
         machine.crash()
     for machine in p.world.machines:
@@ -84,7 +84,7 @@ async def write(v, names, text):
 
 
 @pytest.mark.full
-async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
+async def test_changes_of_the_last_checkpoint_are_recovered_exactly():
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")
@@ -112,7 +112,7 @@ async def test_what_was_new_in_the_last_checkpoint_comes_back_as_it_was():
 
 
 @pytest.mark.full
-async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
+async def test_items_missing_from_the_journal_come_from_the_newest_restore_point():
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")
@@ -169,7 +169,7 @@ async def test_what_no_journal_has_comes_from_the_newest_state_that_has_it():
 
 
 @pytest.mark.full
-async def test_what_no_state_has_is_named_and_never_reads_as_zeros():
+async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")
@@ -260,7 +260,7 @@ async def test_a_lost_root_gives_all_that_a_past_state_and_the_journal_have():
         assert (await fsck(p.cluster, "v")).status == 0
 
 
-async def test_a_silent_home_may_have_the_node_and_nothing_is_repaired():
+async def test_nothing_is_repaired_while_an_unresponsive_replica_may_have_the_node():
     async with past() as p:
         async with p.open() as v:
             await write(v, ["a"], "one ")
@@ -321,7 +321,7 @@ async def short_backlog(session):
 
 
 @pytest.mark.parametrize("seed", tiered(range(6), default=0, full=2))
-async def test_whatever_is_lost_nothing_differs_in_silence(seed, monkeypatch):
+async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
     random = Random(seed)
     if seed % 3:
         monkeypatch.setattr(salvage, "read_backlog", short_backlog)
@@ -354,7 +354,7 @@ async def test_whatever_is_lost_nothing_differs_in_silence(seed, monkeypatch):
         assert done.status in (1, 4)
         assert found.older == done.older
         again = await fsck(p.cluster, "v")
-        # Of bytes that are stored twice none is chosen; that they are in doubt is told below.
+        # Neither version of bytes stored twice is chosen. The report of this is checked below.
         left = {kind for kind, text in again.problems if "overlapping extents" not in text}
         assert left <= {"C1"}
         told = [x.path for x in (*done.older, *done.lost)] + [text for _, text in done.repaired]

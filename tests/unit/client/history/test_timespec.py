@@ -54,11 +54,12 @@ def shown(moment):
         ("2026-12-01 12:00Z", "2026-12-01 13:00:00"),
         ("2026-12-01T12:00:00+05:30", "2026-12-01 07:30:00"),
         ("2026-12-01 12:00 -0800", "2026-12-01 21:00:00"),
-        ("2027-01-01", "2027-01-01 00:00:00"),  # to be refused by who knows what is kept
+        # the caller refuses this, because it knows the restore points
+        ("2027-01-01", "2027-01-01 00:00:00"),
         ("@1766500000", "2025-12-23 15:26:40"),
     ],
 )
-def test_what_a_text_means(text, told):
+def test_valid_times_are_parsed(text, told):
     assert shown(parse(text, ns(NOW), BERLIN)) == told
 
 
@@ -71,11 +72,11 @@ def test_what_a_text_means(text, told):
         "2026-12-01 12:00 CET", "-2 hours ago", "snapshot:now",
     ],
 )  # fmt: skip
-def test_what_is_no_time(text):
+def test_invalid_times_are_refused(text):
     assert parse(text, ns(NOW), BERLIN) is None
 
 
-def test_a_second_is_meant_with_all_that_was_in_it():
+def test_a_time_in_seconds_includes_the_whole_second():
     now = ns(NOW) + 5
     for text in ("2026-12-01 23:59:58", f"@{ns('2026-12-01 23:59:58') // SECOND}"):
         assert parse(text, now, BERLIN) == ns("2026-12-01 23:59:58") + SECOND - 1
@@ -101,7 +102,7 @@ def test_a_second_is_meant_with_all_that_was_in_it():
         ("2026-10-25 08:00:00", "1 day ago", "2026-10-24 08:00:00"),
     ],
 )
-def test_calendars_and_clocks_have_their_ways(now, text, told):
+def test_calendar_and_daylight_saving_edge_cases(now, text, told):
     assert shown(parse(text, ns(now), BERLIN)) == told
 
 
@@ -113,13 +114,13 @@ def test_an_hour_that_comes_twice_is_the_first_unless_a_zone_says_more():
     assert parse("2026-10-25 02:30+01:00", now, BERLIN) == second + SECOND - 1
 
 
-def test_without_a_zone_it_is_the_machines():
+def test_the_default_time_zone_is_that_of_the_machine():
     now = ns(NOW)
     here = datetime.fromtimestamp(now // SECOND, UTC).astimezone()
     assert parse(here.strftime("%H:%M:%S"), now) == now + SECOND - 1
 
 
-def test_what_is_printed_means_that_time_whenever_it_is(monkeypatch):
+def test_a_printed_time_always_parses_back_to_the_same_time(monkeypatch):
     now = ns("2026-10-25 08:00:00")
     monkeypatch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
     time.tzset()

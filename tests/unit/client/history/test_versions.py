@@ -90,14 +90,14 @@ async def test_links_that_come_and_go_move_nothing():
             (0, (OLDEST,), None),
         ]
         assert await told(p, "b", states) == [(2, (CHANGED,), None), (1, (CREATED,), None)]
-        # who looks at the first and the last only cannot tell it from a new name
+        # Comparing only the first and the last state cannot distinguish this from a rename.
         assert await told(p, "b", [states[0], states[3]]) == [
             (1, (RENAMED, CHANGED), "a"),
             (0, (OLDEST,), None),
         ]
 
 
-async def test_what_was_replaced_has_changed_whatever_its_time():
+async def test_a_replaced_file_counts_as_changed_regardless_of_its_mtime():
     async with past() as p, p.open() as v:
         for name in ("small", "large", "same"):
             await v.write_bytes(name, b"1" * (300_000 if name == "large" else 3))

@@ -13,14 +13,14 @@ PLAIN = [(USER_OBJ, 6, 0), (GROUP_OBJ, 4, 0), (OTHER, 4, 0)]
 NAMED = [(USER_OBJ, 7, 0), (USER, 6, 4001), (GROUP_OBJ, 5, 0), (MASK, 6, 0), (OTHER, 1, 0)]
 
 
-def test_bits_of_a_list_have_the_mask_for_the_group():
+def test_the_group_bits_of_an_acl_are_its_mask():
     assert acl.mode_bits(PLAIN) == 0o644
     assert acl.mode_bits(NAMED) == 0o761
     assert acl.is_minimal(PLAIN)
     assert not acl.is_minimal(NAMED)
 
 
-def test_a_list_is_what_the_kernel_writes():
+def test_an_acl_is_encoded_as_the_kernel_encodes_it():
     value = acl.encode(NAMED)
     assert value[:4] == b"\2\0\0\0"
     assert len(value) == 4 + 5 * 8
@@ -32,13 +32,13 @@ def test_a_list_is_what_the_kernel_writes():
     [b"", b"\1\0\0\0", acl.encode(PLAIN)[:-1], acl.encode(PLAIN[:2]), acl.encode(PLAIN + PLAIN[:1]),
      acl.encode([*PLAIN, (USER, 7, 1)])],
 )  # fmt: skip
-def test_nonsense_is_refused(value):
+def test_malformed_acls_are_refused(value):
     with pytest.raises(FsError) as caught:
         acl.decode(value)
     assert caught.value.errno == errno.EINVAL
 
 
-def test_chmod_decides_and_creation_only_takes_away():
+def test_chmod_sets_permissions_and_creation_only_restricts_them():
     assert acl.mode_bits(acl.apply_mode(NAMED, 0o077, keep=False)) == 0o077
     assert acl.mode_bits(acl.apply_mode(NAMED, 0o077, keep=True)) == 0o061
     kept = acl.apply_mode(NAMED, 0o000, keep=True)
@@ -46,7 +46,7 @@ def test_chmod_decides_and_creation_only_takes_away():
     assert (GROUP_OBJ, 5, 0) in kept  # the mask stands for the group's bits
 
 
-async def test_lists_come_and_go_with_their_files():
+async def test_acls_are_created_and_removed_with_their_files():
     async with filesystem(new_home()) as fs:
         d = (await fs.mkdir(1, b"d", 0o755)).ino
         await fs.setxattr(d, DEFAULT, acl.encode(NAMED))

@@ -1,4 +1,4 @@
-"""What overtakes what, at a session that has or had the delegation; against the fake home."""
+"""Races in a session that holds or held the write lease, against the fake leader."""
 
 import errno
 
@@ -55,7 +55,7 @@ def delay(fs, method, seconds):
     return done
 
 
-async def test_what_others_did_is_seen_before_the_answer_to_the_return():
+async def test_changes_of_other_clients_are_seen_before_the_lease_return_is_answered():
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -100,7 +100,7 @@ async def test_a_return_that_arrives_late_does_not_take_the_next_delegation():
         assert (volume.epoch, volume.holder) == (epoch + 2, fs.session.sid)
 
 
-async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing():
+async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_nothing():
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -133,7 +133,7 @@ async def test_who_hears_of_the_recall_after_the_revocation_overwrites_nothing()
         assert await read_file(fs, attr.ino) == b"the other's"
 
 
-async def test_the_next_session_is_told_of_even_if_its_tree_cannot_be_read_at_first():
+async def test_a_new_session_invalidates_caches_even_if_its_tree_is_unreadable_at_first():
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -186,7 +186,7 @@ async def test_a_late_fence_does_not_end_the_next_session():
         assert fs.session.generation == generation == 2
 
 
-async def test_a_look_that_is_fenced_late_does_not_end_the_next_session():
+async def test_a_refresh_that_is_fenced_late_does_not_end_the_next_session():
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -194,7 +194,7 @@ async def test_a_look_that_is_fenced_late_does_not_end_the_next_session():
         call, session = fs.rpc.call, fs.session
 
         async def slow(to, method, args=(), *more, **options):
-            if method == "vol.watch" and not args[3]:  # a look, which does not wait
+            if method == "vol.watch" and not args[3]:  # a refresh, which does not wait
                 await trio.sleep(1)
             return await call(to, method, args, *more, **options)
 
@@ -211,7 +211,7 @@ async def test_a_look_that_is_fenced_late_does_not_end_the_next_session():
         assert session.generation == 2
 
 
-async def test_fsync_tells_once_that_closed_files_and_names_were_lost():
+async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -239,8 +239,8 @@ async def test_fsync_tells_once_that_closed_files_and_names_were_lost():
         assert await read_file(fs, ino) == b"old"
 
 
-async def test_everybody_who_has_something_open_is_told_that_changes_of_it_were_lost():
-    """Several programs use a mount: none may take for synced what another was told is lost."""
+async def test_lost_changes_are_reported_on_every_affected_handle():
+    """Reporting a loss to one program must not let another believe that its data is synced."""
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -263,7 +263,7 @@ async def test_everybody_who_has_something_open_is_told_that_changes_of_it_were_
         with pytest.raises(FsError) as e:
             await fs.write(files[3], 0, b"x")
         assert e.value.errno == errno.EIO
-        await fs.flush(reader)  # who has written nothing need not know
+        await fs.flush(reader)  # a handle without writes gets no error
         await fs.release(reader)
         for handle in directories:
             await fs.fsyncdir(handle)
@@ -275,7 +275,7 @@ async def test_everybody_who_has_something_open_is_told_that_changes_of_it_were_
         assert await read_file(fs, ino) == b"new"
 
 
-async def test_what_a_silent_session_may_have_open_is_not_purged():
+async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged():
     home = new_home()
     async with filesystem(home, seed=1) as fs, filesystem(home, seed=2) as silent:
         ino = await write_file(silent, ROOT_INO, b"f", b"content")
@@ -292,7 +292,7 @@ async def test_what_a_silent_session_may_have_open_is_not_purged():
 
 
 @pytest.mark.parametrize("sent", [False, True])
-async def test_a_holder_that_fell_behind_keeps_what_it_did(sent):
+async def test_a_holder_that_fell_behind_keeps_its_changes(sent):
     home = delegating()
     async with filesystem(home, seed=1, delegate=True) as fs:
         await hold(fs)
@@ -322,7 +322,7 @@ async def test_a_holder_that_fell_behind_keeps_what_it_did(sent):
 
 
 async def served(home):
-    """Seconds that a holder serves after the last question that was answered, with slow answers."""
+    """Seconds that a holder serves after the last request that was answered, with slow answers."""
     async with filesystem(home, seed=1, delegate=True, flush=False) as fs:
         await hold(fs)
         call, cut, asked = fs.rpc.call, False, []
@@ -347,7 +347,7 @@ async def served(home):
         return trio.current_time() - asked[-1]
 
 
-async def test_a_lease_counts_from_the_question():
+async def test_a_lease_starts_when_its_request_is_sent():
     assert LEASE_SECONDS - 0.1 < await served(delegating()) < LEASE_SECONDS + 0.1
 
 

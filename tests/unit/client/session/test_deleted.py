@@ -1,4 +1,4 @@
-"""A volume that is deleted while it is open: whoever uses it is told soon, at every call."""
+"""When an open volume is deleted, every call on it soon fails."""
 
 import errno
 
@@ -28,7 +28,7 @@ async def test_nothing_is_acknowledged_any_more(mode, delegate):
     home = new_home()
     home.delegates = delegate
     async with filesystem(home, mode=mode, delegate=delegate, flush=False) as fs:
-        for n in range(10):  # whoever may have the delegation has it now
+        for n in range(10):  # a client that can get the write lease has it now
             await fs.mkdir(ROOT_INO, b"d%d" % n, 0o755)
         _, dirty = await fs.create(ROOT_INO, b"dirty", 0o644)
         _, clean = await fs.create(ROOT_INO, b"clean", 0o644)

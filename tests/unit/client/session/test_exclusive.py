@@ -1,4 +1,4 @@
-"""Exclusive sessions at the client: being kept out, waiting for the dead, the end; on the fake home."""
+"""Exclusive sessions on the fake leader: refusal, waiting for dead sessions, and loss."""
 
 import errno
 
@@ -13,7 +13,7 @@ from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 
 async def refusal(home, mode):
-    """What a session of that mode is told instead of being opened."""
+    """The error with which a session of this mode is refused."""
     with pytest.raises(BaseExceptionGroup) as e:
         async with filesystem(home, seed=2, mode=mode):
             pytest.fail("two writers")
@@ -38,7 +38,7 @@ async def test_an_exclusive_session_writes_and_holds_the_delegation():
 
 
 @pytest.mark.parametrize(("there", "asked"), [("rwx", "rw"), ("rwx", "rwx"), ("rw", "rwx")])
-async def test_who_is_kept_out_by_a_session_that_lives_is_told_soon(there, asked):
+async def test_a_client_excluded_by_a_live_session_is_refused_promptly(there, asked):
     home = new_home()
     async with filesystem(home, seed=1, mode=there):
         start = trio.current_time()
@@ -46,7 +46,7 @@ async def test_who_is_kept_out_by_a_session_that_lives_is_told_soon(there, asked
         assert ALIVE_MARGIN < trio.current_time() - start < ALIVE_MARGIN + 1
 
 
-async def test_readers_are_let_in():
+async def test_readers_are_admitted():
     home = new_home()
     async with filesystem(home, seed=1, mode="rwx") as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
@@ -63,7 +63,7 @@ async def test_a_session_that_may_be_dead_is_waited_for(ago):
         nursery.cancel_scope.cancel()
     start = trio.current_time()
 
-    async def age():  # the home tells how long it was silent, and closes it in the end
+    async def age():  # the leader reports how long the session was silent, and finally closes it
         while trio.current_time() < start + 10:
             home.heard_ago = None if ago is None else ago + trio.current_time() - start
             await trio.sleep(0.01)
@@ -75,7 +75,7 @@ async def test_a_session_that_may_be_dead_is_waited_for(ago):
             assert 10 <= trio.current_time() - start < 11
 
 
-async def test_waiting_for_the_dead_has_an_end():
+async def test_waiting_for_a_dead_session_times_out():
     home = new_home()
     home.heard_ago = None
     async with filesystem(home, seed=1, mode="rwx"):
@@ -102,7 +102,7 @@ async def test_a_lost_exclusive_session_is_not_replaced():
         assert home.volumes[VOLUME].sessions == {}
 
 
-async def test_who_waits_for_news_of_a_session_that_ends_is_answered(monkeypatch):
+async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
     home = new_home()
     async with filesystem(home, seed=1, mode="rwx", flush=False) as fs:
 

@@ -1,4 +1,4 @@
-"""The fake home of the client's tests delegates, recalls and revokes as real homes do."""
+"""The fake leader grants, recalls and revokes write leases as real leaders do."""
 
 import pytest
 import trio
@@ -71,7 +71,7 @@ async def test_revocation_after_a_time():
         await ask("delegate", sid)
 
 
-async def test_closing_the_holder_ends_it():
+async def test_closing_the_holder_ends_the_lease():
     home, sid, ask = await holding()
     home.fence(VOLUME, sid)
     assert home.volumes[VOLUME].delegation == (2, 0, False)

@@ -27,14 +27,14 @@ async def volume(seed):
 
 
 async def write(fs, name, data):
-    """Write, and leave it at that."""
+    """Write without a flush."""
     _, handle = await fs.create(ROOT_INO, name, 0o644)
     await fs.write(handle, 0, data)
     return handle
 
 
 @pytest.mark.parametrize("asked", [True, False])
-async def test_what_was_written_before_is_in_the_snapshot_if_it_is_asked_for(asked):
+async def test_a_snapshot_with_flush_includes_buffered_writes(asked):
     async with (
         volume(1) as (world, volumes),
         world.filesystem(world.connect("a"), "v") as a,
@@ -67,7 +67,7 @@ async def test_the_holder_of_the_delegation_commits_what_it_acknowledged():
 
 
 @pytest.mark.full
-async def test_who_does_not_answer_is_named_after_ten_seconds():
+async def test_an_unresponsive_client_is_named_after_ten_seconds():
     async with volume(3) as (world, volumes):
         info = await volumes.find("v")
         dead = Session(world.connect("dead"), info.volume_id, name="mount that died")

@@ -1,4 +1,4 @@
-"""Where the home of a volume is: with the writer that has it to himself, otherwise where it was."""
+"""A volume's leader moves to its only writer, and otherwise stays where it is."""
 
 import contextlib
 from random import Random
@@ -38,7 +38,7 @@ async def write(fs, name):
 
 
 async def until(fs, what, seconds=30):
-    """Write until something is so."""
+    """Write until the condition holds."""
     with trio.fail_after(seconds):
         i = 0
         while not what():
@@ -49,7 +49,7 @@ async def until(fs, what, seconds=30):
 
 @pytest.mark.full
 @pytest.mark.parametrize(("machine", "mode"), [(1, "rw"), (2, "rw"), (3, "rw"), (3, "rwx")])
-async def test_the_home_comes_to_its_only_writer(machine, mode):
+async def test_the_leader_moves_to_the_only_writer(machine, mode):
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, machine, mode=mode) as fs:
@@ -75,7 +75,7 @@ async def test_the_death_of_another_machine_does_not_interrupt_the_writer():
 
 
 @pytest.mark.full
-async def test_the_home_comes_back_when_its_machine_does():
+async def test_the_leader_comes_back_when_its_machine_does():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 3) as fs:
@@ -88,7 +88,7 @@ async def test_the_home_comes_back_when_its_machine_does():
 
 
 @pytest.mark.full
-async def test_it_stays_while_several_write():
+async def test_the_leader_stays_while_several_clients_write():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         async with mounted(world, 2) as one, mounted(world, 3, "other") as other:

@@ -36,7 +36,7 @@ def wish(planner, view, count, *, wrote, at=100.0, every=0.01):
     return planner.choose(view, ME, at + (count - 1) * every, BUSY)
 
 
-def test_it_takes_the_highest_directory_that_disturbs_no_other_session(view):
+def test_the_planner_takes_the_highest_directory_that_disturbs_no_other_session(view):
     assert wish(planner_beside(), view, 2, wrote=True) is None
     assert wish(planner_beside(), view, 3, wrote=True) == Wish(ROOT_INO, True)
     reader, writer = (OTHER, LeaseStep.READ, THEIRS), (OTHER, LeaseStep.WRITE, THEIRS)

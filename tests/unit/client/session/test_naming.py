@@ -1,11 +1,11 @@
-"""Names of sessions: what they tell, and how many of them are shown."""
+"""The content of session names, and how many of them are shown."""
 
 from dfs.client.session.naming import make_session_name, session_start_time, summarize_sessions
 
 NOON = 1_798_135_200 * 10**9
 
 
-def test_a_name_tells_since_when():
+def test_a_name_includes_the_start_time():
     assert session_start_time(make_session_name("dfs put", NOON + 5)) == NOON
     assert (
         session_start_time("volume create")
@@ -27,6 +27,6 @@ def test_a_line_has_each_kind_once_and_not_too_many():
     assert summarize_sessions([]) == ""
 
 
-def test_in_a_container_a_name_tells_the_machine(monkeypatch):
+def test_in_a_container_a_name_includes_the_machine(monkeypatch):
     monkeypatch.setenv("NODE_NAME", "worker-1")
     assert make_session_name("mount /m", NOON).startswith("mount /m on worker-1 (process ")

@@ -29,7 +29,7 @@ async def dead(home, mode):
     return made.asked[0]
 
 
-async def test_it_is_open_at_once_and_names_the_dead_only_once():
+async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
     home = new_home()
     heir = Heir(await dead(home, "rwx"))
     start = trio.current_time()
@@ -44,7 +44,7 @@ async def test_it_is_open_at_once_and_names_the_dead_only_once():
     assert (home.calls["vol.succeed"], home.calls["vol.open"]) == (1, 2)
 
 
-async def test_a_home_of_an_older_version_is_asked_as_before(monkeypatch):
+async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):
     async def unknown(*_):
         raise UnknownMethod("vol.succeed")
 

@@ -1,4 +1,4 @@
-"""Somebody whose rights are taken while he has a volume open is told at once, not by a timeout."""
+"""A user whose access to an open volume is revoked gets an error at once, not a timeout."""
 
 import errno
 
@@ -14,7 +14,7 @@ SOON = 3.0  # seconds
 
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 @pytest.mark.parametrize("delegate", [False, True])
-async def test_who_is_refused_does_not_wait_and_goes_on_when_he_is_let_in_again(mode, delegate):
+async def test_a_refused_client_fails_fast_and_continues_once_it_is_readmitted(mode, delegate):
     home = new_home()
     home.delegates = delegate
     real, asked = home.handle, []
@@ -35,7 +35,7 @@ async def test_who_is_refused_does_not_wait_and_goes_on_when_he_is_let_in_again(
             assert told.value.errno == errno.EACCES
         asked.clear()
         await trio.sleep(100)
-        assert len(asked) < 100, "whoever refuses him writes of each attempt"
+        assert len(asked) < 100, "the server logs each refused attempt"
         home.handle = real
         await trio.sleep(2 * SOON)
         await fs.getattr(ROOT_INO)

@@ -104,7 +104,7 @@ async def test_all_are_asked_when_all_are_silent(known):
     assert not all(avoids(METADATA, node) for node in NODES)
 
 
-async def test_who_waits_for_an_hour_asks_twice_a_second():
+async def test_a_client_retries_twice_a_second_even_after_an_hour():
     cluster = Cluster()
     cluster.random = Random(1)
     began = trio.current_time()
@@ -112,13 +112,13 @@ async def test_who_waits_for_an_hour_asks_twice_a_second():
     assert 0.25 <= trio.current_time() - began <= 0.5
 
 
-async def test_a_home_that_hangs_costs_a_moment():
+async def test_a_hung_replica_causes_only_a_short_delay():
     cluster = Cluster()
     cluster.hanging = {1}
     assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
     assert trio.current_time() < 1
     assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"
-    assert trio.current_time() < 1, "who was silent is asked last"
+    assert trio.current_time() < 1, "an unresponsive replica is asked last"
     assert cluster.asked == [1, 2, 2]
 
 
@@ -130,7 +130,7 @@ async def test_a_slow_home_is_still_listened_to_when_the_others_hang():
     assert cluster.asked == [1, 2, 3]
 
 
-async def test_what_a_home_refuses_is_an_answer_and_that_it_is_silent_is_none():
+async def test_a_refusal_counts_as_an_answer_and_a_timeout_does_not():
     cluster = Cluster()
     cluster.slow, cluster.failing = {1: 0.7, 2: 0.4}, {1: Unreachable("at last"), 2: Fenced("over")}
     with pytest.raises(Fenced):

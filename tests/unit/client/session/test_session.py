@@ -94,7 +94,7 @@ async def test_another_home_is_asked_when_one_is_down():
         assert await s.transact(increment(7)) == 2
 
 
-async def test_an_error_is_only_raised_when_the_home_confirms_what_was_read():
+async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
     home = new_home()
 
     def exclusive(txn):
@@ -177,11 +177,11 @@ async def test_a_fenced_session_is_replaced_and_operations_go_on():
         assert await s.transact(increment(7)) == 1
         assert s.sid != first
         assert s.mint_ino() != ino
-        assert None in changes  # whoever derived something from the view must forget it
+        assert None in changes  # everything derived from the view must be invalidated
 
 
 @pytest.mark.full
-async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_who_wait():
+async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_waiters():
     home = new_home()
     async with open_session(home.client(seed=1), VOLUME) as a:
         await gather(*(lambda n=n: a.transact(set_item(n)) for n in range(2000)))
@@ -232,7 +232,7 @@ async def test_a_volume_without_a_journal_is_an_error_of_its_own():
             pass
 
 
-async def test_who_is_the_only_writer_is_known_from_the_journal():
+async def test_the_journal_shows_whether_a_session_is_the_only_writer():
     home = new_home()
     async with open_session(home.client(seed=1), VOLUME) as a:
         assert a.last
@@ -296,7 +296,7 @@ async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_o
             assert len(found) == 30
 
 
-async def test_a_look_that_took_long_leaves_a_view_that_can_be_read():
+async def test_a_slow_refresh_leaves_a_readable_view():
     home = new_home()
     async with filesystem(home, flush=False) as fs:
         handle, slow = home.handle, trio.current_time() + 2 * FRESH_SECONDS

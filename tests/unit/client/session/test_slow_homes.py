@@ -43,7 +43,7 @@ async def test_a_slow_read_has_all_that_was_committed_before_it_began():
         assert failed.value.errno == errno.EIO
 
 
-async def test_an_idle_session_spares_a_slow_home_until_it_is_quick_again():
+async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
     home = new_home()
 
     async def watches(seconds):

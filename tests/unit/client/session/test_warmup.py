@@ -53,7 +53,7 @@ async def opened(home, *, warm=True, seed=1, budget=64 << 20):
 
 
 async def filled(count=COUNT):
-    """A home whose volume is all in the tree."""
+    """A fake leader whose volume is all in the tree."""
     home = new_home()
     async with opened(home, warm=False) as session:
         await session.transact(fill(1000, count))
@@ -90,7 +90,7 @@ async def test_a_long_journal_is_applied_without_a_round_trip_for_each_entry():
         assert found == {0o600}
 
 
-async def test_nodes_that_nobody_looks_at_are_dropped_after_a_while():
+async def test_unused_nodes_are_dropped_after_a_while():
     home = await filled()
     async with opened(home) as session:
         await gets(home, session, sizes(1000, 100))
@@ -106,7 +106,7 @@ async def test_nodes_that_nobody_looks_at_are_dropped_after_a_while():
         assert asked > 0
 
 
-async def test_who_reads_in_order_waits_for_the_next_nodes_only():
+async def test_a_sequential_reader_waits_only_for_the_next_nodes():
     home = await filled(4 * COUNT)
     real, asked = home.blobs.get_many, []
 
@@ -134,7 +134,7 @@ async def test_who_reads_in_order_waits_for_the_next_nodes_only():
     assert took[1][1] < took[0][1] / 2
 
 
-async def test_what_there_is_no_room_for_is_fetched_when_it_is_needed():
+async def test_nodes_beyond_the_budget_are_fetched_on_demand():
     home = await filled(4 * COUNT)
     budget = len(b"".join(home.blobs.stored.values())) // 2
     async with opened(home, budget=budget) as session:
@@ -146,7 +146,7 @@ async def test_what_there_is_no_room_for_is_fetched_when_it_is_needed():
 
 
 @pytest.mark.parametrize("warm", [True, False])
-async def test_a_checkpoint_makes_nobody_wait(warm):
+async def test_a_checkpoint_delays_no_read(warm):
     home = await filled()
     async with opened(home, warm=warm) as session:
         await session.transact(fill(1000, size=4))
@@ -159,7 +159,7 @@ async def test_a_checkpoint_makes_nobody_wait(warm):
         assert (asked == 0) is warm
 
 
-async def test_a_view_moves_over_at_last_when_the_new_nodes_cannot_be_had():
+async def test_a_view_eventually_switches_trees_even_if_prefetching_fails():
     home = await filled()
     async with opened(home) as session:
         await session.transact(fill(1000, size=4))

@@ -67,7 +67,7 @@ async def test_operations_are_local_and_fsync_makes_them_durable():
         assert {b"f%d" % i for i in range(50)} <= prefix_states(home)[-1]
 
 
-async def test_what_nobody_waits_for_is_sent_soon():
+async def test_changes_without_a_waiter_are_sent_soon():
     home = delegating()
     async with holder(home) as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
@@ -85,7 +85,7 @@ async def test_another_session_sees_all_and_ends_the_delegation():
             assert await read_file(other, ino) == b"from the holder"
             assert not fs.session.commits_locally
             await write_file(other, ROOT_INO, b"theirs", b"x")
-            await write_file(fs, ROOT_INO, b"ours", b"y")  # judged by the home again
+            await write_file(fs, ROOT_INO, b"ours", b"y")  # validated by the leader again
             await other.session.refresh()
             assert {b"early", b"theirs", b"ours"} <= set(await names(other, ROOT_INO))
             assert fs.session.statistics()["delegation"] == 0
@@ -152,7 +152,7 @@ async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others(
         with pytest.raises(FsError) as e:
             await fs.fsync(kept_handle)
         assert e.value.errno == errno.EIO
-        await fs.fsync(kept_handle)  # told once
+        await fs.fsync(kept_handle)  # reported once
         assert (await fs.getattr(kept.ino)).size == 0
         assert (await fs.lookup(ROOT_INO, b"new")).ino == new.ino
         await write_file(fs, ROOT_INO, b"after", b"z")
@@ -249,7 +249,7 @@ async def test_lost_messages_change_nothing():
         assert fs.session.statistics()["resends"] > 0
 
 
-async def test_a_grant_that_was_not_heard_of_is_given_back():
+async def test_a_grant_whose_reply_was_lost_is_returned():
     home = new_home()
     async with filesystem(home, seed=1, delegate=True) as fs:
         for i in range(5):
@@ -276,7 +276,7 @@ async def test_checkpoints_under_the_delegation():
         assert not {b"c1", b"c51"} & there
 
 
-async def test_too_much_pending_makes_operations_wait(monkeypatch):
+async def test_too_many_pending_changes_make_operations_wait(monkeypatch):
     monkeypatch.setattr("dfs.client.session.write_lease.MAX_PENDING", 50_000)
     home = delegating()
     async with holder(home) as fs:
@@ -287,7 +287,7 @@ async def test_too_much_pending_makes_operations_wait(monkeypatch):
         assert 50_000 < most < 70_000
 
 
-async def test_readers_and_those_who_did_not_ask_hold_nothing():
+async def test_read_only_sessions_and_those_that_did_not_ask_get_no_lease():
     home = delegating()
     async with trio.open_nursery() as nursery:
         session = Session(home.client(seed=4), VOLUME, mode="ro", delegate=True)
@@ -298,7 +298,7 @@ async def test_readers_and_those_who_did_not_ask_hold_nothing():
     assert "vol.delegate" not in home.calls
 
 
-async def test_who_only_looks_asks_too():
+async def test_a_session_that_only_reads_also_requests_the_lease():
     home = delegating()
     async with filesystem(home, seed=1) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"x")
