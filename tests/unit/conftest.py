@@ -20,7 +20,7 @@ def authority():
 
 @pytest.fixture
 def credential(authority, tmp_path):
-    """Make one: kind, name."""
+    """Return a function that creates a credential from a kind and a name."""
     return lambda kind, name: make_credential(
         authority, tmp_path / quote(f"{kind}-{name}", ""), kind, name
     )

@@ -9,7 +9,7 @@ BENCHES = sorted((Path(__file__).parents[1] / "bench").glob("*.py"))
 
 
 @pytest.mark.parametrize("path", BENCHES, ids=lambda path: path.stem)
-def test_it_can_be_loaded(path, monkeypatch):
+def test_every_benchmark_can_be_imported(path, monkeypatch):
     monkeypatch.syspath_prepend(path.parent)
     spec = importlib.util.spec_from_file_location(f"bench_{path.stem}", path)
     spec.loader.exec_module(importlib.util.module_from_spec(spec))

@@ -1,4 +1,4 @@
-"""Errors cross the wire as what they are."""
+"""Errors keep their class across the wire."""
 
 import errno
 

@@ -1,4 +1,4 @@
-"""What the image's HEALTHCHECK finds out."""
+"""The HEALTHCHECK of the image."""
 
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -35,14 +35,14 @@ def daemon():
 @pytest.mark.parametrize(
     "option", ["--metrics {}", "--metrics=0.0.0.0:{}", "--metrics 127.0.0.1:{}"]
 )
-def test_it_asks_where_the_command_line_has_the_metrics(daemon, option):
+def test_the_check_uses_the_metrics_address_of_the_command_line(daemon, option):
     said = f"tini -- python -m metadata {option.format(daemon.server_port)} --log-level debug"
     assert healthy(said) == (True, "ok")
     daemon.status, daemon.text = 503, b"the disk is full\n"
     assert healthy(said) == (False, "the disk is full")
 
 
-def test_who_does_not_answer_is_not_healthy(daemon):
+def test_an_unresponsive_daemon_is_unhealthy(daemon):
     port = daemon.server_port
     daemon.shutdown()
     daemon.server_close()

@@ -117,7 +117,7 @@ def test_drain_and_undrain():
     assert apply_edits(done, [Undrain("node2", 3.0)]).node(2).metadata_weight == 3.0
 
 
-def test_remove_bans_for_ever():
+def test_a_removed_node_is_banned_permanently():
     m = apply_edits(MAP, [Remove("node2")])
     assert m.transition.leaving == (2,)
     assert 2 not in homes(m)
@@ -139,7 +139,7 @@ def test_replace_is_one_move():
 
 
 def test_a_replacement_may_take_name_and_addresses():
-    """A machine with a new disk: nobody must take the new process for the old node."""
+    """A machine with a new disk: the new process must not be mistaken for the old node."""
     old = spread_out(2)
     fresh = new(7, name="node2", metadata_addr=old.metadata_addr, chunk_addr=old.chunk_addr)
     m = apply_edits(MAP, [Replace("node2", fresh)])
@@ -174,7 +174,7 @@ def test_set_weight():
     assert (m.phase(METADATA), m.phase(CHUNK)) == (0, 2)
 
 
-def test_edits_in_one_go():
+def test_several_edits_apply_together():
     m = apply_edits(MAP, [Add(new(7)), Remove("node1"), SetWeight("node7", CHUNK, 2.0)])
     assert m.epoch == 2
     assert m.node(7).chunk_weight == 2.0
@@ -196,7 +196,7 @@ def test_edits_in_one_go():
         ([Remove(f"node{i}") for i in range(1, 5)], "add nodes"),
     ],
 )
-def test_edits_that_cannot_be(edits, message):
+def test_impossible_edits_are_refused(edits, message):
     with pytest.raises(ConfigError, match=message):
         apply_edits(MAP, edits)
 
@@ -229,14 +229,14 @@ def test_a_plan_counts_what_moves():
         assert (spread.shared_zone, spread.shared_host) == (0, 0)
 
 
-def test_a_plan_shows_who_goes_and_knows_when_it_knows_nothing():
+def test_a_plan_shows_a_removed_node_and_estimates_no_bytes_without_usage():
     found = plan(MAP, [Remove("node2")], {})
     gone = [share for share in found.shares if share.number == 2]
     assert [(s.after, s.weight, s.deviation) for s in gone] == [(0, 0.0, 0.0)] * 2
     assert all(share.move_bytes == 0 for share in found.shares)
 
 
-def test_it_warns_of_nodes_without_room_for_what_would_come():
+def test_a_plan_warns_of_nodes_without_space_for_incoming_data():
     size = 100 << 30
     used = {(role, x): size // 4 for role in ROLES for x in range(1, 7)}
     disks = dict.fromkeys(used, (size, size // 2))
@@ -261,7 +261,7 @@ def warned(m, edits):
     return "\n".join(plan(m, edits, {}).warnings)
 
 
-def test_uneven_zones():
+def test_a_plan_warns_of_uneven_zones():
     text = warned(MAP, [Drain("node1")])
     assert "zone z1: its metadata nodes get up to" in text
     assert "more than their weight" in text
@@ -272,7 +272,7 @@ def test_fewer_zones_than_copies():
     assert "3 chunk replicas but 1 zone (z)" in warned(flat, [Drain("node1")])
 
 
-def test_labels_that_lie():
+def test_a_plan_warns_of_misleading_labels():
     assert "same host" not in warned(MAP, [Drain("node1")])
     text = warned(MAP, [Add(new(7, host="h2"))])
     assert "nodes node2, node7 are on the same host h2" in text
@@ -293,7 +293,7 @@ def test_removal_of_a_quorum():
 # ---------------------------------------------------------------------------------------- addresses
 
 
-def test_a_node_moves_with_all_it_has():
+def test_a_node_keeps_its_data_when_its_address_changes():
     there = "tcp://10.0.1.5:7000"
     after = apply_edits(MAP, [SetAddress("node5", there, "")])
     assert (after.node(5).metadata_addr, after.node(5).chunk_addr) == (there, "tcp://10.0.0.5:7001")

@@ -1,4 +1,4 @@
-"""Where chunks belong that ask for more or fewer copies than the cluster keeps."""
+"""Placement of chunks whose replication factor differs from the cluster's."""
 
 from collections import Counter
 from dataclasses import replace
@@ -10,7 +10,7 @@ from dfs.cluster.map import CHUNK
 from dfs.testing.clusters.chunk_cluster import cluster_map
 
 
-def test_fewer_are_the_first_homes_and_more_have_all_of_them():
+def test_a_smaller_replica_set_is_a_prefix_of_a_larger_one():
     m = cluster_map(7)
     for p in range(0, PARTITIONS, 17):
         row = m.replicas(CHUNK, p)
@@ -52,7 +52,7 @@ def test_a_new_server_takes_its_share_and_little_else_moves():
         assert moved < 1.6 * PARTITIONS * copies / 7
 
 
-def test_the_id_says_how_many_and_where():
+def test_the_chunk_id_determines_replica_count_and_placement():
     m = cluster_map(5)
     plain = digest(b"data")
     assert copies_of(plain) == 0

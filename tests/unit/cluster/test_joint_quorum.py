@@ -51,7 +51,7 @@ def test_phase_1_is_left_when_two_of_three_have_pushed_to_two():
     assert missing_for_phase_2(ONE, {1: pushed(4, 5)})
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 3: pushed(6)})
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 3: pushed(5, 6, bits=NONE)})
-    # pushes to nodes that are no homes count for nothing
+    # Pushes to nodes that are not replicas do not count.
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 3: pushed(1, 2, 6)})
 
 
@@ -137,7 +137,7 @@ def test_a_list_of_journals_that_is_not_complete_counts_for_nothing():
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 2: half, 3: pushed()}) == []
 
 
-def test_journals_of_partitions_that_stay_are_of_no_concern():
+def test_journals_of_unchanged_partitions_are_ignored():
     m = ClusterMap.create(bytes(16), map(member, range(1, 9)))
     one = m.begin(map(member, range(1, 10)))
     at = next(i for i in range(100) if not one.old_replicas(METADATA, _partition(i)))
@@ -162,7 +162,7 @@ def test_phase_2_is_left_when_no_reader_of_a_can_have_a_quorum():
     assert "journal" in missing_for_stable(TWO, {1: late, 2: MetadataProgress(3)})[0]
 
 
-def test_an_epoch_of_the_chunk_side_asks_nobody_again():
+def test_a_new_chunk_epoch_needs_no_new_reports():
     m = TWO.finish_chunks()
     assert m.epoch == 4
     assert missing_for_stable(m, {1: MetadataProgress(3), 2: MetadataProgress(3)}) == []
@@ -183,7 +183,7 @@ def test_chunks_are_done_when_every_new_home_has_everything():
     assert chunks_missing(m, {4: full}) == []
 
 
-def test_a_chunk_home_that_is_away_holds_up_only_who_is_emptied():
+def test_a_chunk_replica_that_is_down_blocks_only_its_own_drain():
     five = cluster_map(5)
     out = ClusterMap.decode(with_out(five.encode(), (), (2,)))
     assert blockers_of(out, CHUNK, {})
@@ -194,7 +194,7 @@ def test_a_chunk_home_that_is_away_holds_up_only_who_is_emptied():
     assert len(blockers_of(drained, CHUNK, {}, away={2}).partitions) == len(drained.changed(CHUNK))
 
 
-def test_what_is_emptied_goes_to_a_home_that_stays_if_the_new_one_is_away():
+def test_drained_chunks_go_to_a_remaining_replica_if_the_new_one_is_down():
     m = MAP.begin(map(member, (2, 3, 4)), leaving=[1])
     assert blockers_of(m, CHUNK, {}, away={4})
     early, part = ChunkProgress(1, ALL), ChunkProgress(2, bitmap(range(5, PARTITIONS)))
@@ -204,7 +204,7 @@ def test_what_is_emptied_goes_to_a_home_that_stays_if_the_new_one_is_away():
     assert blockers_of(m, CHUNK, {2: ChunkProgress(2, ALL)})  # it is there and is waited for
 
 
-def test_the_return_of_a_node_keeps_nobody_from_taking_over_from_another():
+def test_the_return_of_one_node_does_not_block_marking_out_another():
     m = cluster_map(6)
     for out in ((2, 5), (5,)):
         m = ClusterMap.decode(with_out(m.encode(), (), out))

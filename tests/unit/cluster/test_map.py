@@ -147,7 +147,7 @@ def test_a_removed_node_is_banned():
         m.successor([*NODES[:4], node(6, node_id=node(5).node_id)])
 
 
-def test_the_operators_credentials_that_are_good_are_no_removed_nodes():
+def test_valid_operator_credentials_are_not_listed_as_removed_nodes():
     assert MAP.operators == {FIRST_OPERATOR}
     both = MAP.with_operators({FIRST_OPERATOR, b"n" * 16})
     assert ClusterMap.decode(both.encode()).operators == {FIRST_OPERATOR, b"n" * 16}
@@ -256,7 +256,7 @@ def test_tables_are_checked():
             ClusterMap.decode(resealed((*body[:7], (bad, chunk))))
 
 
-def test_a_node_that_left_is_reached_by_nobody():
+def test_a_removed_node_has_no_reachable_address():
     assert is_nowhere(MAP.address(METADATA, 99))
     with pytest.raises(ConfigError, match="no node 99"):
         MAP.node(99)

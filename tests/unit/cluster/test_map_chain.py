@@ -1,4 +1,4 @@
-"""Random lives of a cluster: whatever operators do, its maps form one chain that every rule fits."""
+"""Under random operator actions, the maps of a cluster form one valid chain."""
 
 from dataclasses import astuple
 from random import Random
@@ -16,7 +16,7 @@ PROBES = range(0, PARTITIONS, 97)
 
 
 def check_written(m):
-    """Who is asked for all partitions of a node says what each partition says."""
+    """The list of a node's partitions agrees with the replicas of each partition."""
     for role in ROLES:
         for node in m.nodes:
             assert m.written_to(role, node.number) == [
@@ -77,7 +77,7 @@ def check_pair(before, after):
 
 
 @pytest.mark.parametrize("seed", tiered(range(12), default=0, full=4))
-def test_a_random_life(seed):
+def test_random_changes_give_a_valid_chain_of_maps(seed):
     rng = Random(seed)
     m = ClusterMap.create(bytes(16), [member(i) for i in range(1, rng.randint(4, 7))])
     for _ in range(12):
@@ -87,7 +87,7 @@ def test_a_random_life(seed):
             try:
                 after = apply_edits(m, [random_edit(rng, m, 100 + m.epoch)])
             except ConfigError:
-                continue  # a change that cannot be: another one is tried
+                continue  # the change is impossible, so try another
         check_pair(m, after)
         if after.phase(METADATA) != m.phase(METADATA):
             check_written(after)

@@ -63,7 +63,7 @@ def test_golden_file_of_format_2_is_still_read_and_written():
     assert golden.calibrated == ((), ())
 
 
-def test_the_format_is_the_oldest_that_can_say_it():
+def test_a_map_uses_the_oldest_format_that_can_express_it():
     assert [m.encode()[7] for m in CHAIN] == [1, 2, 2, 2, 1]
 
 
@@ -113,7 +113,7 @@ def test_chunks_are_written_and_read_at_b_at_once():
 
 
 @pytest.mark.full
-def test_preference_is_b_then_a_then_everybody_else():
+def test_preference_is_new_replicas_then_old_ones_then_other_nodes():
     for role in ROLES:
         for p in (*ONE.changed(role)[:50], 0, 1, 2):
             b, a = ONE.replicas(role, p), ONE.old_replicas(role, p)
@@ -125,7 +125,7 @@ def test_preference_is_b_then_a_then_everybody_else():
     assert sorted(END.preference(METADATA, MOVED)) == [2, 3, 4, 5, 6]
 
 
-def test_who_leaves_stays_until_both_sides_are_done():
+def test_a_leaving_node_stays_until_both_roles_are_done():
     for m in (ONE, TWO, DONE):
         assert m.node(1).weight(METADATA) == 0 == m.node(1).weight(CHUNK)
         assert m.address(METADATA, 1)
@@ -191,7 +191,7 @@ def test_a_drained_node_is_removed_in_one_step():
     drained = replace(node(1), metadata_weight=0.0, chunk_weight=0.0)
     m = MAP.begin([drained, *NODES[1:]]).advance().advance().finish_chunks()
     assert all(1 not in m.replicas(role, p) for role in ROLES for p in range(PARTITIONS))
-    assert 1 not in m.voters  # nobody who is to go decides
+    assert 1 not in m.voters  # leaving nodes do not vote
     gone = m.begin(m.nodes, leaving=[1])
     assert gone.transition is None
     assert gone.banned == ((1, node(1).node_id),)
@@ -247,7 +247,7 @@ def test_a_voter_is_replaced_in_two_epochs():
 
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
-def test_the_map_that_drops_nodes_is_chosen_by_those_who_stay(count):
+def test_the_map_that_drops_nodes_is_chosen_by_the_remaining_voters(count):
     m = grown(count)
     old = list(range(1, count + 1))
     new = [count + i for i in old]
@@ -259,7 +259,7 @@ def test_the_map_that_drops_nodes_is_chosen_by_those_who_stay(count):
     assert set(chain[-2].voters) <= set(new)  # they chose the last one
 
 
-def test_nobody_is_dropped_while_it_votes():
+def test_no_node_is_dropped_while_it_votes():
     m = steps(grown(3).begin([node(1), node(2), node(3), node(4)], leaving=[1]))
     last = next(x for x in m if x.ends_with(CHUNK) or x.ends_with(METADATA))
     assert not last.leaving_voters
@@ -322,7 +322,7 @@ def test_calibration_is_kept_by_a_change_and_moves_little():
     assert same.transition is None
 
 
-# --------------------------------------------------------------------------------- what is wrong
+# --------------------------------------------------------------------------------- invalid maps
 
 
 def body_of(m):

@@ -20,7 +20,7 @@ def test_present_voters_stay_and_new_ones_come_from_other_zones():
     assert next_voters(nodes, (1, 2, 3), ()) == (1, 2, 3, 5)
 
 
-def test_nodes_of_weight_zero_vote_only_if_nobody_else_can():
+def test_nodes_of_weight_zero_vote_only_if_no_other_node_can():
     empty = [replace(node, metadata_weight=0.0) for node in NODES[:3]]
     assert wanted_voters([*empty, *NODES[3:6]], (1, 2, 3)) == (4, 5, 6)
     assert wanted_voters(empty, (1, 2)) == (1, 2, 3)

@@ -1,4 +1,4 @@
-"""Who is out: the map that says so, and the rules about when."""
+"""Marking nodes out: the resulting map, and the rules for when it happens."""
 
 from dataclasses import replace
 
@@ -31,7 +31,7 @@ def without(m, *numbers, chunk=None):
     return ended(made)
 
 
-def test_who_is_out_is_home_of_nothing_and_keeps_its_weight_and_gets_back_what_it_had():
+def test_a_marked_out_node_holds_nothing_keeps_its_weight_and_regains_its_partitions():
     out = without(FIVE, 2)
     assert [out.out(role) for role in ROLES] == [(2,), (2,)]
     assert out.node(2) == FIVE.node(2)
@@ -47,7 +47,7 @@ def test_who_is_out_is_home_of_nothing_and_keeps_its_weight_and_gets_back_what_i
 
 
 @pytest.mark.full
-def test_weights_that_were_calibrated_are_not_bent_again():
+def test_calibrated_weights_are_not_recalibrated():
     nodes = [replace(n, metadata_weight=w, chunk_weight=w) for n, w in
              zip(cluster_map(6).nodes, (1.0, 1.0, 2.0, 3.0, 4.0, 5.0), strict=True)]  # fmt: skip
     first = ClusterMap.create(bytes(16), nodes)
@@ -63,12 +63,12 @@ def test_one_role_alone_may_be_out():
     assert out.tables[0] == FIVE.tables[0]
 
 
-def test_nothing_to_change_is_no_map():
+def test_no_change_produces_no_new_map():
     assert with_out(FIVE.encode(), (), ()) == b""
 
 
 @pytest.mark.full
-def test_a_change_of_the_members_leaves_out_who_is_out():
+def test_a_membership_change_keeps_marked_out_nodes_out():
     out = without(FIVE, 2)
     changed = ended(apply_edits(out, [SetWeight("n3", CHUNK, 2.0)]))
     assert changed.out(CHUNK) == (2,)
@@ -83,7 +83,7 @@ def test_a_change_of_the_members_leaves_out_who_is_out():
 
 
 @pytest.mark.full
-def test_an_operator_takes_a_node_in_again():
+def test_an_operator_marks_a_node_in_again():
     out = without(FIVE, 2)
     assert ended(apply_edits(out, [Undrain("n2")])).tables == FIVE.tables
     heavy = ended(apply_edits(out, [Undrain("n2", 2.0)]))
@@ -93,7 +93,7 @@ def test_an_operator_takes_a_node_in_again():
         apply_edits(out, [Undrain("n1")])
 
 
-def test_who_is_let_in_is_out_until_it_was_up_for_a_while():
+def test_an_admitted_node_is_out_until_it_has_been_up_for_a_while():
     new = NewNode(b"x" * 16, "new", "z9", "", "h9", "", "tcp://10.0.0.9:1")
     joined = admit_node(FIVE, new)
     check_step(FIVE, joined)
@@ -109,7 +109,7 @@ def test_who_is_let_in_is_out_until_it_was_up_for_a_while():
         admit_node(joined, new)
 
 
-def test_a_plan_blames_nobody_for_who_is_out():
+def test_a_plan_does_not_warn_about_the_share_of_a_marked_out_node():
     found = plan(without(FIVE, 2), [SetWeight("n3", CHUNK, 1.1)], {})
     assert not any("less than their" in text for text in found.warnings)
 
@@ -140,7 +140,7 @@ def test_a_dead_machine_with_many_disks_is_not_taken_for_a_lost_zone():
     assert judged(m, seen(m, dict.fromkeys(two, OUT_AFTER), voters=7)).out == NOBODY
 
 
-def test_others_take_over_after_the_time_if_most_voters_agree():
+def test_a_node_is_marked_out_after_the_timeout_if_most_voters_agree():
     assert judged(FIVE, seen(FIVE, {2: OUT_AFTER})).out == (frozenset({2}),) * 2
     assert judged(FIVE, seen(FIVE, {2: OUT_AFTER - 1})).out == NOBODY
     assert judged(FIVE, seen(FIVE, {2: OUT_AFTER}, voters=3)).out == (frozenset({2}),) * 2
@@ -148,14 +148,14 @@ def test_others_take_over_after_the_time_if_most_voters_agree():
     assert judged(FIVE, seen(FIVE, {2: 1e9}), 0.0).out == NOBODY
 
 
-def test_a_machine_goes_with_both_roles_though_one_was_missed_later():
+def test_both_roles_of_a_machine_are_marked_out_although_one_failed_later():
     views = [
         {**view, (2, CHUNK): Observation("left", 800.0)} for view in seen(FIVE, {2: OUT_AFTER})
     ]
     assert judged(FIVE, views).out == (frozenset({2}),) * 2
 
 
-def test_who_was_out_is_in_again_when_it_is_up_for_long_enough():
+def test_a_node_is_marked_in_after_it_has_been_up_long_enough():
     out = without(FIVE, 2)
     assert judged(out, seen(out, {}, up=59.0)).out == (frozenset({2}),) * 2
     assert judged(out, seen(out, {}, up=60.0)).out == NOBODY
@@ -178,7 +178,7 @@ def apart(count, zones):
         (cluster_map(8), {2: 1e4, 3: 1e4}, "have no quorum without n2, n3, and cannot move"),
     ],
 )
-def test_when_nobody_takes_over_it_is_said_why(m, away, words):
+def test_a_decision_not_to_mark_out_gives_its_reason(m, away, words):
     found = judged(m, seen(m, away))
     assert any(words in text for text in found.waits), found.waits
     assert found.out[0] == frozenset()
@@ -189,7 +189,7 @@ def test_chunks_with_one_live_copy_move_though_their_metadata_cannot():
     assert judged(m, seen(m, {2: 1e4, 3: 1e4})).out == (frozenset(), frozenset({2, 3}))
 
 
-def test_a_zone_that_copies_share_anyway_is_no_reason():
+def test_an_already_shared_zone_does_not_prevent_marking_out():
     m = apart(6, 2)
     assert judged(m, seen(m, {2: 1e4})).out == (frozenset({2}),) * 2
 
@@ -205,7 +205,7 @@ def test_when_a_larger_failure_ends_the_last_ones_are_waited_for():
     assert judged(FIVE, seen(FIVE, {2: 1e4}), past=past).out == (frozenset({2}),) * 2
 
 
-def test_who_flaps_waits_longer_each_time_and_is_forgiven_after_a_day():
+def test_a_flapping_node_waits_longer_each_time_until_a_day_has_passed():
     past, out = OutageHistory(), without(FIVE, 2)
     waits = []
     for hour in range(5):

@@ -75,7 +75,7 @@ def test_malformed_tables_are_refused(coded, damage, text):
         coded.with_stripes([replace(coded.stripes[0], **damage)])
 
 
-def test_what_the_hosts_cannot_carry_is_refused(coded):
+def test_a_scheme_that_the_hosts_cannot_support_is_refused(coded):
     with pytest.raises(ConfigError, match=r"6\+2 needs 8 chunkservers on at least 4 hosts"):
         coded.with_scheme(Scheme(6, 2))
     with pytest.raises(ConfigError, match="7 chunkservers on 3 hosts can hold only 5"):

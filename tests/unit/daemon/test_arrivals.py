@@ -1,4 +1,4 @@
-"""Arrivals: what the collector is shown, and what is too young to be deleted."""
+"""New objects: which are listed for the collector, and which are too young to delete."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from dfs.errors import InvalidArgument
 
 
 class Daemon:
-    """What is stored, and the round that is known."""
+    """A daemon's stored objects and its current GC cycle."""
 
     def __init__(self, *names, known=0, run=1):
         self.names, self.round = sorted(names), known
@@ -35,17 +35,17 @@ class Daemon:
             found += names
 
 
-def test_everything_is_shown_once_and_then_what_comes():
+def test_all_objects_are_listed_once_and_then_only_new_ones():
     daemon = Daemon(b"a", b"b", b"c", b"d", b"e", known=5)
     cursor, found = daemon.page_through(b"")
     assert found == [b"a", b"b", b"c", b"d", b"e"]
     daemon.put(b"f", b"a", b"g")
     cursor, found = daemon.page_through(cursor)
-    assert found == [b"f", b"a", b"g"]  # a put of what is there is one, too
+    assert found == [b"f", b"a", b"g"]  # a put of an existing object is an arrival too
     assert daemon.page_through(cursor) == (cursor, [])
 
 
-def test_what_comes_while_all_is_shown_is_not_missed():
+def test_an_arrival_during_the_full_listing_is_not_missed():
     daemon = Daemon(b"b", b"c", b"d", known=5)
     cursor, names = daemon.arrivals.after(b"", 99, 2)
     daemon.put(b"a")  # before the place that was reached
@@ -53,7 +53,7 @@ def test_what_comes_while_all_is_shown_is_not_missed():
     assert (names, found) == ([b"b", b"c"], [b"d", b"a"])
 
 
-def test_a_round_is_shown_when_it_is_over():
+def test_the_arrivals_of_a_cycle_are_listed_when_it_ends():
     daemon = Daemon(known=5)
     cursor, _ = daemon.page_through(b"")
     daemon.put(b"a", b"b")
@@ -73,7 +73,7 @@ def test_a_restart_shows_everything_again():
     assert daemon.page_through(cursor)[1] == [b"a", b"b"]
 
 
-def test_what_was_put_lately_is_young_and_after_a_restart_everything():
+def test_recent_objects_are_young_and_after_a_restart_all_are():
     daemon = Daemon(b"a", known=5)
     assert not daemon.arrivals.old(b"a", 5)
     daemon.round = 7
@@ -83,13 +83,13 @@ def test_what_was_put_lately_is_young_and_after_a_restart_everything():
     assert daemon.arrivals.old(b"b", 8)
     cursor, _ = daemon.page_through(b"", upto=7)
     daemon.round = 9
-    daemon.page_through(cursor, upto=8)  # that it was judged is said by the cursor
+    daemon.page_through(cursor, upto=8)  # the cursor confirms that the collector has examined it
     assert daemon.arrivals.old(b"b", 8)
     daemon.restart(run=2)
     assert not daemon.arrivals.old(b"b", 9)
 
 
-def test_what_was_put_since_an_old_decision_stays_also_when_it_is_judged():
+def test_an_old_collector_cannot_delete_an_object_that_was_put_after_its_cycle():
     """A collector may sleep, or its message be late, while another one has several rounds."""
     daemon = Daemon(b"a", known=5)
     cursor, _ = daemon.page_through(b"", upto=5)
@@ -105,7 +105,7 @@ def test_what_was_put_since_an_old_decision_stays_also_when_it_is_judged():
     assert not daemon.arrivals.old(b"a", 6)  # as of a collector that began its round before 7
 
 
-def test_too_many_arrivals_are_as_after_a_restart(monkeypatch):
+def test_too_many_arrivals_cause_a_full_listing(monkeypatch):
     monkeypatch.setattr(module, "MAX_ARRIVALS", 3)
     daemon = Daemon(known=5)
     cursor, _ = daemon.page_through(b"")
@@ -114,7 +114,7 @@ def test_too_many_arrivals_are_as_after_a_restart(monkeypatch):
     assert daemon.page_through(cursor)[1][:5] == [b"a", b"b", b"c", b"d", b"e"]
 
 
-def test_before_the_first_round_nothing_is_remembered():
+def test_before_the_first_cycle_nothing_is_remembered():
     daemon = Daemon(known=0)
     daemon.put(b"a")
     assert daemon.arrivals.old(b"a", 1)

@@ -1,4 +1,4 @@
-"""What a daemon knows of the collector's rounds, across restarts and beside the others."""
+"""A daemon's record of the GC cycle, across restarts and outages."""
 
 import random
 from functools import partial
@@ -14,7 +14,7 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
 
 
-async def test_a_round_is_known_after_a_power_cut():
+async def test_the_cycle_survives_a_power_loss():
     disk = SimDisk(random.Random(1))
     keeper = GcCycleKeeper(disk, lambda: 0)
     await keeper.load()
@@ -25,7 +25,7 @@ async def test_a_round_is_known_after_a_power_cut():
     assert (keeper.now, await keeper.hear(0), keeper.now) == (4, 4, 4)
 
 
-async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_as_told():
+async def test_a_cycle_learned_from_peers_does_not_count_as_announced_by_the_collector():
     async with SimNetwork(random.Random(1), SimClock()) as network, trio.open_nursery() as nursery:
         addresses = []
         for number in (0, 7, 6, 0):  # the first and the last have been away, too
@@ -55,7 +55,7 @@ async def test_a_daemon_that_was_away_learns_the_round_and_does_not_pass_it_off_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_file_that_holds_no_round_is_named():
+async def test_a_file_that_holds_no_cycle_is_named():
     disk = SimDisk(random.Random(1))
     disk.write_atomic(FILE, b"\x01\x02")
     with pytest.raises(
@@ -65,7 +65,10 @@ async def test_a_file_that_holds_no_round_is_named():
 
 
 async def test_a_collector_that_was_overtaken_may_not_delete_here():
-    """Who was told of 4 and then of 7 stamps with 4 until then, whatever 6 is told later."""
+    """A daemon that is notified of cycles 4 and 7 uses 4 in between.
+
+    A late notification of cycle 6 does not change that.
+    """
     keeper = GcCycleKeeper(SimDisk(random.Random(1)), lambda: 0)
     await keeper.load()
     assert [await keeper.hear(number) for number in (3, 4, 7, 6, 7, 8)] == [0, 3, 4, 0, 0, 7]

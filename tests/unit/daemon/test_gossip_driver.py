@@ -131,8 +131,8 @@ def is_up(daemon, number):
 @pytest.mark.full
 @pytest.mark.realtime
 async def test_three_daemons_on_real_sockets():
-    # Nobody of the map is absent: who gets no answers from several at once thinks that it is slow
-    # itself, and waits many times longer before it calls anybody dead.
+    # All members of the map run. A daemon that misses several peers at once assumes that it is slow
+    # itself, and waits much longer before it declares one dead.
     *addresses, chunk = [f"tcp://127.0.0.1:{free_port()}" for _ in range(4)]
     cluster = a_map_of(addresses, chunk)
     with trio.fail_after(PATIENCE * 3):
@@ -168,7 +168,7 @@ async def test_three_daemons_on_real_sockets():
                 await trio.sleep(0.1)
             await until(lambda: is_up(daemons[0], 2) and is_up(daemons[1], 2))
 
-            # one stops without a word
+            # One daemon stops without notice.
             daemons[1].gossip.core.stopped = "killed by the test"
             daemons[1].scope.cancel()
             await until(lambda: daemons[0].gossip.status(1, METADATA) == "dead")

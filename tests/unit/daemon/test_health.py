@@ -1,4 +1,4 @@
-"""What `/healthz` knows: every state that a daemon does not leave by itself."""
+"""`/healthz` reports every state from which a daemon does not recover by itself."""
 
 from random import Random
 
@@ -31,13 +31,13 @@ def healthy():
     return health
 
 
-async def test_a_daemon_that_starts_says_so_and_is_asked_nothing():
+async def test_a_starting_daemon_is_reported_as_starting_and_is_not_probed():
     health = Health(SimClock())
     health.add(lambda: 1 // 0)
     assert str(health).startswith("starting")
 
 
-async def test_all_that_is_wrong_is_told():
+async def test_all_problems_are_reported():
     health = healthy()
     wrong = {"a": "", "b": ""}
     health.add(lambda: wrong["a"])
@@ -50,7 +50,7 @@ async def test_all_that_is_wrong_is_told():
     wrong.update(a="", b="")
     assert str(health) == ""
     wrong["b"] = "again"
-    assert str(health) == ""  # it has to last anew
+    assert str(health) == ""  # the condition must persist again before it counts
 
 
 async def test_a_disk_that_is_full_or_read_only(monkeypatch):
@@ -65,7 +65,7 @@ async def test_a_disk_that_is_full_or_read_only(monkeypatch):
     ]
 
 
-async def test_a_map_that_others_have_left_behind():
+async def test_an_outdated_map_is_reported():
     health, current = healthy(), cluster_map(3)
     keeper = MapKeeper(current)
     watch_map(health, keeper)
@@ -87,7 +87,7 @@ class Loop(Worker):
         return 0
 
 
-async def test_a_loop_that_fails_for_ever():
+async def test_a_permanently_failing_loop_is_reported():
     loop = Loop(Env(SimClock(), SimDisk(Random(1)), None, None, Random(1)), 1.0)
     for _ in range(FAILURES - 1):
         await loop.round()
@@ -103,7 +103,7 @@ async def test_a_loop_that_fails_for_ever():
     assert failing_workers([loop]) == ""
 
 
-async def test_why_a_process_ended_is_known_to_the_next_one():
+async def test_the_next_process_knows_the_exit_reason():
     clock, disk = SimClock(), SimDisk(Random(1))
     assert read_exit_reason(disk, clock) == ""
     save_exit_reason(disk, clock, "sync x: Input/output error")
@@ -116,13 +116,13 @@ async def test_why_a_process_ended_is_known_to_the_next_one():
 
 
 @pytest.mark.parametrize("content", [b"", b"x", pack((9, 1, "")), pack((1,))])
-async def test_a_note_that_cannot_be_read_stops_nobody(content):
+async def test_an_unreadable_exit_note_does_not_prevent_a_start(content):
     disk = SimDisk(Random(1))
     disk.write_atomic(ENDED, content)
     assert read_exit_reason(disk, SimClock()) == ""
 
 
-async def test_a_disk_that_takes_no_note_loses_no_error(caplog):
+async def test_failing_to_write_the_exit_note_does_not_hide_the_error(caplog):
     disk = SimDisk(Random(1))
     disk.full = True
     save_exit_reason(disk, SimClock(), "why")

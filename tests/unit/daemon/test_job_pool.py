@@ -1,4 +1,4 @@
-"""Worker processes: results, errors, death, cancellation; nobody outlives the parent."""
+"""Worker processes: results, errors, death, cancellation; no child outlives the parent."""
 
 import os
 import signal
@@ -92,7 +92,7 @@ async def test_threads_that_hang_elsewhere_hold_up_no_job(tmp_path, monkeypatch)
 
 @pytest.mark.full
 @pytest.mark.realtime
-async def test_a_job_leaves_the_processor_to_others_but_does_not_starve(tmp_path, monkeypatch):
+async def test_a_job_yields_the_cpu_but_does_not_starve(tmp_path, monkeypatch):
     if not Path("/proc/self/autogroup").exists():  # noqa: ASYNC240 - no disk
         pytest.skip("this kernel does not group processes by session")
     make_module(tmp_path, monkeypatch)
@@ -106,7 +106,7 @@ async def test_a_job_leaves_the_processor_to_others_but_does_not_starve(tmp_path
         share.check()
         assert Path(f"/proc/{hog.pid}/autogroup").read_text().endswith("nice 19\n")  # noqa: ASYNC240
         share._set(FAIR)
-        with trio.fail_after(60):  # ends once it has the share of everybody else
+        with trio.fail_after(60):  # ends once it has normal priority
             await processes.run("jobs_for_test:starve", hog.pid)
         nursery.cancel_scope.cancel()
 
@@ -126,9 +126,7 @@ async def test_a_child_that_has_become_large_is_not_kept(tmp_path, monkeypatch):
 
 @pytest.mark.full
 @pytest.mark.realtime
-async def test_children_wait_for_the_next_jobs_and_after_a_while_only_one_does(
-    tmp_path, monkeypatch
-):
+async def test_idle_children_are_reused_and_later_reduced_to_one(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
     monkeypatch.setattr("dfs.daemon.job_pool.IDLE_TIMEOUT", 0.2)
     async with WorkerProcesses(count=2) as processes, trio.open_nursery() as tidying:
@@ -187,7 +185,7 @@ def test_children_die_with_their_parent(tmp_path, monkeypatch):
             state = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[0]
         except FileNotFoundError:
             return
-        if state == "Z":  # dead; whoever adopted it has not reaped it yet
+        if state == "Z":  # dead, but not yet reaped by its new parent
             return
         time.sleep(0.05)
     pytest.fail(f"child {child} outlives its parent")

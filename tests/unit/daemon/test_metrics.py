@@ -53,7 +53,7 @@ def test_a_page_becomes_text_that_prometheus_reads():
     assert found["process_resident_memory_bytes"].samples[0].value > 1 << 20
 
 
-def test_where_to_listen():
+def test_listen_addresses_are_parsed():
     assert parse_listen("9100") == ("127.0.0.1", 9100)
     assert parse_listen("0.0.0.0:9100") == ("0.0.0.0", 9100)
     assert parse_listen("[::1]:0") == ("::1", 0)
@@ -102,7 +102,7 @@ async def test_the_server():
         nursery.cancel_scope.cancel()
 
 
-async def test_silent_clients_keep_no_health_check_out():
+async def test_idle_clients_do_not_block_health_checks():
     server = MetricsServer(lambda _page: None, str)
     async with trio.open_nursery() as nursery:
         address = await nursery.start(server.run, "127.0.0.1", 0)

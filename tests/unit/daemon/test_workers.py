@@ -75,7 +75,7 @@ async def test_a_paused_worker_stops_between_steps_and_goes_on():
         nursery.cancel_scope.cancel()
 
 
-async def test_bandwidth_holds_a_round_back():
+async def test_the_bandwidth_limit_slows_a_round():
     w = Counter(first=0.0, steps=100, size=1 << 20)
     w.bandwidth = BandwidthLimit(10 << 20)
     start = trio.current_time()
@@ -87,7 +87,7 @@ async def test_bandwidth_holds_a_round_back():
     assert status["bytes_per_s"] == pytest.approx((100 << 20) / took, rel=0.1)
 
 
-async def test_what_a_round_returns_is_not_counted_twice():
+async def test_the_result_of_a_round_is_not_counted_twice():
     w = Counter(steps=3)
     await w.round()
     await w.round()
@@ -102,7 +102,7 @@ async def test_what_a_round_returns_is_not_counted_twice():
     assert w.meter.items == 5
 
 
-async def test_an_error_is_told_with_its_time_and_the_loop_goes_on():
+async def test_an_error_is_reported_with_its_time_and_the_loop_goes_on():
     w = Counter(first=0.0)
     w.error = Busy("try again")
     async with trio.open_nursery() as nursery:
@@ -114,20 +114,20 @@ async def test_an_error_is_told_with_its_time_and_the_loop_goes_on():
         w.error = None
         await trio.sleep(200)
         assert w.state == "waiting"
-        assert w.last_error == "try again"  # when it was is told with it
+        assert w.last_error == "try again"  # the error is reported with its time
         w.last_error = ""
         assert w.status()["last_error_at"] == 0
         nursery.cancel_scope.cancel()
 
 
-async def test_an_error_that_is_none_of_ours_ends_the_loop():
+async def test_an_unexpected_exception_ends_the_loop():
     w = Counter(first=0.0)
     w.error = ZeroDivisionError()
     with pytest.raises(ZeroDivisionError):
         await w.run()
 
 
-async def test_the_list_and_the_steering():
+async def test_workers_can_be_listed_and_controlled():
     w = Counter()
     counts = {"items": 1000, "bytes": 0}
     other = ObservedLoop("flush", ENV.clock, lambda: {**counts, "progress": "3 tables"})
@@ -137,7 +137,8 @@ async def test_the_list_and_the_steering():
     for status in listed:
         assert all(field in STATUS for field in status)
         assert set(status) == set(listed[0])
-    assert listed[1]["items_per_s"] == 0  # what was before the first look is no rate
+    # work before the first sample does not count towards the rate
+    assert listed[1]["items_per_s"] == 0
     await trio.sleep(10)
     counts["items"] += 50
     (listed,), _ = methods["node.workers"](CONTEXT, (), b"")

@@ -1,4 +1,4 @@
-"""Group commit: nobody returns before a sync that began after the call."""
+"""Group commit: no caller returns before a sync that began after the call."""
 
 from random import Random
 
@@ -50,7 +50,7 @@ async def write(file, group, at, log):
     log.append((trio.current_time(), mine))
 
 
-async def test_those_who_come_during_a_sync_wait_for_the_next():
+async def test_callers_that_arrive_during_a_sync_wait_for_the_next():
     file, _, group = setup()
     log, start = [], trio.current_time()
     async with trio.open_nursery() as nursery:
@@ -90,7 +90,7 @@ async def test_cancelled_waiters_do_not_stop_the_others():
     assert group.statistics()["waiting"] == 0
 
 
-async def test_failure_is_everybodys_and_for_ever():
+async def test_a_failure_reaches_all_callers_and_is_permanent():
     file, disk, group = setup()
     errors = []
 
@@ -110,7 +110,7 @@ async def test_failure_is_everybodys_and_for_ever():
     assert all("Input/output error" in e for e in errors)
 
 
-async def test_on_a_disk_that_crashes():
+async def test_synced_data_survives_a_disk_crash():
     """Whatever returned from sync is there after a power loss."""
     for seed in range(30):
         disk = SimDisk(Random(seed), sync_delay=0.1)

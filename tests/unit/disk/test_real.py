@@ -135,7 +135,7 @@ def test_short_writes_are_continued(tmp_path, monkeypatch):
     assert file.pread(99, 0) == 2 * b"0123456789abcd"
 
 
-def test_one_owner(tmp_path):
+def test_a_disk_has_only_one_owner(tmp_path):
     one, two = RealDisk(tmp_path), RealDisk(tmp_path)
     one.lock()
     one.lock()

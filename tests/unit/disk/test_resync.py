@@ -1,4 +1,4 @@
-"""What a start writes again is durable, and nothing else changes."""
+"""Data that is rewritten at startup becomes durable, and nothing else changes."""
 
 from random import Random
 
@@ -26,7 +26,7 @@ def failed(seed, *parts):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_was_read_outlives_a_power_loss(seed):
+def test_resynced_data_survives_a_power_loss(seed):
     disk, file = failed(seed, b"proven")
     found = file.pread(1 << 20, 0)
     resync(file, 6, found[6:])
@@ -43,7 +43,7 @@ def test_a_range_is_read_from_the_medium_afterwards(seed):
     assert disk.open("a").pread(1 << 20, 0) == found
 
 
-def test_a_second_failure_is_told():
+def test_a_second_failure_is_reported():
     disk, file = failed(1)
     disk.fail_next("sync", "a")
     with pytest.raises(StoreFailed):

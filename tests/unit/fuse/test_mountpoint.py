@@ -1,4 +1,4 @@
-"""Who may mount on a directory, and that only one does."""
+"""Locking of mount points, so that only one process mounts on a directory."""
 
 import fcntl
 import os
@@ -32,9 +32,7 @@ def mounted(monkeypatch):
     return found
 
 
-async def test_of_two_that_mount_at_once_the_second_is_told_what_the_first_mounted(
-    tmp_path, mounted
-):
+async def test_the_second_of_two_concurrent_mounts_fails_and_names_the_first(tmp_path, mounted):
     told = []
 
     async def mount():
@@ -55,7 +53,7 @@ async def test_of_two_that_mount_at_once_the_second_is_told_what_the_first_mount
         assert f"{tmp_path} is busy: dfs:photos (fuse.dfs) is mounted there; `umount" in text
 
 
-async def test_who_waits_mounts_when_the_first_fails(tmp_path, mounted):
+async def test_a_waiting_mount_proceeds_when_the_first_fails(tmp_path, mounted):
     async with trio.open_nursery() as nursery:
 
         async def second():
@@ -74,7 +72,7 @@ async def test_who_waits_mounts_when_the_first_fails(tmp_path, mounted):
     assert mounted == [OURS]
 
 
-async def test_a_process_that_does_not_come_to_mount_is_not_waited_for_for_ever(tmp_path):
+async def test_waiting_for_a_stalled_mount_process_times_out(tmp_path):
     held = lock(tmp_path)
     with pytest.raises(ConfigError, match=r"locked by another process.*10 s"):
         async with lock_mountpoint(str(tmp_path)):
@@ -109,7 +107,7 @@ def test_the_lock_ends_with_its_process(tmp_path):
         trio.run(claim)
 
 
-async def test_any_file_system_that_is_mounted_is_in_the_way_and_named():
+async def test_any_mounted_file_system_blocks_the_mount_and_is_named():
     with pytest.raises(ConfigError, match=r"/proc is busy: proc \(proc\) is mounted there"):
         async with lock_mountpoint("/proc"):
             pass

@@ -24,7 +24,7 @@ def die(process):
     os.close(process._file)
 
 
-def test_the_next_mount_names_those_that_died(start, tmp_path):
+def test_the_next_mount_names_the_sessions_of_dead_mounts(start, tmp_path):
     one, two, other = start(), start(), start("v-w")
     for process, nonce in ((one, A), (two, B), (other, C)):
         assert process.predecessors == ()
@@ -33,7 +33,7 @@ def test_the_next_mount_names_those_that_died(start, tmp_path):
     die(other)
     third = start()
     assert third.predecessors == (A,)
-    assert start().predecessors == ()  # somebody sees to them
+    assert start().predecessors == ()  # another mount is recovering them
     die(third)  # before it had a session
     fourth = start()
     fourth.before_open(C)
@@ -82,13 +82,13 @@ def test_files_of_another_boot_are_left_alone_until_they_are_old(start, monkeypa
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff\n", b"dfs-session 2 x\n00\n"])
-def test_what_cannot_be_read_is_passed_over(start, tmp_path, content):
+def test_unreadable_files_are_skipped(start, tmp_path, content):
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "v@0.session").write_bytes(content)
     assert start().predecessors == ()
 
 
-def test_a_mount_without_a_place_for_it_goes_on(tmp_path, caplog):
+def test_a_mount_works_without_a_directory_for_session_files(tmp_path, caplog):
     (tmp_path / "file").touch()
     for directory in (None, str(tmp_path / "file" / "run")):
         with session_files(directory, "v") as nobody:

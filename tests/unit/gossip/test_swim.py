@@ -122,7 +122,7 @@ def test_claims_win_by_boot_then_incarnation_then_status():
             assert got == order[max(i, j)], (held, new)
 
 
-def test_a_dead_stranger_is_no_news():
+def test_the_death_of_an_unknown_member_is_ignored():
     core = a_core(3)
     assert changes(tell(core, claim(9, DEAD), sender=1)) == [(1, "unknown", "alive")]
     assert core.snapshot(18) is None
@@ -222,7 +222,7 @@ def test_a_ping_for_another_is_not_answered():
 
 
 @pytest.mark.parametrize(("nacks", "awareness"), [(0, 3), (1, 2), (3, 0)])
-def test_missing_nacks_make_the_prober_doubt_itself(nacks, awareness):
+def test_missing_nacks_lower_the_local_health_of_the_prober(nacks, awareness):
     core = a_core()
     ping, now = first_ping(core)
     core.tick(now + 0.5)
@@ -255,13 +255,13 @@ def test_an_accusation_is_refuted():
     assert len([e for x in told for e in sends(x, GOSSIP)]) >= core.rule_limit() - FANOUT
 
 
-def test_an_accusation_of_an_earlier_boot_is_nothing():
+def test_an_accusation_of_an_earlier_boot_is_ignored():
     core = a_core(boot=3)
     tell(core, claim(0, DEAD, 4, boot=2))
     assert core.me.incarnation == 0
 
 
-def test_the_accused_is_told_first():
+def test_a_suspect_is_notified_first():
     accused = claim(2, SUSPECT, by=6)
     for mutant, first in ((None, True), ("nobuddy", False)):
         core = a_core(mutant=mutant)
@@ -274,7 +274,7 @@ def test_the_accused_is_told_first():
         assert (encode(accused) in pings[0].message[6]) is first, mutant
 
 
-def test_a_sender_with_an_outdated_claim_hears_what_is_known():
+def test_a_sender_with_an_outdated_claim_gets_the_current_one():
     core = a_core()
     tell(core, claim(2, DEAD))
     (ack,) = sends(core.handle(message(PING, 2, 5, 0), 1.0))
@@ -295,7 +295,7 @@ def test_a_second_process_with_this_identity_ends_this_one(other):
     assert core.tick(99.0) == core.handle(message(PING, 1, 5, 0), 99.0) == core.leave() == []
 
 
-def test_leaving_is_told_and_ends_it():
+def test_leaving_is_announced_and_stops_the_member():
     core = a_core()
     effects = core.leave()
     assert {e.address for e in sends(effects, GOSSIP)} == {
@@ -309,7 +309,7 @@ def test_leaving_is_told_and_ends_it():
     assert not other.is_up(0)
 
 
-def test_who_slept_blames_nobody():
+def test_a_member_that_was_paused_suspects_no_peer():
     for mutant, suspected in ((None, 0), ("sleeper", 1)):
         core = a_core(mutant=mutant)
         _, now = first_ping(core)
@@ -317,7 +317,7 @@ def test_who_slept_blames_nobody():
         assert core.counts["suspected"] == suspected, mutant
 
 
-def test_a_suspect_is_given_the_time_that_its_judge_slept():
+def test_a_suspicion_is_extended_by_a_pause_of_the_observer():
     core = a_core()
     tell(core, claim(2, SUSPECT, by=6), now=0.5)
     core.tick(0.6)
@@ -348,7 +348,7 @@ def test_tables_that_differ_are_exchanged():
 
 
 def test_a_newcomer_asks_for_tables_more_than_once():
-    """Whoever answers first may be as new."""
+    """The first peer to answer may be just as new."""
     core, asked = a_core(), []
     for step in range(220):
         now = step / 10
@@ -370,10 +370,10 @@ def test_messages_other_than_tables_are_small():
         size = len(codec.pack(effect.message))
         assert size < MAX_UPDATE_BYTES + 400
         if effect.message[1] in (PING, ACK, GOSSIP):
-            assert size > MAX_UPDATE_BYTES - 200, "there is much to tell"
+            assert size > MAX_UPDATE_BYTES - 200, "many rumours are pending"
 
 
-def test_the_dead_of_the_map_are_kept_and_others_forgotten_in_the_end():
+def test_dead_members_of_the_map_are_kept_and_others_eventually_forgotten():
     core = a_core()
     for i in (2, 9):
         tell(core, claim(i))
@@ -409,7 +409,7 @@ def test_another_map_is_reported_and_not_too_often():
 # ---------------------------------------------------------------------------------- small parts
 
 
-def test_rumours_tell_the_least_told_first_then_the_newest():
+def test_rumours_are_ordered_by_fewest_transmissions_then_newest():
     rumours = Rumours()
     for key, raw in ((1, b"a" * 10), (2, b"b" * 10), (3, b"c" * 10)):
         rumours.add(key, raw)
@@ -460,7 +460,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_what_is_malformed_is_refused(bad):
+def test_malformed_messages_are_refused(bad):
     core = a_core()
     with pytest.raises(RemoteProtocolError):
         core.handle(bad, 1.0)

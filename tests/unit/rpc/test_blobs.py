@@ -183,7 +183,7 @@ async def test_get_falls_back_to_other_homes():
         assert trio.current_time() - start < 0.1
 
 
-async def test_get_finds_a_blob_off_its_homes():
+async def test_get_finds_a_misplaced_blob():
     async with world() as w:
         name = digest(b"stray")
         stray = next(i for i in w.nodes if i not in w.homes(name))
@@ -240,7 +240,7 @@ async def test_corrupt_answers_are_never_returned():
             await w.client.get_many(names)
 
 
-async def test_lying_counts():
+async def test_a_reply_with_a_wrong_count_is_no_acknowledgement():
     async with world(3) as w:
 
         async def lie(context, args, data):
@@ -294,7 +294,7 @@ async def test_a_failed_put_gives_its_bytes_back():
         assert inflight.used == 0
 
 
-async def test_puts_wait_while_too_much_is_under_way_and_fail_in_words():
+async def test_puts_wait_while_too_much_is_in_flight_and_fail_with_a_reason():
     async with world(3) as w:
         w.client.inflight = inflight = WriteBudget(limit=1000)
         other = inflight.charge(900)

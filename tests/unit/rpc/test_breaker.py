@@ -1,4 +1,4 @@
-"""The circuit breaker: when it opens, who passes, what closes it."""
+"""The circuit breaker: when it opens, which requests pass, and when it closes."""
 
 import random
 
@@ -46,7 +46,7 @@ def check_probes(cls):
     late = 1.5 * PAUSE[0] + 0.1
     assert not b.refuse(late)  # the probe
     assert b.state == HALF_OPEN
-    assert b.refuse(late + 0.1)  # everybody else waits for its outcome
+    assert b.refuse(late + 0.1)  # other requests wait for its outcome
     assert not b.refuse(late + 1.1)  # unless it takes long
     b.failed(late + 1.2)
     assert b.state == OPEN
@@ -84,7 +84,7 @@ CHECKS = [check_opens, check_probes, check_urgent, check_pauses]
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_breaker(check):
+def test_the_breaker_passes_its_checks(check):
     check(CircuitBreaker)
 
 

@@ -62,7 +62,7 @@ async def test_a_hanging_peer_is_left_alone_and_comes_back():
         for _ in range(2 * ERRORS):  # refusals are answers
             with pytest.raises(Busy):
                 await client.call(address, "busy", timeout=1)
-        for _ in range(2 * ERRORS):  # who has no patience proves nothing
+        for _ in range(2 * ERRORS):  # a very short timeout does not count as a failure
             with pytest.raises(DeadlineExceeded):
                 await client.call(address, "work", timeout=0.001)
         assert breaker()["state"] == CLOSED

@@ -25,7 +25,8 @@ async def test_limits_and_order():
         budget.release(b, 40)  # a stays over its share and must not hold up b
         await trio.testing.wait_all_tasks_blocked()
         assert sorted(got) == ["b1", "b2"]
-        assert not budget.acquire_nowait(ConnectionShare(60), 1)  # nobody overtakes those who wait
+        # no request overtakes the waiting ones
+        assert not budget.acquire_nowait(ConnectionShare(60), 1)
         budget.release(a, 50)
     assert got[2] == "a"
     assert (a.used, b.used, budget.used) == (20, 20, 40)

@@ -73,7 +73,7 @@ class TestTls(RpcContract):
 
 
 class Led:
-    """As in daemons and mounts: whoever waits serves the other connections."""
+    """As in daemons and mounts, the waiting task serves the other connections."""
 
     @asynccontextmanager
     async def world(self):

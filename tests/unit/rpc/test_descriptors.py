@@ -35,7 +35,7 @@ def test_other_messages_are_refused(value):
         decode(pack(value))
 
 
-def test_there_is_a_machine():
+def test_the_machine_has_an_id():
     assert descriptors.boot_id() == descriptors.boot_id() != b""
 
 
@@ -84,7 +84,7 @@ async def started(nursery, files):
     return server
 
 
-async def test_a_client_reads_what_it_was_given(files):
+async def test_a_client_reads_through_a_received_descriptor(files):
     files.write(1, b"first")
     files.write(2, b"second")
     async with trio.open_nursery() as nursery:
@@ -108,7 +108,7 @@ async def test_a_client_reads_what_it_was_given(files):
     assert one.fd == -1
 
 
-async def test_many_that_ask_for_one_file_get_one(files):
+async def test_concurrent_requests_for_a_file_share_one_descriptor(files):
     files.write(1)
     async with trio.open_nursery() as nursery:
         server = await started(nursery, files)
@@ -127,7 +127,7 @@ async def test_many_that_ask_for_one_file_get_one(files):
         nursery.cancel_scope.cancel()
 
 
-async def test_strangers_get_nothing(files):
+async def test_unauthorized_clients_get_no_descriptor(files):
     files.write(1)
     async with trio.open_nursery() as nursery:
         server = await started(nursery, files)
@@ -160,7 +160,7 @@ async def test_the_token_is_of_no_use_to_other_users(files):
         nursery.cancel_scope.cancel()
 
 
-async def test_there_are_only_so_many_clients(files, monkeypatch):
+async def test_the_number_of_clients_is_limited(files, monkeypatch):
     monkeypatch.setattr(descriptors, "CLIENTS", 2)
     files.write(1)
     async with trio.open_nursery() as nursery:
@@ -214,7 +214,7 @@ async def test_the_end_of_the_server_closes_everything(files):
         assert await client.get(1) is None
 
 
-async def test_only_so_many_descriptors_are_kept(files):
+async def test_the_number_of_cached_descriptors_is_limited(files):
     for number in range(5):
         files.write(number)
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""The real endpoint at its end: what others send while it goes down."""
+"""Requests that are sent while the real endpoint shuts down."""
 
 import random
 
@@ -14,8 +14,8 @@ NOWHERE = "tcp://127.0.0.1:1"
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("connected", [False, True])
-async def test_nothing_goes_wrong_at_any_moment_of_its_end(connected):
-    """Whoever is cancelled together with it may still cast, request and call: each has an end."""
+async def test_shutdown_is_safe_at_any_moment(connected):
+    """Tasks that are cancelled with the endpoint may still cast, request and call without hanging."""
     endpoint = RpcEndpoint(
         cluster_id=b"c" * 16, name="n", clock=SystemClock(), random=random.Random(4)
     )
@@ -27,7 +27,7 @@ async def test_nothing_goes_wrong_at_any_moment_of_its_end(connected):
         finally:
             with trio.CancelScope(shield=True):
                 for step in range(steps):
-                    to = f"tcp://127.0.0.{2 + step}:1"  # a link that there is not yet
+                    to = f"tcp://127.0.0.{2 + step}:1"  # a link that does not exist yet
                     endpoint.cast(to, "bye")
                     endpoint.request(to, "bye", timeout=1.0, on_reply=answers.append)
                     await trio.lowlevel.cancel_shielded_checkpoint()
@@ -51,8 +51,8 @@ async def test_nothing_goes_wrong_at_any_moment_of_its_end(connected):
 
 
 @pytest.mark.realtime
-async def test_a_client_that_ends_is_no_news(caplog):
-    """Each command is one: whoever reads the log of a daemon looks for what went wrong."""
+async def test_a_client_disconnect_is_not_logged(caplog):
+    """Every command is a client, so such lines would hide the real problems in the log."""
     caplog.set_level("INFO")
 
     def make(name):

@@ -1,4 +1,4 @@
-"""What a daemon learns of users who are connected to it."""
+"""A daemon's cache of the grants of connected users."""
 
 import itertools
 import random
@@ -38,7 +38,7 @@ def knowing():
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_a_node_that_hangs_holds_up_nobody_who_comes(knowing, seed):
+async def test_a_hung_node_delays_no_connecting_user(knowing, seed):
     for hanging, down in itertools.permutations("abc", 2):
         users = knowing("abc", hanging, down, seed)
         before = trio.current_time()
@@ -47,11 +47,12 @@ async def test_a_node_that_hangs_holds_up_nobody_who_comes(knowing, seed):
         assert users.granted("alice/0102") == ALICE
 
 
-async def test_when_nobody_can_tell_nobody_is_let_in(knowing):
+async def test_no_user_is_admitted_if_grants_cannot_be_looked_up(knowing):
     users = knowing("abc", "ab", "c")
     before = trio.current_time()
     with pytest.raises(Unreachable, match="the grants of user alice"):
         await users.find("alice")
-    assert trio.current_time() - before < CONNECT_TIMEOUT  # who connects is still there
+    # the connecting client has not timed out yet
+    assert trio.current_time() - before < CONNECT_TIMEOUT
     with pytest.raises(Forbidden):
         users.granted("alice/0102")

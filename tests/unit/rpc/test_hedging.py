@@ -1,4 +1,4 @@
-"""Who hangs costs those who ask several nodes a moment."""
+"""A hung node only briefly delays a request that several nodes can answer."""
 
 import pytest
 import trio
@@ -37,13 +37,13 @@ async def test_the_next_one_is_asked_when_one_hangs_or_fails():
     }
 
 
-async def test_a_slow_one_is_listened_to_until_it_answers():
+async def test_the_reply_of_a_slow_node_is_still_accepted():
     nodes = Nodes(a=(3, 1), b=(HANGS, 2))
     assert await first_answer("ab", nodes.ask, {}) == ("a", 1)
     assert trio.current_time() == pytest.approx(3)
 
 
-async def test_when_all_fail_it_is_known_why():
+async def test_when_all_nodes_fail_the_reasons_are_reported():
     nodes = Nodes(a=(2, Unreachable("down")), b=(0, NotFound("gone")))
     failures = {}
     assert await first_answer("ab", nodes.ask, failures) is None
@@ -51,7 +51,7 @@ async def test_when_all_fail_it_is_known_why():
     assert await first_answer("", nodes.ask, failures) is None
 
 
-async def test_all_answers_are_there_soon_after_enough_are():
+async def test_collecting_answers_ends_soon_after_enough_have_arrived():
     nodes = Nodes(a=(HANGS, 1), b=(1, 2), c=(2, 3), d=(0, Unreachable("down")))
     found = await all_answers("abcd", nodes.ask, enough=2)
     assert trio.current_time() == pytest.approx(2 + STRAGGLER_TIMEOUT)
@@ -61,6 +61,6 @@ async def test_all_answers_are_there_soon_after_enough_are():
     assert list(found) == ["a", "b", "c", "d"]
 
 
-async def test_who_is_alone_is_given_the_time_that_it_takes():
+async def test_the_only_reachable_node_is_waited_for():
     nodes = Nodes(a=(HANGS, 1), b=(0, Unreachable("down")))
     assert (await all_answers("ab", nodes.ask))["a"] == 1

@@ -27,7 +27,7 @@ async def test_a_timeout_follows_the_slowest_recent_answer():
     assert latency.stretch(3.0) == 3.0
 
 
-async def test_a_ping_tells_a_slow_node_from_a_silent_one():
+async def test_a_ping_distinguishes_a_slow_node_from_a_silent_one():
     clock = SimClock()
     async with (
         SimNetwork(Random(1), clock, delay=(0.25, 0.25)) as network,

@@ -1,4 +1,4 @@
-"""Learning newer maps, noticing forks, and judging requests by their epoch."""
+"""Learning newer maps, noticing forks, and validating requests by their epoch."""
 
 import random
 
@@ -46,7 +46,7 @@ def context(epoch):
     return RequestContext("client", epoch, float("inf"), 0)
 
 
-def test_persists_before_it_switches_and_tells():
+def test_a_map_is_persisted_before_it_is_used_and_announced():
     one, two, three = chain()
     order = []
     keeper = MapKeeper(one, save=lambda data: order.append((data, keeper().epoch)))
@@ -140,7 +140,7 @@ def test_a_fork_is_still_there_after_a_restart(tmp_path):
     assert not started().forked
 
 
-def test_a_fork_that_cannot_be_noted_is_one_all_the_same(caplog):
+def test_a_fork_counts_even_if_it_cannot_be_saved(caplog):
     def full(_text):
         raise OSError("disk full")
 
@@ -179,7 +179,7 @@ def test_a_request_that_missed_a_change_is_refused_with_the_map():
     assert not client.learn(StaleEpoch("damaged", b"abc"))
 
 
-async def test_fenced_waits_for_what_was_admitted_before():
+async def test_fencing_waits_for_requests_admitted_earlier():
     one, two = chain(2)
     keeper = MapKeeper(one)
     go = trio.Event()

@@ -1,4 +1,4 @@
-"""What is done at the end of a turn: once, after the answers, and never without a turn."""
+"""Callbacks at the end of a message batch run once, after the replies, and only in a batch."""
 
 import random
 
@@ -14,7 +14,7 @@ def test_a_function_is_called_once_at_the_end():
     turn, seen = MessageBatch(), []
 
     def fn():
-        seen.append(turn.later(fn))  # the turn is over: it is not called again
+        seen.append(turn.later(fn))  # the batch is over, so it is not called again
 
     assert not turn.later(fn)
     turn.begin()
@@ -29,7 +29,7 @@ def test_a_function_is_called_once_at_the_end():
 
 
 @pytest.mark.realtime
-async def test_it_is_called_when_the_answers_have_left():
+async def test_the_callback_runs_after_the_replies_are_sent():
     endpoint = RpcEndpoint(
         cluster_id=b"c" * 16, name="n", clock=SystemClock(), random=random.Random(4)
     )

@@ -32,9 +32,7 @@ def hello(credential):
 
 @pytest.mark.full
 @pytest.mark.realtime
-async def test_what_begins_like_tls_and_goes_wrong_ends_that_connection_only(
-    credential, elsewhere, caplog
-):
+async def test_a_broken_tls_handshake_ends_only_its_connection(credential, elsewhere, caplog):
     rnd = random.Random(7)
     good = hello(credential(NODE, "b2"))
     async with serving(credential(NODE, "a1")) as (server, address, client, _):

@@ -51,7 +51,7 @@ async def test_cancelled_timers_do_not_fire_and_cost_no_memory():
     assert len(timers) == 0
 
 
-async def test_soon_is_never_inline_and_starves_nobody():
+async def test_soon_is_never_inline_and_starves_no_task():
     timers = Timers()
     fired = []
 
@@ -115,7 +115,7 @@ async def _turns_of_timers(requests, pause):
     return turns.count
 
 
-async def test_answered_requests_wake_nobody_later():
+async def test_answered_requests_cause_no_later_wakeup():
     assert await _turns_of_timers(100, 1.0) == 0
     assert await _turns_of_timers(8, 0.0001) == 0
 

@@ -1,4 +1,4 @@
-"""What the judge of contests makes of lost writes under locks, and of names that are old news."""
+"""How the contest checker treats lost writes under locks, and stale names."""
 
 import pytest
 
@@ -28,7 +28,7 @@ def judged(count, read):
     return judge
 
 
-def test_each_may_be_lost_or_not():
+def test_each_write_of_a_killed_mount_may_be_lost_or_kept():
     for possible in (b"", b"x", b"\0x", b"xxx"):
         assert judged(4, possible).wrong == []
     assert judged(4, b"x?").wrong
@@ -61,7 +61,7 @@ def names(*programs):
     return judge.wrong
 
 
-def test_a_name_may_be_old_news_but_not_older_than_what_its_mount_did():
+def test_a_name_may_be_stale_but_not_older_than_the_changes_of_its_own_mount():
     seen = ("lookup", "d/b"), 21.0, 21.1, 1
     renamed = ("rename", "d/a", "d/b", 0), 20.0, 20.9, "ok"
     removed_after = ("unlink", "d/b"), 20.5, 20.6, "ok"

@@ -16,7 +16,7 @@ INODE = items.inode_key(1)
 EXTENT, EXTENTS = items.extent_key(1, 0), items.group(1, items.EXTENT)
 
 
-def test_writes_counts_what_readers_must_hear_of():
+def test_the_write_set_has_the_changes_that_can_conflict_with_readers():
     assert writes([(fx.PUT, A, b""), (fx.DELETE, B), (fx.PUT, A, b"")]) == ([A, B], [DIR])
     quiet = (fx.PATCH, INODE, ((1, fx.ADD, 1), (2, fx.LAST, 5)))
     assert writes([quiet]) == ([], [])

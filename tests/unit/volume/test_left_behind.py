@@ -33,7 +33,7 @@ def changed(rnd, before):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_it_is_what_only_the_old_tree_has(seed):
+def test_exactly_the_nodes_unique_to_the_old_tree_are_left_behind(seed):
     rnd, blobs = Random(seed), {}
     few = dict(list(ITEMS.items())[:3])
     states = [ITEMS, changed(rnd, ITEMS), {}, few, changed(rnd, ITEMS)]
@@ -67,7 +67,7 @@ def test_a_view_that_follows_checkpoints_for_long_keeps_the_nodes_of_the_last_on
     view = View(cache, built(ITEMS, blobs), 1, SALT)
     sizes, items = [], ITEMS
     for seq in range(2, 40):
-        while True:  # somebody reads all of it
+        while True:  # read the whole tree
             try:
                 assert dict(view.scan()) == items
                 break

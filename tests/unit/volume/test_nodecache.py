@@ -21,7 +21,7 @@ def blobs(first, count):
     return made
 
 
-def test_what_was_used_longest_ago_goes_first():
+def test_the_least_recently_used_node_is_evicted_first():
     cache = NodeCache(BUDGET, pack=False)
     first = blobs(0, 10)
     cache.add(first)
@@ -66,7 +66,7 @@ def used(cache):
     return sum((len(n) if isinstance(n, bytes) else n) + 200 for n in held)
 
 
-def test_what_does_not_fit_decoded_is_kept_compressed_and_comes_back_equal():
+def test_nodes_that_do_not_fit_decoded_are_compressed_without_loss():
     cache = NodeCache(BUDGET)
     made = blobs(0, 150)  # 23 fit decoded
     for name, data in made.items():
@@ -124,7 +124,7 @@ def test_compressed_nodes_have_a_share_and_those_used_longest_ago_go_first():
     assert (len(cache), cache.used, cache.packed) == (0, 0, 0)
 
 
-def test_what_nobody_looked_at_is_not_compressed():
+def test_unread_nodes_are_not_compressed():
     cache = NodeCache(BUDGET)
     cache.keep(blobs(0, 200))
     assert (cache.packed, len(cache) + cache.evicted) == (0, 200)

@@ -1,4 +1,4 @@
-"""Items in places, and the last before them: what a scan finds, of a tree with changes on top."""
+"""Range and predecessor lookups agree with a scan of a tree and its overlay."""
 
 import random
 
@@ -53,7 +53,7 @@ def compare(seeds, **options):
             ), f"seed {seed}: {low} to {high}"
 
 
-def test_it_is_what_a_scan_finds_last():
+def test_the_predecessor_is_the_last_item_of_a_scan():
     compare(range(60))
 
 
@@ -67,7 +67,7 @@ def test_the_comparison_sees_removed_items_of_the_tree(monkeypatch):
     expect_violation(lambda seed: compare([seed]), 0, "assert last_before(")
 
 
-def test_of_a_tree_one_path_is_read():
+def test_a_lookup_reads_one_path_of_the_tree():
     rng = random.Random(1)
     view, blobs = view_of(rng)
     levels = view.nodes.get(view.root).level + 1
@@ -105,7 +105,7 @@ def compare_stretches(seeds, **options):
 
 
 @pytest.mark.full
-def test_a_stretch_is_what_a_scan_finds():
+def test_a_range_lookup_equals_a_scan():
     compare_stretches(range(100))
     compare_stretches(range(40), removed=0.9, ranges=0)
 
@@ -129,7 +129,7 @@ def test_the_comparison_of_stretches_can_fail(monkeypatch, mutant):
     expect_violation(lambda seed: compare_stretches([seed]), 0, "assert stretch.near(ranges)")
 
 
-def test_of_many_items_some_are_looked_at(monkeypatch):
+def test_a_large_range_is_sampled(monkeypatch):
     monkeypatch.setattr(predecessor, "SAMPLE", 10)
     for seed in range(30):
         view, _ = view_of(random.Random(seed), removed=0, ranges=0)

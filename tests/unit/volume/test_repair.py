@@ -1,4 +1,4 @@
-"""Repairs: each damage of the checker's tests is mended, and nothing else is touched."""
+"""Repairs: each damage of the checker's tests is repaired, and nothing else is touched."""
 
 import itertools
 import random
@@ -13,7 +13,7 @@ from dfs.volume.repair import plan
 from tests.unit.volume.damaged_volumes import DAMAGES, SALT, sound
 
 NOW = 77
-FOR_PEOPLE = {  # what is not guessed is still told afterwards
+FOR_PEOPLE = {  # damage that cannot be repaired is still reported afterwards
     "target gone": "symbolic link 13 has no target",
     "overlap": "inode 12 has overlapping extents at offset 9",
     "past the chunk": "inode 12 at 0 reads past the end of its chunk",
@@ -27,7 +27,7 @@ def applied(state, wanted):
 
 
 def repaired(state):
-    """(the state after a repair, the lines that tell what was done); the repair of it is none."""
+    """Return the repaired state and the report lines. A second repair must change nothing."""
     mint = itertools.count(1000)
     first = plan(sorted(state.items()), SALT, NOW, lambda: next(mint))
     after = applied(state, first.effects)
@@ -75,7 +75,7 @@ def test_only_the_orphan_is_removed_from_a_sound_volume():
 
 
 @pytest.mark.parametrize("name", DAMAGES)
-def test_each_damage_is_mended_or_left_to_people(name):
+def test_each_damage_is_repaired_or_left_to_the_operator(name):
     state = sound()
     DAMAGES[name][1](state)
     after, done = repaired(state)
@@ -84,7 +84,7 @@ def test_each_damage_is_mended_or_left_to_people(name):
     )
     if name not in FOR_PEOPLE:
         assert len(done) > 1  # besides the usage
-    # Whatever the damage was: all content is there and nothing else than is damaged was changed.
+    # After any damage, all content remains, and only the damaged items were changed.
     intact = {10, 11, 12, 13} - {
         int.from_bytes(k[:8], "big") for k in sound() if state.get(k) != sound()[k]
     }
@@ -110,7 +110,7 @@ def test_each_damage_is_mended_or_left_to_people(name):
         ("size", "inode 12 (/d/b): extended it from 69999 to 70000 bytes to cover its data"),
     ],
 )  # fmt: skip
-def test_what_is_stored_twice_is_put_right_and_told(name, line):
+def test_redundant_information_is_corrected_and_reported(name, line):
     state = sound()
     DAMAGES[name][1](state)
     after, done = repaired(state)
@@ -134,7 +134,7 @@ def test_an_inode_with_data_comes_back_under_its_name():
     assert ("V1", "inode 12 (/d/b): recreated the inode of a file, accessible only to root") in done
 
 
-def test_a_name_that_leads_to_nothing_goes():
+def test_a_dangling_name_is_removed():
     state = sound()
     del state[items.inode_key(12)], state[items.extent_key(12, 0)]
     after, done = repaired(state)
@@ -150,7 +150,7 @@ def test_a_directory_that_is_gone_keeps_its_names():
     assert Inode.decode(after[items.inode_key(11)]).mode == 0o700
 
 
-def test_what_has_lost_its_name_is_in_lost_found():
+def test_an_inode_without_a_name_moves_to_lost_found():
     state = sound()
     del state[name_key(11, b"b")], state[name_key(1, b"d")]
     after, done = repaired(state)
@@ -162,7 +162,7 @@ def test_what_has_lost_its_name_is_in_lost_found():
     ) in done
 
 
-def test_a_lost_found_that_is_there_is_used_and_its_names_are_kept():
+def test_an_existing_lost_found_is_used_and_keeps_its_names():
     state = sound()
     state[items.inode_key(30)] = Inode(DIR, 0o700, size=1, nlink=2, parent=1).encode()
     state[items.inode_key(31)] = Inode(REG, 0o700, nlink=1, parent=30).encode()
@@ -208,7 +208,7 @@ def test_a_name_in_a_wrong_bucket_is_moved():
     assert after == without_orphan(sound())
 
 
-def test_names_in_a_file_go_and_their_inodes_stay():
+def test_entries_below_a_file_are_removed_and_their_inodes_kept():
     state = sound()
     state[items.entry_key(12, items.name_hash(SALT, b"x"))] = state.pop(name_key(1, b"l"))
     after, _ = repaired(state)
@@ -230,7 +230,7 @@ def test_an_empty_state_becomes_an_empty_volume():
     assert after.keys() == {items.inode_key(1), items.USAGE_KEY}
 
 
-def test_an_unreadable_extent_is_left_and_told():
+def test_an_unreadable_extent_is_left_and_reported():
     state = sound()
     state[items.extent_key(12, 0)] = b"\xc1"
     after, _ = repaired(state)
@@ -239,7 +239,7 @@ def test_an_unreadable_extent_is_left_and_told():
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_lost_or_garbled_items_leave_something_that_can_be_made_sound(seed):
+def test_a_volume_with_any_lost_or_garbled_items_can_be_repaired(seed):
     rnd = random.Random(seed)
     state = big(rnd)
     assert check(sorted(state.items()), SALT).problems == []
@@ -292,7 +292,7 @@ def big(rnd):
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_repair_that_was_interrupted_has_lost_nothing_and_is_taken_up(seed):
+def test_an_interrupted_repair_loses_nothing_and_resumes(seed):
     rnd = random.Random(seed)
     state = big(rnd)
     for key in rnd.sample(sorted(state), rnd.randrange(1, 12)):

@@ -1,4 +1,4 @@
-"""Which past states a policy keeps, and which go first."""
+"""Which restore points a policy keeps, and which expire first."""
 
 from itertools import pairwise
 
@@ -21,13 +21,13 @@ def test_policies_are_read():
 @pytest.mark.parametrize(
     "text", ["", "all", "1m", "0m:1h", "1h:1m", "1m:1h,1h:1d", "-1m:1h", "none 1m:1h"]
 )
-def test_what_is_no_policy_is_refused(text):
+def test_invalid_policies_are_refused(text):
     with pytest.raises(InvalidArgument, match="is not a valid retention policy"):
         parse(text)
 
 
 @pytest.mark.full
-def test_a_year_of_minutes_comes_to_what_the_default_says():
+def test_a_year_of_restore_points_is_thinned_to_the_default_policy():
     """State by state, as the collector does it: what is kept is never one that was missing."""
     kept, tiers = [], parse(DEFAULT)
     for minute in range(40 * 24 * 60):
@@ -47,7 +47,7 @@ def test_no_policy_keeps_nothing():
     assert surplus([1, 2, 3], 10, ()) == [0, 1, 2]
 
 
-def test_what_is_least_missed_goes_first():
+def test_the_least_valuable_restore_points_expire_first():
     now = 10 * D
     times = [D, 5 * D, 5 * D + M, 10 * D - 2 * M, 10 * D - M]
     assert least_useful(times, now, 1) in ([1], [2])

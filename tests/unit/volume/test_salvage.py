@@ -10,7 +10,7 @@ ITEMS = [(b"%05d" % number, b"x" * 20) for number in range(2000)]
 
 
 @pytest.mark.full
-def test_what_is_read_and_what_is_lost_are_all_there_was():
+def test_every_item_is_either_read_or_reported_lost():
     root, nodes = tree.build(ITEMS, b"salt", 200)
     decoded = {name: decode(data) for name, data in nodes.items()}
     for name, node in decoded.items():
@@ -27,7 +27,7 @@ def test_what_is_read_and_what_is_lost_are_all_there_was():
         assert found == wanted
 
 
-def test_a_node_that_is_not_at_hand_is_asked_for():
+def test_an_uncached_node_is_requested():
     root, _ = tree.build(ITEMS, b"salt", 200)
 
     def nothing(name):

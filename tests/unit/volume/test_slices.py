@@ -1,4 +1,4 @@
-"""A fold in slices is the fold of all at once, and stores no node that the tree does not need."""
+"""Checkpointing in slices gives the same tree as in one step, and stores no unneeded node."""
 
 from random import Random
 
@@ -41,7 +41,7 @@ def effect(r):
 
 
 def apart(cache, root, wanted, size, settle=split_final, share=50_000):
-    """The root of a fold in slices, and the nodes that it would store."""
+    """The root of a checkpoint in slices, and the nodes that it would store."""
     held, stored, most = {}, {}, 0
     for part, beyond in slices(wanted, size, share):
         root, nodes = build_checkpoint(cache.get, root, SALT, part, TARGET)
@@ -93,13 +93,13 @@ class Counted:
         return iter(self.wanted if self.read <= self.times else ())
 
 
-def test_samples_that_keep_step_with_the_effects_are_found(monkeypatch):
+def test_sampling_in_step_with_the_effects_is_detected(monkeypatch):
     monkeypatch.setattr("dfs.volume.slices.STEP", 60)  # a mutant: inodes only
     with violates("assert all(500 < len(part) < 1500"):
-        test_of_many_effects_a_part_is_held_at_a_time()
+        test_only_one_part_of_many_effects_is_in_memory_at_a_time()
 
 
-def test_of_many_effects_a_part_is_held_at_a_time():
+def test_only_one_part_of_many_effects_is_in_memory_at_a_time():
     r = Random(1)
     wanted = []
     for n in range(3000):  # as when files are made: a name anywhere, an inode after the last one
@@ -153,11 +153,11 @@ def nothing_is_dropped(held, root, beyond):
         nothing_is_dropped,
     ],
 )
-def test_what_is_settled_wrongly_is_found(broken):
+def test_wrongly_settled_nodes_are_detected(broken):
     assert not all(run(seed, 7, broken) for seed in range(6))
 
 
-def test_what_belongs_together_stays_together_in_order():
+def test_related_effects_stay_in_one_slice_in_order():
     a, b = inode_key(1), inode_key(2)
     span = (DELETE_RANGE, group(3, EXTENT), group_end(group(3, EXTENT)))
     wanted = [

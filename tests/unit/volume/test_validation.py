@@ -1,4 +1,4 @@
-"""What a home lets into the journal, and what it does not."""
+"""Which transactions the leader admits to the journal."""
 
 import pytest
 from hypothesis import given, settings
@@ -112,12 +112,12 @@ BAD = [
 
 
 @pytest.mark.parametrize("effect", GOOD, ids=repr)
-def test_good(effect):
+def test_valid_input_is_accepted(effect):
     validate((effect,))
 
 
 @pytest.mark.parametrize("effect", BAD, ids=lambda e: repr(e)[:60])
-def test_bad(effect):
+def test_invalid_input_is_refused(effect):
     with pytest.raises(InvalidArgument):
         validate((effect,))
     with pytest.raises(InvalidArgument):
@@ -159,7 +159,7 @@ junk = st.recursive(
 @given(st.lists(st.tuples(st.integers(0, 4), junk) | st.tuples(st.integers(0, 4), junk, junk)))
 @settings(max_examples=80)
 def test_junk_is_refused_or_harmless(effects):
-    """Whatever passes validation can be applied, recorded and folded."""
+    """Whatever passes validation can be applied, recorded and checkpointed."""
     try:
         validate(tuple(effects), system=True)
     except InvalidArgument:

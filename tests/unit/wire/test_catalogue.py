@@ -30,7 +30,7 @@ VOLUME, CHUNK = bytes(16), bytes(32)
         ("sync.totals", (1, 0, b"", None)),
     ],
 )
-def test_what_is_let_through(method, args):
+def test_valid_requests_are_accepted(method, args):
     CHECKS[method](args)
 
 
@@ -58,13 +58,13 @@ def test_what_is_let_through(method, args):
         ("chunk.put", (CHUNK, 1, 0), "durable must be True or False, not 1"),
     ],
 )
-def test_what_is_refused_and_how(method, args, words):
+def test_invalid_requests_are_refused_with_a_reason(method, args, words):
     with pytest.raises(InvalidArgument) as caught:
         CHECKS[method](args)
     assert words in str(caught.value)
 
 
-def test_it_has_the_methods_that_daemons_serve_and_ask_for_and_no_others():
+def test_the_catalogue_has_exactly_the_methods_that_daemons_use():
     rooms = {name.partition(".")[0] for name in CHECKS if "." in name}
     named = re.compile(rf'"((?:{"|".join(rooms)})\.[a-z]+)"')
     found = {"ping", "jrnl"}
@@ -75,7 +75,7 @@ def test_it_has_the_methods_that_daemons_serve_and_ask_for_and_no_others():
     assert found == CHECKS.keys()
 
 
-def test_the_page_is_that_of_the_table():
+def test_the_reference_page_matches_the_catalogue():
     assert (ROOT / "dfs/wire/README.md").read_text() == catalogue.page(), (
         "run python -m dfs.wire.catalogue"
     )

@@ -82,7 +82,7 @@ def test_requests_and_answers():
     assert (str(error[5]), error[5].details) == ("no such key", (b"k",))
 
 
-def test_other_cluster():
+def test_another_cluster_is_refused():
     client, server = pair(cluster=(b"a" * 16, b"b" * 16))
     with pytest.raises(WrongCluster, match="cluster file"):
         transfer(client, server)
@@ -91,7 +91,7 @@ def test_other_cluster():
         transfer(server, client)  # the server said why
 
 
-def test_other_secret():
+def test_another_secret_is_refused():
     for secret in [(b"one", b"two"), (b"", b"two"), (b"one", b"")]:
         client, server = pair(secret=secret)
         with pytest.raises(WrongCluster, match="secret"):
@@ -108,7 +108,7 @@ def test_a_server_that_lies_about_its_cluster_is_refused_by_the_client():
     assert client.state is ConnectionState.CLOSED
 
 
-def test_other_protocol_version():
+def test_another_protocol_version_is_refused():
     _, server = pair()
     hello = encode(HELLO, 0, pack((module.PROTOCOL + 1, b"c" * 16, "new", b"", "more")))
     with pytest.raises(WrongVersion, match="same release"):
@@ -119,7 +119,7 @@ def test_other_protocol_version():
     assert server.state is ConnectionState.OPEN
 
 
-def test_other_wire_format_is_told_to_both():
+def test_another_wire_format_is_reported_to_both_sides():
     client, server = pair()
     raw = b"".join(client.queue.batch())
     with pytest.raises(WrongVersion):
@@ -149,7 +149,7 @@ def test_malformed_hello(hello):
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("greeted", [False, True])
 @pytest.mark.parametrize("kind", [HELLO, REQUEST, REPLY, ERROR, CAST])
-def test_only_what_the_table_allows(side, greeted, kind):
+def test_only_frames_allowed_by_the_state_table_are_accepted(side, greeted, kind):
     target = (opened() if greeted else pair())[side]
     allowed = kind in module._RECEIVE[target.role, target.state]
     meta = {
@@ -169,7 +169,7 @@ def test_only_what_the_table_allows(side, greeted, kind):
 
 
 @pytest.mark.parametrize("kind", [HELLO, GOODBYE, REQUEST, REPLY, ERROR, CAST])
-def test_we_keep_the_rules_too(kind):
+def test_outgoing_frames_obey_the_state_table(kind):
     for target in (*opened(), *pair()):
         size = target.queue.size
         if kind in module._SEND.get((target.role, target.state), ()):
@@ -217,7 +217,7 @@ def test_goodbye():
     assert client.state is ConnectionState.CLOSED
 
 
-def test_nobody_gets_memory_before_the_greeting():
+def test_no_memory_is_allocated_for_a_peer_before_its_greeting():
     _, server = pair()
     with pytest.raises(RemoteProtocolError, match="over the limits"):
         push(server, encode(HELLO, 0, b"x" * (65 << 10)))

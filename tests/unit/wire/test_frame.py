@@ -114,7 +114,7 @@ def test_limits_are_checked_before_allocation():
         assert fresh.waiting == 0
 
 
-def test_our_own_limits():
+def test_outgoing_frames_obey_the_limits():
     with pytest.raises(LocalProtocolError, match="in parts"):
         encode(REQUEST, 1, b"", frame.MAX_DATA + 1)
     with pytest.raises(LocalProtocolError):

@@ -20,7 +20,7 @@ def test_higher_priorities_first_and_fifo_within():
     assert drain(queue) == b"ab1b2cd"
 
 
-def test_small_things_leave_as_one_buffer():
+def test_small_frames_leave_as_one_buffer():
     queue = SendQueue()
     for i in range(100):
         queue.put(1, b"%03d" % i, (b"x" * 10,), 10)
@@ -67,7 +67,7 @@ def test_many_buffers_stay_under_the_kernels_limit():
     assert drain(queue) == b"head" + b"".join(parts)
 
 
-def test_little_is_taken_as_one_piece():
+def test_a_small_queue_is_taken_as_one_piece():
     queue = SendQueue()
     queue.put(2, b"bulk", (b"x" * SMALL, b"yz"), SMALL + 2)
     queue.put(0, b"urgent", (), 0)
@@ -78,7 +78,7 @@ def test_little_is_taken_as_one_piece():
     assert queue.take(SMALL) == b""
 
 
-def test_nothing_is_taken_out_of_what_was_begun():
+def test_nothing_is_taken_from_a_partly_sent_queue():
     queue = SendQueue()
     queue.put(1, b"first", (), 0)
     queue.batch()

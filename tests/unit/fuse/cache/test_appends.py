@@ -13,7 +13,7 @@ INO, THREAD, HANDLE = 7, 5, 3
 
 
 class File:
-    """One file and who is told that the kernel must ask again."""
+    """One file, which also records the invalidations for the kernel."""
 
     def __init__(self, data):
         self.data, self.invalidated, self.more = bytearray(data), 0, []
@@ -40,7 +40,7 @@ async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
     sizes.expect_reopen(THREAD, INO)
     sizes.looked_up(THREAD, INO)
     assert sizes.take_retry(THREAD, INO)
-    assert INO not in sizes  # it has been told the new size, but another thread undid that
+    assert INO not in sizes  # the kernel got the new size, but another thread undid that
     inodes.opened(HANDLE, INO)
     appends.opened(HANDLE, INO)
     await appends.write(HANDLE, 0, b"+1")
@@ -50,7 +50,7 @@ async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
     await appends.write(HANDLE, 4, b"+3")  # and again
     assert file.data == b"by others+1+2+3"
     assert file.invalidated == 3
-    assert INO in sizes  # so that who opens it next asks again
+    assert INO in sizes  # so that the next open fetches the size again
 
 
 async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_next_one():
@@ -64,7 +64,7 @@ async def test_a_size_that_the_kernel_got_during_an_append_is_the_end_for_the_ne
     assert file.data == b"by others+1+2"
 
 
-async def test_who_takes_o_append_back_writes_where_he_says():
+async def test_after_o_append_is_cleared_writes_use_their_offset():
     file, inodes = File(b"12345"), OpenInodes()
     appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
@@ -124,7 +124,7 @@ async def test_a_request_that_ends_with_a_page_may_be_the_first_of_several():
 
 
 @pytest.mark.parametrize(("length", "more"), [(4096, False), (8192, False), (128 << 10, True)])
-async def test_whole_pages_are_all_that_was_written_unless_they_fill_a_request(length, more):
+async def test_whole_pages_are_a_complete_write_unless_they_fill_a_request(length, more):
     file, inodes = File(bytes(4096)), OpenInodes()
     appends = AppendTracker(file, inodes, StaleSizes(), file)
     inodes.opened(HANDLE, INO)
@@ -133,8 +133,8 @@ async def test_whole_pages_are_all_that_was_written_unless_they_fill_a_request(l
     assert file.more == [more]
 
 
-def test_who_opens_what_is_appended_to_here_and_elsewhere_reads_past_the_kernels_caches():
-    """It does not take in a new size while an append is under way."""
+def test_a_file_with_local_and_remote_appends_is_opened_without_kernel_caching():
+    """The kernel does not accept a new size during an append."""
     file = File(b"")
     appends = AppendTracker(file, OpenInodes(), StaleSizes(), file)
     assert not appends.contested(INO)

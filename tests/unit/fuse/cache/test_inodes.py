@@ -39,7 +39,7 @@ def test_exchanged_inodes_keep_one_name_each():
     assert table.all_names() == []
 
 
-def test_what_the_kernel_does_not_hold_does_not_move():
+def test_an_inode_unknown_to_the_kernel_is_not_moved():
     table = InodeTable()
     table.moved(10, A, b"a")
     assert table.find(A, b"a") == 0
@@ -120,7 +120,7 @@ def fill(table, numbers):
         table.looked_up(1000 + n, entry_key(1, n), b"f%05d" % n)
 
 
-def test_beyond_the_budget_the_oldest_are_offered_once_and_again_when_all_were():
+def test_over_budget_the_oldest_inodes_are_offered_once_per_pass():
     offered = []
     one = PER_INODE + len(A) + 6
     table = InodeTable(100 * one, offered.append)
@@ -137,7 +137,7 @@ def test_beyond_the_budget_the_oldest_are_offered_once_and_again_when_all_were()
     assert 1000 in [ino for inos in offered[8:] for ino in inos]
 
 
-def test_what_is_pruned_makes_room():
+def test_pruning_frees_space_in_the_table():
     offered = []
     one = PER_INODE + len(A) + 6
 
@@ -157,7 +157,7 @@ def test_what_is_pruned_makes_room():
 
 
 @pytest.mark.full
-def test_the_budget_is_what_the_table_takes():
+def test_the_budget_matches_the_memory_use_of_the_table():
     tracemalloc.start()
     try:
         table = InodeTable()

@@ -1,4 +1,4 @@
-"""What the thread tells the kernel: everything once, names and inodes first, then what to prune."""
+"""The thread notifies the kernel of each change once: names and inodes first, then pruning."""
 
 import errno
 import threading
@@ -11,7 +11,7 @@ from dfs.fuse.cache.invalidator import PRUNE_AT_ONCE, PRUNE_LATER, Invalidator
 
 
 class Kernel:
-    """Notes what it is told; `hold` makes it slow."""
+    """Records notifications; `hold` blocks them."""
 
     def __init__(self, prune_error=None):
         self.told = []
@@ -45,7 +45,7 @@ class Kernel:
         )
 
     def busy_invalidator(self):
-        """One of device 7 whose thread is held up by the kernel until `free`."""
+        """An invalidator for device 7, whose thread is blocked in the kernel until `free`."""
         invalidator = self.invalidator()
         invalidator.device = 7
         self.free.clear()
@@ -54,7 +54,7 @@ class Kernel:
         return invalidator
 
 
-def test_pruning_waits_until_everything_else_is_told():
+def test_pruning_waits_until_all_invalidations_are_sent():
     kernel = Kernel()
     invalidator = kernel.busy_invalidator()
     inos = [*range(1000, 1000 + PRUNE_AT_ONCE), 0]
@@ -69,7 +69,7 @@ def test_pruning_waits_until_everything_else_is_told():
 
 
 @pytest.mark.realtime
-async def test_who_waits_for_the_kernel_waits_however_much_there_is_to_tell():
+async def test_a_waiter_waits_for_the_kernel_however_long_the_queue_is():
     kernel = Kernel()
     invalidator = Invalidator(
         limit=3, invalidate_inode=kernel.inode, invalidate_entry=kernel.entry, prune=kernel.prune
@@ -94,7 +94,7 @@ async def test_who_waits_for_the_kernel_waits_however_much_there_is_to_tell():
     invalidator.stop()
 
 
-def test_what_waits_to_be_pruned_does_not_grow_for_ever():
+def test_the_pruning_queue_is_bounded():
     kernel = Kernel()
     invalidator = kernel.busy_invalidator()
     invalidator.prune([1] * PRUNE_LATER + [0])
@@ -125,7 +125,7 @@ def test_a_kernel_that_cannot_prune_is_asked_once():
     invalidator.prune([1, *range(2, 2000)])
     assert kernel.done.wait(5)
     kernel.done.clear()
-    invalidator.queue_entry(1, b"last")  # told after that
+    invalidator.queue_entry(1, b"last")  # sent after that
     assert kernel.done.wait(5)
     invalidator.prune([9])
     kernel.done.clear()
@@ -136,8 +136,8 @@ def test_a_kernel_that_cannot_prune_is_asked_once():
 
 
 @pytest.mark.realtime
-async def test_what_the_kernel_forgot_it_is_not_told_again():
-    """Who reads a file just then would not see how long it is."""
+async def test_a_successful_invalidation_is_not_repeated():
+    """Otherwise a concurrent reader would not see the size of the file."""
     kernel = Kernel()
     invalidator = Invalidator(
         limit=2, invalidate_inode=kernel.inode, invalidate_entry=kernel.entry, prune=kernel.prune
@@ -162,7 +162,7 @@ async def test_what_the_kernel_forgot_it_is_not_told_again():
 
 
 @pytest.mark.realtime
-async def test_what_the_kernel_did_not_know_yet_it_is_told_again():
+async def test_an_invalidation_of_an_inode_unknown_to_the_kernel_is_repeated():
     """The answer to a LOOKUP may be on its way, with a size from before."""
     told = []
 
@@ -185,7 +185,7 @@ async def test_what_the_kernel_did_not_know_yet_it_is_told_again():
 
 
 @pytest.mark.realtime
-async def test_a_drain_ends_when_all_that_was_queued_before_is_told():
+async def test_a_drain_ends_when_all_earlier_notifications_are_sent():
     kernel = Kernel()
     invalidator = kernel.busy_invalidator()
     invalidator.queue_entry(1, b"lock")

@@ -33,7 +33,7 @@ async def used(fs):
     return (await fs.statfs()).used
 
 
-async def test_a_request_that_overtakes_the_forget_finds_the_room_free():
+async def test_a_request_that_overtakes_the_forget_finds_the_space_free():
     async with mounted(new_home(quota_bytes=1000)) as (fs, operations, ino):
         _, handle = await fs.create(1, b"g", 0o644)
         await operations.unlink(1, b"f", CALLER)
@@ -44,7 +44,7 @@ async def test_a_request_that_overtakes_the_forget_finds_the_room_free():
 
 
 @pytest.mark.parametrize("prunes", [True, False])
-async def test_what_another_client_removes_stays_only_if_the_kernel_can_be_asked_to_drop_it(prunes):
+async def test_a_remotely_removed_file_lingers_only_if_the_kernel_can_be_asked_to_drop_it(prunes):
     home = new_home()
     async with (
         mounted(home, prunes=prunes) as (fs, operations, ino),
@@ -60,7 +60,7 @@ async def test_what_another_client_removes_stays_only_if_the_kernel_can_be_asked
         assert await used(other) == 0
 
 
-async def test_what_lingers_is_purged_when_the_mount_ends():
+async def test_lingering_files_are_purged_at_unmount():
     async with mounted(new_home()) as (fs, operations, _):
         await operations.unlink(1, b"f", CALLER)
         assert await used(fs) == 1000

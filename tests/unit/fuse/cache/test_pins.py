@@ -24,7 +24,7 @@ class Root:
 
 @contextlib.asynccontextmanager
 async def mount(home, **options):
-    """Operations whose holds are let go in the background."""
+    """Handlers whose pins are released in the background."""
     async with filesystem(home, **options) as fs, trio.open_nursery() as nursery:
         ops = handlers(fs, Told())
         nursery.start_soon(ops.cache.pins.run)
@@ -55,7 +55,7 @@ async def replace(ops, data):
 
 
 @pytest.mark.parametrize("delegate", [False, True])
-async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_again(delegate):
+async def test_a_retried_open_gets_its_file_even_if_it_is_replaced_again(delegate):
     home = new_home()
     home.delegates = delegate
     async with mount(home, delegate=delegate) as ops:
@@ -74,13 +74,13 @@ async def test_the_second_attempt_opens_what_it_found_though_that_is_replaced_ag
         handle = await opened(ops, third)
         assert bytes(await ops.read(handle, 0, 100)) == b"third"
         await trio.sleep(3 * pins.PIN_SECONDS)
-        # What was held is let go: the one that nobody opened is gone, and nothing is held any more.
+        # All pins are released, and the file that was never opened is gone.
         assert await opened(ops, second) == "ESTALE"
         assert not ops.cache.pins._pins
         await ops.release(handle)
 
 
-async def test_nothing_is_held_while_no_open_fails():
+async def test_nothing_is_pinned_while_no_open_fails():
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
@@ -95,7 +95,7 @@ async def test_nothing_is_held_while_no_open_fails():
         assert not ops._fs.files.table.files
 
 
-async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped():
+async def test_a_pin_survives_a_pause_of_the_process_until_the_open():
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
@@ -112,7 +112,7 @@ async def test_what_is_held_stays_for_who_opens_it_after_the_process_was_stopped
         assert not ops._fs.files.table.files
 
 
-async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(monkeypatch):
+async def test_removed_pinned_files_are_purged_and_pins_are_bounded(monkeypatch):
     monkeypatch.setattr(pins, "MAX_PINS", 3)
     home = new_home()
     async with mount(home) as ops:
@@ -133,7 +133,7 @@ async def test_what_is_held_and_removed_is_purged_and_at_most_so_many_are_held(m
 
 
 @pytest.mark.parametrize("held", [False, True])
-async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(held):
+async def test_an_open_during_a_removal_waits_for_the_outcome(held):
     home = new_home()
     async with mount(home) as ops:
         fs = ops._fs
@@ -144,7 +144,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         done = {}
 
         async def open_it():
-            await trio.sleep(0.1)  # the removal is worked out, and on its way
+            await trio.sleep(0.1)  # the removal is prepared and in flight
             if held:
                 done["found"] = await look_up(ops, b"f")
             done["opened"] = await opened(ops, ino)
@@ -161,7 +161,7 @@ async def test_who_opens_while_the_removal_is_on_its_way_waits_for_the_outcome(h
         assert not fs._removals.deleting
 
 
-async def test_the_second_attempt_opens_what_it_found_though_another_mount_removes_it():
+async def test_a_retried_open_gets_its_file_even_if_another_mount_removes_it():
     home = new_home()
     async with mount(home) as ops, mount(home, seed=1) as other:
         for last in (False, True):
@@ -174,7 +174,7 @@ async def test_the_second_attempt_opens_what_it_found_though_another_mount_remov
                 await other.unlink(1, b"f", Root)
             else:
                 await replace(other, b"third")
-            handle = await opened(ops, second)  # it is held, so it outlives its name
+            handle = await opened(ops, second)  # it is pinned, so it outlives its name
             assert bytes(await ops.read(handle, 0, 100)) == b"second"
             await ops.release(handle)
             if not last:
@@ -184,7 +184,7 @@ async def test_the_second_attempt_opens_what_it_found_though_another_mount_remov
             await trio.sleep(stale_sizes.RETRY_WINDOW)
 
 
-async def test_who_is_sent_back_for_a_new_size_opens_what_he_finds_though_that_is_replaced():
+async def test_an_open_retried_for_a_new_size_succeeds_even_if_the_file_is_replaced():
     home = new_home()
     async with mount(home) as ops, mount(home, seed=1) as other:
         await make(ops, b"f", b"first")
@@ -230,7 +230,7 @@ class Alice(Root):
 
 
 @pytest.mark.parametrize("who", [Root, Alice])
-async def test_who_makes_a_file_that_others_make_and_remove_gets_one(who):
+async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(who):
     """The kernel looks a second time, and not a third."""
     home = new_home()
     flags = os.O_CREAT | os.O_RDWR
@@ -249,7 +249,7 @@ async def test_who_makes_a_file_that_others_make_and_remove_gets_one(who):
             assert not await look_up(ops, b"f")
             await make(other, b"f", b"by others")
             handle = await create(ops, 0 if last else os.O_TRUNC)
-            if who is Alice:  # who may not write to it: so the kernel tells her to try again
+            if who is Alice:  # this user may not write to it, so the kernel must retry
                 assert handle == "ESTALE"
             else:
                 assert bytes(await ops.read(handle, 0, 100)) == last
@@ -259,7 +259,7 @@ async def test_who_makes_a_file_that_others_make_and_remove_gets_one(who):
             await ops._fs.unlink(1, b"f")
 
 
-async def test_who_makes_a_file_that_others_have_written_is_sent_back_once():
+async def test_a_create_of_a_file_that_another_client_wrote_gets_estale_once():
     home = new_home()
     async with mount(home) as ops, mount(home, seed=1) as other:
         assert not await look_up(ops, b"f")
@@ -273,8 +273,8 @@ async def test_who_makes_a_file_that_others_have_written_is_sent_back_once():
         assert isinstance(await opened(ops, ino, os.O_RDWR | os.O_APPEND), int)
 
 
-async def test_what_another_process_made_is_opened_at_once_for_who_has_looked():
-    """Else a program that makes a file exclusively would be told that it is there."""
+async def test_after_a_restart_a_trusted_thread_opens_without_estale():
+    """Otherwise an exclusive create would fail with EEXIST."""
     home = new_home()
     async with mount(home) as ops:
         await make(ops, b"f", b"first")
@@ -287,7 +287,7 @@ async def test_what_another_process_made_is_opened_at_once_for_who_has_looked():
         assert isinstance(await opened(ops, ino), int)
 
 
-async def test_who_was_told_to_look_again_on_his_way_to_a_file_opens_it():
+async def test_an_open_succeeds_after_estale_during_its_path_walk():
     """The kernel looks a path up again once: a second ESTALE is what the program gets."""
     home = new_home()
     async with mount(home) as ops, filesystem(home, seed=1) as other:
@@ -301,13 +301,13 @@ async def test_who_was_told_to_look_again_on_his_way_to_a_file_opens_it():
             await ops.getattr(removed, Root)
         assert e.value.errno == errno.ESTALE
         ino = await look_up(ops, b"f")
-        ops.cache.sizes.changed(ino)  # by somebody else
+        ops.cache.sizes.changed(ino)  # by another client
         handle = await opened(ops, ino)
         assert bytes(await ops.read(handle, 0, 100)) == b"first"
         await ops.release(handle)
 
 
-async def test_who_was_told_to_look_again_elsewhere_finds_a_file_as_others_left_it():
+async def test_an_open_after_an_unrelated_estale_sees_remote_changes():
     home = new_home()
     async with mount(home) as ops, filesystem(home, seed=1) as other:
         await make(ops, b"f", b"first")

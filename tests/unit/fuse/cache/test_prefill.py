@@ -51,7 +51,7 @@ async def test_a_small_file_is_pushed_once_and_again_when_the_kernel_has_forgott
         assert kernel.stored == [(ino, 0, b"abc" * 1000)] * 2
 
 
-async def test_what_somebody_else_wrote_is_pushed():
+async def test_data_written_by_another_client_is_pushed():
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"old")
@@ -69,7 +69,7 @@ async def test_what_somebody_else_wrote_is_pushed():
         assert [data for _, _, data in kernel.stored] == [b"old", b"newer"]
 
 
-async def test_only_what_the_kernel_can_know_no_better_is_pushed():
+async def test_dirty_empty_large_and_chunked_files_are_not_pushed():
     async with filesystem(new_home()) as fs:
         kernel = Kernel()
         operations = mounted(fs, kernel)
@@ -95,7 +95,7 @@ async def test_only_what_the_kernel_can_know_no_better_is_pushed():
         assert kernel.stored == [(hole.ino, 0, bytes(100) + b"x")]
 
 
-async def test_a_kernel_that_does_not_take_it_is_not_asked_again():
+async def test_a_kernel_that_refuses_a_push_is_not_asked_again():
     async with filesystem(new_home()) as fs:
         inos = [await write_file(fs, 1, b"f%d" % i, b"abc") for i in range(3)]
         for code, times in ((errno.ENOENT, 3), (errno.ENOMEM, 3), (errno.ENOSYS, 1)):

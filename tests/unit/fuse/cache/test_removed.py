@@ -1,4 +1,4 @@
-"""What was removed and is still asked about."""
+"""Attributes of removed inodes that the kernel still requests."""
 
 import errno
 
@@ -14,7 +14,7 @@ def attr(ino, kind, nlink):
     return Attr(ino, Inode(kind, 0o644, nlink=nlink, ctime=5))
 
 
-def test_only_what_lost_its_last_name_is_remembered():
+def test_only_inodes_that_lost_their_last_name_are_remembered():
     removed = RemovedInodes()
     removed.add(attr(10, FIFO, 2), 7)
     assert 10 not in removed
@@ -38,7 +38,7 @@ def test_only_a_missing_inode_is_answered_from_memory():
     assert caught.value.errno == errno.EIO
 
 
-def test_changes_stay_while_it_is_held():
+def test_attribute_changes_are_kept_while_the_inode_is_referenced():
     removed = RemovedInodes()
     removed.add(attr(10, FIFO, 1), 7)
     held = removed.attributes_or_raise(fs_error(errno.ESTALE), 10)

@@ -1,4 +1,4 @@
-"""Who opens a file that others changed is sent back once, and never twice."""
+"""An open of a file that another client changed gets ESTALE once, and never twice."""
 
 import pytest
 import trio
@@ -14,7 +14,7 @@ from dfs.fuse.cache.stale_sizes import (
 
 
 def opens(sizes, thread, ino):
-    """What `open` does; whether it lets the thread in."""
+    """Act like `open`, and return whether it succeeds for this thread."""
     back = sizes.take_retry(thread, ino)
     if ino in sizes and not back:
         if not thread:
@@ -41,7 +41,7 @@ async def test_a_size_is_right_once_it_was_asked_for_and_until_the_next_change()
     assert not opens(sizes, 6, 1)  # that one never came back
 
 
-async def test_a_change_that_comes_meanwhile_counts_for_the_next():
+async def test_a_change_during_a_retry_applies_to_the_next_open():
     sizes = StaleSizes()
     sizes.changed(1)
     assert not opens(sizes, 5, 1)
@@ -65,7 +65,7 @@ async def test_a_new_size_is_in_doubt_while_another_thread_may_have_an_old_one()
 
 @pytest.mark.parametrize("inos", [(1, 1), (1, 2)])
 @pytest.mark.parametrize("order", ["0011", "0101", "0110"])
-async def test_threads_that_are_all_number_0_get_in_the_second_time(inos, order):
+async def test_threads_with_id_0_succeed_on_their_retry(inos, order):
     """As those of other containers are."""
     sizes = StaleSizes()
     sizes.changed(1, 2)
@@ -91,7 +91,7 @@ async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():
     assert not opens(sizes, 0, 2)
 
 
-async def test_few_are_remembered():
+async def test_the_number_of_remembered_entries_is_bounded():
     sizes = StaleSizes()
     sizes.changed(*range(2 * MAX_TRACKED))
     for ino in range(2 * MAX_TRACKED):
@@ -100,7 +100,7 @@ async def test_few_are_remembered():
     assert opens(sizes, 1, 2 * MAX_TRACKED - 1)
 
 
-async def test_who_was_sent_back_may_have_to_wait_for_the_cluster():
+async def test_a_retry_may_have_to_wait_for_the_cluster():
     sizes = StaleSizes()
     sizes.changed(1, 2)
     assert not opens(sizes, 5, 1)
@@ -114,7 +114,7 @@ async def test_who_was_sent_back_may_have_to_wait_for_the_cluster():
     assert not opens(sizes, 5, 2)
 
 
-async def test_a_mount_may_stand_still_before_who_was_sent_back_comes():
+async def test_a_retry_is_recognized_after_a_pause_of_the_mount():
     """Its process was stopped, say; the kernel keeps the request until it goes on."""
     sizes = StaleSizes()
     sizes.changed(1, 2)

@@ -1,4 +1,4 @@
-"""How long the kernel may rely on names, and that it hears in time when others may change them."""
+"""How long the kernel may cache names, and their expiry before other clients can change them."""
 
 import contextlib
 import threading
@@ -109,7 +109,7 @@ async def test_a_page_that_is_being_filled_is_waited_for():
         assert told.wait(30)  # A thread expires the names, so this waits in real time.
 
 
-async def test_what_is_valid_for_a_second_only(monkeypatch):
+async def test_names_that_cannot_be_tracked_get_the_short_timeout(monkeypatch):
     monkeypatch.setattr(validity, "MAX_NAMES", 3)
     async with delegated(lambda names: None) as (_, _, known):
         assert known.for_entry(HISTORY_INO + 1, b"new state", 0) == SHORT
@@ -147,7 +147,7 @@ async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
         assert known.listing_cache(5) == ListingCache.NOTHING
 
 
-async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed():
+async def test_the_block_count_is_fetched_again_after_a_commit():
     async with delegated(lambda names: None) as (_, fs, known):
         operations = handlers(fs, Told(), cache={"can_expire": known.can_expire})
         attr, handle = await fs.create(ROOT_INO, b"sparse", 0o644)
@@ -158,7 +158,7 @@ async def test_how_much_of_a_file_is_holes_is_asked_again_once_it_is_committed()
         await fs.release(handle)
 
 
-async def test_an_exclusive_mount_is_told_nothing():
+async def test_an_exclusive_mount_gets_no_invalidations():
     async with filesystem(new_home(), mode="rwx") as fs:
         known = CacheValidity(fs.session, None)
         assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE_SECONDS - 2

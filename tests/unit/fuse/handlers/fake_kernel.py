@@ -6,7 +6,7 @@ from dfs.fuse.kernel import replies
 
 
 class Told:
-    """An `Invalidator` that only notes."""
+    """An `Invalidator` that only records its calls."""
 
     can_prune = False
 

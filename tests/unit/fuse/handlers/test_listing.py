@@ -1,4 +1,4 @@
-"""Whether a page of a large directory has attributes depends on who looked at the page before."""
+"""A page of a large directory has attributes only if the previous page's names were looked up."""
 
 import pytest
 
@@ -7,23 +7,23 @@ from tests.support.plugins.pinned import violates
 
 
 def names_only(listing, pages):
-    """Nobody looks."""
+    """Check a reader that looks no name up."""
     for n in range(pages):
         assert listing.next_page(), n
         listing.shown(100)
 
 
-def test_who_reads_names_only_is_shown_names_only():
+def test_a_reader_without_lookups_gets_names_only():
     names_only(LargeListing(7), 5)
 
 
 def follow_who_looks(listing):
-    """It gets attributes as long as it looks."""
+    """Check that a reader gets attributes as long as it looks names up."""
     assert listing.next_page()
     listing.shown(100)
     for n in range(100 // SHARE - 1):
         listing.looked_up(b"%d" % n)
-    assert listing.next_page()  # one in four it must be
+    assert listing.next_page()  # at least one name in four must be looked up
     listing.shown(100)
     for n in range(100 // SHARE):
         listing.looked_up(b"%d" % n)
@@ -33,12 +33,12 @@ def follow_who_looks(listing):
         listing.looked_up(b"first%d" % page)
     assert not listing.next_page()
     listing.shown(1, b"first")
-    for n in range(100):  # somebody makes files meanwhile
+    for n in range(100):  # another program creates files meanwhile
         listing.looked_up(b"other%d" % n)
     names_only(listing, 3)
 
 
-def test_who_looks_gets_attributes_as_long_as_it_looks():
+def test_a_reader_gets_attributes_as_long_as_it_looks_names_up():
     follow_who_looks(LargeListing(7))
 
 
@@ -62,7 +62,7 @@ class FirstLookup(LargeListing):
 
 
 class Deaf(LargeListing):
-    """Shows attributes to nobody."""
+    """Never returns attributes."""
 
     __slots__ = ()
 
@@ -78,12 +78,12 @@ class Deaf(LargeListing):
         (Deaf, "follow_who_looks: assert not listing.next_page()"),
     ],
 )
-def test_broken_judgements_are_seen(mutant, violation):
+def test_mutants_of_the_heuristic_are_detected(mutant, violation):
     with violates(violation):
         follow_who_looks(mutant(7))
 
 
-def test_readers_of_large_directories_are_told_apart():
+def test_readers_of_large_directories_are_distinguished():
     listings = LargeListings()
     listings.begin(1, 7, LARGE)
     assert listings.get(1) is None

@@ -100,8 +100,11 @@ async def test_changes_of_others_are_invalidated_and_our_own_are_not():
 
 
 @pytest.mark.parametrize("flags", [0, 2])
-async def test_the_kernel_looks_again_before_it_moves_something_else(flags):
-    """Else a name would stand for a file that never had it; what it moves all the same it forgets."""
+async def test_a_rename_of_a_changed_name_makes_the_kernel_repeat_its_lookup(flags):
+    """Otherwise a name would refer to a file that never had it.
+
+    Names that the kernel moves anyway are invalidated.
+    """
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         kernel, ctx = Told(), SimpleNamespace(uid=0, gid=0, pid=0)
@@ -113,7 +116,7 @@ async def test_the_kernel_looks_again_before_it_moves_something_else(flags):
         assert not kernel.entries
         await other.rename(1, b"b", 1, b"c", 2)
         await fs.session.refresh()
-        kernel.entries.clear()  # it was told, but could not forget them while it renames
+        kernel.entries.clear()  # the kernel was notified, but cannot drop the names during a rename
         with pytest.raises(pyfuse3.FUSEError) as e:
             await operations.rename(1, b"b", 1, b"c" if flags else b"d", flags, ctx)
         assert e.value.errno == errno.ESTALE
@@ -221,7 +224,7 @@ async def test_xattrs_are_served_only_on_request():
         assert await on.getxattr(ino, b"user.a", None) == b"1"
 
 
-async def test_the_caller_owns_what_it_makes():
+async def test_the_caller_owns_the_files_that_it_creates():
     home = new_home()
 
     class Ctx:
@@ -232,7 +235,7 @@ async def test_the_caller_owns_what_it_makes():
         assert (made.st_uid, made.st_gid, made.st_mode) == (*Caller(12, 34), 0o40755)
 
 
-def test_mount_points_that_will_not_do(tmp_path):
+def test_unusable_mount_points_are_refused(tmp_path):
     for path, why in (
         (tmp_path / "none", "does not exist"),
         (tmp_path / "file", "not a directory"),
@@ -265,7 +268,7 @@ def test_options_for_the_kernel():
     assert not any("max_read" in option for option in options)
 
 
-def test_whoever_started_us_is_told_why_not(tmp_path, capsys):
+def test_a_startup_failure_is_reported_to_the_parent(tmp_path, capsys):
     read, write = os.pipe()
     (tmp_path / "mnt").mkdir()
     cluster = str(tmp_path / "cluster.json")
@@ -277,7 +280,7 @@ def test_whoever_started_us_is_told_why_not(tmp_path, capsys):
     ReadyNotifier(None).report("nobody listens")
 
 
-async def test_a_file_that_another_client_made_first_is_not_opened_without_a_look():
+async def test_a_file_that_another_client_made_first_is_not_opened_without_a_lookup():
     """The kernel has found nothing and so checked nothing: it must look, and check, again."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:

@@ -1,4 +1,4 @@
-"""A mount looks for the next request as long as that pays."""
+"""A mount polls for the next request only while polling pays off."""
 
 from dfs.fuse.kernel import busy_poll
 from dfs.fuse.kernel.busy_poll import MAX_SKIPS, BusyPoller
@@ -21,7 +21,7 @@ class Device:
         return self.eagerness.look()
 
 
-def test_it_looks_for_who_asks_again_soon_and_hardly_for_others(monkeypatch):
+def test_polling_continues_for_rapid_requests_and_is_rare_otherwise(monkeypatch):
     device = Device(monkeypatch, 2)
     assert all(device.request_after(50e-6) for _ in range(100))
     began = device.now
@@ -30,7 +30,7 @@ def test_it_looks_for_who_asks_again_soon_and_hardly_for_others(monkeypatch):
     assert all([device.request_after(50e-6) for _ in range(2 * MAX_SKIPS)][MAX_SKIPS:])
 
 
-def test_with_one_processor_it_never_waits_and_finds_what_is_there(monkeypatch):
+def test_with_one_cpu_polling_never_waits_but_finds_queued_requests(monkeypatch):
     device = Device(monkeypatch, 1)
     assert not any(device.request_after(50e-6) for _ in range(100))
     assert device.polls == 100

@@ -34,7 +34,7 @@ class Kernel:
         self.loop = RequestLoop(self.device, handlers, InitFeature.BIG_WRITES, **options)
 
     async def handle(self, head, body):
-        """Says what it got, after a wait if a gate is in its way."""
+        """Echo the request, after waiting for its gate if it has one."""
         said = bytes(body)
         self.seen.append(said)
         if said == b"refuse":
@@ -119,7 +119,7 @@ async def test_requests_are_answered_until_the_end(kernel, caplog):
         k.socket.shutdown(socket.SHUT_WR)  # which ends `serve`
 
 
-async def test_who_waits_is_in_nobodys_way_up_to_a_limit(kernel):
+async def test_waiting_requests_block_no_others_up_to_a_limit(kernel):
     k = kernel(workers=2)
     for gate in (b"a", b"b"):
         k.gates[gate] = trio.Event()
@@ -186,11 +186,11 @@ async def test_a_signal_ends_the_wait_for_a_lock_and_nothing_else(kernel):
         assert await k.answers(1) == [(4, b"did write")]
         k.ask(5, b"lock", LOCK)
         await settle()
-        k.socket.shutdown(socket.SHUT_WR)  # who still waits is told so
+        k.socket.shutdown(socket.SHUT_WR)  # requests that still wait get an error
         assert await k.answers(1) == [(5, errno.EINTR)]
 
 
-async def test_who_waits_when_the_mount_is_told_to_end_gets_an_error(kernel):
+async def test_a_request_that_waits_at_shutdown_gets_an_error(kernel):
     k = kernel()
     k.gates[b"a"] = trio.Event()
     async with trio.open_nursery() as nursery:
@@ -202,7 +202,7 @@ async def test_who_waits_when_the_mount_is_told_to_end_gets_an_error(kernel):
         assert await k.answers(1) == [(2, errno.EIO)]
 
 
-async def test_what_waits_for_a_commit_only_needs_no_worker(kernel):
+async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
     waits = {}
 
     def begin(_head, body, then):
@@ -236,13 +236,13 @@ async def test_what_waits_for_a_commit_only_needs_no_worker(kernel):
         assert not idle.is_set()
         k.loop.stop()
         assert await k.answers(1) == [(6, errno.EIO)]
-        waits[b"c"](True)  # too late: nobody is answered twice
+        waits[b"c"](True)  # too late: no request is answered twice
         k.socket.setblocking(False)
         with pytest.raises(BlockingIOError):
             k.socket.recv(100)
 
 
-async def test_a_fault_in_a_beginner_costs_no_worker(kernel, caplog):
+async def test_an_exception_in_a_fast_path_costs_no_worker(kernel, caplog):
     def begin(_head, body, then):
         if bytes(body) == b"late":
             then(True)

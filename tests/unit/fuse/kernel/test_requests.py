@@ -1,4 +1,4 @@
-"""What requests of the kernel become, and what is answered."""
+"""Decoding of kernel requests, and their replies."""
 
 import errno
 import fcntl
@@ -26,8 +26,8 @@ async def told(requests, kind, body, ino):
     return caught.value.errno
 
 
-async def test_who_has_a_file_open_that_is_gone_hears_eio():
-    """By its path it is looked up again, so there it is ESTALE."""
+async def test_a_request_on_an_open_file_that_is_gone_gets_eio():
+    """A request by path gets ESTALE instead, because the kernel can repeat the lookup."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
@@ -66,7 +66,7 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
         ]:
             await fs.write(fh, 0, b"z")
             assert await told(requests, kind, body, ino) == errno.EIO, kind
-        sizes = operations.cache.sizes  # who only comes by his handle does not look again
+        sizes = operations.cache.sizes  # a request by handle is not retried
         assert not sizes.expects(CALLER.pid)
         by_path = wire.GETATTR_IN.pack(0, 0)
         assert await told(requests, "getattr", by_path, ino) == errno.ESTALE
@@ -76,7 +76,7 @@ async def test_who_has_a_file_open_that_is_gone_hears_eio():
 
 
 async def test_a_request_is_read_before_anything_waits():
-    """The next one comes into the same memory: that this was by its path would be forgotten."""
+    """The next request reuses the buffer, which would hide that this one came by path."""
     body = bytearray(wire.GETATTR_IN.pack(0, 0))
 
     class Waits:
@@ -91,7 +91,7 @@ async def test_a_request_is_read_before_anything_waits():
 @pytest.mark.parametrize(
     ("flag", "refusal"), [(os.XATTR_CREATE, errno.EEXIST), (os.XATTR_REPLACE, errno.ENODATA)]
 )
-async def test_the_flags_of_setxattr_are_judged_by_the_commit(flag, refusal):
+async def test_the_flags_of_setxattr_are_validated_by_the_commit(flag, refusal):
     """Another client creates or removes the attribute while this request is under way."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:

@@ -26,14 +26,14 @@ def read(fd):
     return ctypes.get_errno()
 
 
-def test_it_ends_every_read_and_stops_with_the_block(empty):
+def test_the_alarm_interrupts_every_read_until_the_block_ends(empty):
     with read_alarm():
         for _ in range(3):
             assert read(empty) == errno.EINTR
     assert signal.getitimer(signal.ITIMER_REAL) == (0, 0)
 
 
-def test_it_works_where_the_signal_was_blocked_and_gives_it_back(empty):
+def test_the_alarm_works_with_a_blocked_signal_and_restores_it(empty):
     before = signal.getsignal(signal.SIGALRM)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGALRM})
     with read_alarm():

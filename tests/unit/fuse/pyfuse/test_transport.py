@@ -18,7 +18,7 @@ def test_devices_are_those_of_fuse():
         os.close(fd)
 
 
-async def test_it_is_idle_when_no_request_is_queued_or_running():
+async def test_the_transport_is_idle_when_no_request_is_queued_or_running():
     async def is_idle():
         with trio.move_on_after(0.1) as scope:
             await transport.wait_idle()

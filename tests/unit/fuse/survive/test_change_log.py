@@ -1,4 +1,4 @@
-"""What the next process of a mount writes again of what the one before had written."""
+"""Which writes of a killed mount process its successor replays."""
 
 import os
 
@@ -13,7 +13,7 @@ from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, w
 
 
 class Successor(SessionRecovery):
-    """Of the client that opened its session under the last of these nonces."""
+    """The successor of the client that opened its session with the last of these nonces."""
 
     def __init__(self, nonces):
         self.predecessors, self.nonces = tuple(nonces[-1:]), nonces
@@ -37,8 +37,10 @@ async def restored(fs, handoff, successor):
 
 
 @pytest.mark.parametrize("arrived", [True, False])
-async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(handoff, arrived):
-    """Though the process died before it knew of the commit."""
+async def test_committed_writes_are_not_replayed_over_later_writes_of_other_clients(
+    handoff, arrived
+):
+    """This holds even if the process died before it learned of the commit."""
     home, nonces = new_home(), []
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"first")
@@ -62,7 +64,7 @@ async def test_what_a_commit_had_is_not_written_over_what_others_wrote_since(han
             assert await read_file(other, ino) == (b"newst" if arrived else b"OLDst")
 
 
-async def test_what_a_commit_had_is_not_appended_again_by_the_process_after_the_next(handoff):
+async def test_a_committed_append_is_not_replayed_by_the_second_successor(handoff):
     home, nonces = new_home(), []
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
@@ -100,7 +102,7 @@ async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(hando
     successor, done = Successor(nonces), trio.Event()
     options = {"delegate": True, "purge_after": done if waits else None}
     async with filesystem(home, seed=2, succession=successor, **options) as fs:
-        await trio.sleep(1)  # a busy machine
+        await trio.sleep(1)  # simulates a slow process
         assert await restored(fs, handoff, successor)
         done.set()
         await trio.sleep(10)
@@ -112,8 +114,10 @@ class Killed(Exception):
 
 
 @pytest.mark.parametrize("pieces", [1, 2, 3])
-async def test_nor_what_a_process_committed_while_it_was_restoring(handoff, pieces, monkeypatch):
-    """It is slow, or there is much; it dies after so many pieces."""
+async def test_appends_committed_during_a_replay_are_not_replayed_again(
+    handoff, pieces, monkeypatch
+):
+    """The replay is slow, and the process dies after `pieces` appends."""
     home, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
     async with filesystem(home, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
@@ -143,7 +147,9 @@ async def test_nor_what_a_process_committed_while_it_was_restoring(handoff, piec
 
 
 @pytest.mark.parametrize("size", [3, 100_000], ids=["inline", "in-a-chunk"])
-async def test_what_an_operation_has_is_not_appended_again(handoff, size, monkeypatch):
+async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
+    handoff, size, monkeypatch
+):
     """It was appended in company and committed alone; the process died as soon as that was kept."""
     home, nonces, line = new_home(), [], b"x" * size
     home.delegates, home.delegate_wait = True, 0.0
@@ -174,7 +180,7 @@ async def test_what_an_operation_has_is_not_appended_again(handoff, size, monkey
         assert await read_file(fs, ino) == line
 
 
-async def test_nor_does_a_session_that_is_lost_while_its_commit_is_on_the_way():
+async def test_a_commit_in_flight_at_a_session_loss_does_not_overwrite_later_writes():
     home = new_home()
     async with filesystem(home, seed=9) as other, filesystem(home, seed=1, deadline=3.0) as fs:
         ino = await write_file(other, 1, b"f", b"first")

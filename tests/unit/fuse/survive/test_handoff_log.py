@@ -1,4 +1,4 @@
-"""What a mount process leaves to the next one."""
+"""The log that a mount process leaves to its successor."""
 
 import os
 from random import Random
@@ -23,7 +23,9 @@ def contents(handoff):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeypatch):
+def test_the_next_process_finds_a_consistent_log_after_a_kill_at_any_moment(
+    file, seed, monkeypatch
+):
     """The end is moved last, so a process that dies before has written nothing."""
     monkeypatch.setattr(module, "COMPACT_AFTER", 4096)
     monkeypatch.setattr(module, "RESERVE", 4096)
@@ -51,7 +53,7 @@ def test_the_next_process_finds_what_was_there_at_any_moment(file, seed, monkeyp
             handoff = other
 
 
-def test_memory_of_what_was_dropped_goes_back(file):
+def test_memory_of_dropped_records_is_released(file):
     handoff = HandoffLog(file)
     data = bytes(1 << 20)
     for i in range(200):

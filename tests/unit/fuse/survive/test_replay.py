@@ -63,7 +63,7 @@ CREATES = {
 
 
 @pytest.mark.parametrize("opcode", CREATES)
-async def test_what_is_there_was_made_by_the_request_if_it_is_the_inode_meant_for_it(opcode):
+async def test_a_replayed_creation_succeeds_if_the_name_has_its_reserved_inode(opcode):
     body = CREATES[opcode] + b"a\0"
     answer = await again(opcode, body, errno.EEXIST, MINE, a=MINE)
     assert wire.ENTRY_OUT.unpack_from(answer)[0] == MINE
@@ -74,7 +74,7 @@ async def test_what_is_there_was_made_by_the_request_if_it_is_the_inode_meant_fo
     assert e.value.errno == errno.EEXIST
 
 
-async def test_what_is_gone_was_removed_by_it():
+async def test_a_replayed_removal_succeeds_if_the_name_is_gone():
     for opcode in (Opcode.UNLINK, Opcode.RMDIR):
         assert await again(opcode, b"a\0", errno.ENOENT) == b""
         with pytest.raises(FUSEError):
@@ -88,7 +88,7 @@ async def test_what_is_gone_was_removed_by_it():
         (Opcode.RENAME2, wire.RENAME2_IN.pack(PARENT, 0)),
     ],
 )
-async def test_a_name_that_has_moved_is_not_missed(opcode, head):
+async def test_a_replayed_rename_succeeds_if_the_name_has_moved(opcode, head):
     assert await again(opcode, head + b"a\0b\0", errno.ENOENT, b=MINE) == b""
     with pytest.raises(FUSEError):
         await again(opcode, head + b"a\0b\0", errno.ENOENT)
@@ -109,14 +109,14 @@ async def test_names_are_not_exchanged_twice():
         (Opcode.RENAME2, wire.RENAME2_IN.pack(PARENT, 0)),
     ],
 )
-async def test_a_name_that_others_have_given_to_another_file_is_not_taken_away(opcode, head):
+async def test_a_replay_does_not_remove_a_name_that_now_belongs_to_another_file(opcode, head):
     body = head + b"a\0b\0"
     assert await again(opcode, body, errno.EIO, MINE, a=OTHER) == b""
     with pytest.raises(FUSEError):  # the handler is asked
         await again(opcode, body, errno.EIO, MINE, a=MINE)
 
 
-async def test_who_made_a_file_gets_it_though_others_have_removed_it_since():
+async def test_a_replayed_create_gets_its_file_although_another_client_removed_it():
     home, who = new_home(), SimpleNamespace(pid=0, uid=0, gid=0)
     head = wire.RequestHeader(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
     body = memoryview(wire.CREATE_IN.pack(os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o644, 0, 0) + b"f\0")

@@ -44,7 +44,7 @@ def arrive(requests, unique, opcode=Opcode.OPEN):
     wire.HEAD.pack_into(requests.buffer, 0, wire.HEAD.size, opcode, unique, 1, 0, 0, 0, 0)
 
 
-async def test_a_handle_that_nobody_was_told_of_is_closed(file):
+async def test_a_handle_that_never_reached_the_kernel_is_closed(file):
     handoff = HandoffLog(file)
     inodes = LoggedHandles(handoff, lambda: requests.current, 0)
     requests = LoggedRequestBuffer(handoff, inodes)
@@ -73,7 +73,7 @@ async def test_a_handle_that_nobody_was_told_of_is_closed(file):
     assert closed == [2]
 
 
-async def test_who_makes_an_inode_is_known_after_another_request_was_read(file):
+async def test_a_new_inode_is_recorded_for_its_request_after_another_was_read(file):
     handoff = HandoffLog(file)
     requests = request_buffer(handoff)
     arrive(requests, 4, Opcode.MKDIR)
@@ -96,8 +96,8 @@ async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
     assert requests.current == 4
 
 
-async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file):
-    """The kernel looks a path up again once; then the program would be told ESTALE."""
+async def test_a_thread_that_got_estale_does_not_get_it_again_after_a_restart(file):
+    """The kernel repeats a lookup only once, so the program would see a second ESTALE."""
     home = new_home()
     async with filesystem(home) as fs, filesystem(home, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"x")
@@ -130,7 +130,7 @@ async def test_who_was_sent_back_is_not_sent_back_by_the_next_process_again(file
         assert retrying_threads(file) == []
 
 
-def test_who_left_changes_is_named_however_many_died_since(file):
+def test_a_session_with_changes_stays_a_predecessor_through_many_restarts(file):
     handoff = HandoffLog(file)
     first = LoggedSessions(handoff, SessionRecovery())
     first.before_open(b"owner")
@@ -146,7 +146,7 @@ CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
 
 @contextlib.asynccontextmanager
 async def process(home, file, seed, *, delegate=False):
-    """The one after those that have left something in the file."""
+    """Start the successor of the processes that have written to the log."""
     handoff = HandoffLog(file)
     sessions = LoggedSessions(handoff, SessionRecovery())
     options = {"flush": False, "delegate": delegate, "succession": sessions}
@@ -173,10 +173,10 @@ async def process(home, file, seed, *, delegate=False):
 
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("arrived", [True, False])
-async def test_what_was_done_and_not_answered_is_known_though_others_use_the_name_since(
+async def test_an_unanswered_success_is_recognized_although_the_name_was_reused(
     file, arrived, delegate
 ):
-    """Else who makes a lock file would be told that he has not, and nobody else has it."""
+    """Otherwise the creator of a lock file would get an error, and the lock would have no owner."""
     home = new_home()
     home.delegates = delegate
     made = []
@@ -223,7 +223,7 @@ REMOVALS = {
 
 @pytest.mark.parametrize("opcode", REMOVALS)
 @pytest.mark.parametrize("arrived", [True, False])
-async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
+async def test_only_one_of_two_racing_removals_of_a_name_succeeds(file, arrived, opcode):
     """Else two programs that claim a job by a rename would both do it."""
     home = new_home()
     body, remove = REMOVALS[opcode]
@@ -236,7 +236,7 @@ async def test_one_alone_has_taken_a_name_away(file, arrived, opcode):
             await remove(operations)
     async with process(home, file, 2) as (requests, operations):
         if not arrived:
-            await operations._fs.rename(1, b"a", 1, b"taken")  # by somebody else
+            await operations._fs.rename(1, b"a", 1, b"taken")  # by another client
 
         async def handler(*_):
             await remove(operations)
@@ -307,12 +307,12 @@ async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(fi
             assert e.value.errno == errno.EEXIST
 
 
-async def test_who_looks_again_gets_what_he_found_from_the_next_process_too(file):
-    """The kernel tries once more only: if the file is gone by then, programs are told ESTALE."""
+async def test_a_retried_open_gets_its_file_after_a_restart(file):
+    """The kernel tries once more only: if the file is gone by then, programs get ESTALE."""
     home = new_home()
     async with process(home, file, 1) as (_, operations):
         await write_file(operations._fs, 1, b"f", b"content")
-        operations.cache.pins.open_failed()  # somebody's open
+        operations.cache.pins.open_failed()  # an open by a program
         ino = (await operations.lookup(1, b"f", CALLER)).st_ino
     async with process(home, file, 2) as (_, operations):  # the first one was killed
         async with filesystem(home, seed=9) as other:

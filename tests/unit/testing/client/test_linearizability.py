@@ -31,7 +31,7 @@ def linear(*history):
 CREATE_A = op("x", ("create", A, 1), OK, 0, 1)
 
 
-def test_nothing_is_linear():
+def test_an_empty_history_is_linearizable():
     assert linear()
 
 
@@ -194,7 +194,7 @@ def test_exchange():
     assert apply(state, ("rename", A, B, EXCHANGE)) == (((A, (2, 1)), (B, (1, 0))), OK)
 
 
-def test_an_unknown_kind_is_said():
+def test_an_unknown_kind_is_reported():
     with pytest.raises(ValueError, match="chmod"):
         apply(((A, (1, 0)),), ("chmod", A))
 
@@ -220,7 +220,7 @@ def test_a_search_that_is_too_long_is_undecided():
 def play(random, *, stale):
     """Clients on one sequential name space, each operation at one moment between call and return.
 
-    With `stale`, looks are answered from an older state now and then.
+    With `stale`, lookups are answered from an older state now and then.
     """
     state, old, now, history, token = (), (), 0.0, [], 0
     names = [b"%d" % i for i in range(3)]
@@ -256,12 +256,12 @@ def play(random, *, stale):
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_one_name_space_did_is_linear(seed):
+def test_histories_of_one_sequential_namespace_are_linearizable(seed):
     history, _ = play(Random(seed), stale=False)
     assert linear(*history)
 
 
-def test_stale_looks_are_found():
+def test_stale_lookups_are_detected():
     played = [play(Random(seed), stale=True) for seed in range(60)]
     wrong = [history for history, told_wrong in played if told_wrong]
     refused = sum(not linear(*history) for history in wrong)

@@ -1,4 +1,4 @@
-"""The simulated disk passes the contract, and forgets exactly what nobody synced."""
+"""The simulated disk passes the contract, and forgets exactly the unsynced data."""
 
 from random import Random
 
@@ -34,7 +34,7 @@ def crashes(prepare, count=200):
     return found
 
 
-def test_synced_survives():
+def test_synced_data_survives_a_crash():
     def prepare(disk):
         file = disk.open("a", create=True)
         file.append([b"abc"])
@@ -44,7 +44,7 @@ def test_synced_survives():
     assert crashes(prepare) == {b"abc"}
 
 
-def test_unsynced_may_be_lost_torn_or_reordered():
+def test_unsynced_data_may_be_lost_torn_or_reordered():
     def prepare(disk):
         file = disk.open("a", create=True)
         disk.sync_dir()
@@ -101,7 +101,7 @@ def fail_sync(disk, name, sync):
 
 
 @pytest.mark.parametrize("before", [b"", b"old "])
-def test_what_failed_to_sync_reads_well_and_is_lost(before):
+def test_data_that_failed_to_sync_is_readable_but_lost_in_a_crash(before):
     def prepare(disk):
         file = disk.open("a", create=True)
         disk.sync_dir()
@@ -116,7 +116,7 @@ def test_what_failed_to_sync_reads_well_and_is_lost(before):
 
 
 @pytest.mark.parametrize("before", [b"", b"old "])
-def test_it_is_there_once_written_again(before):
+def test_data_rewritten_after_a_failed_sync_is_durable(before):
     def prepare(disk, *, again):
         file = disk.open("a", create=True)
         disk.sync_dir()
@@ -224,12 +224,12 @@ def test_flip_full_and_punched_space():
     assert file.pread(2, 1 << 15) == b"zx"
 
 
-def test_found_again_by_its_path():
+def test_a_disk_is_found_again_by_its_path():
     disk = SimDisk(Random(1))
     assert disk_at(disk.path()) is disk
 
 
-def test_one_seed_one_trace():
+def test_the_same_seed_gives_the_same_trace():
     def run(seed):
         disk = SimDisk(Random(seed))
         file = disk.open("a", create=True)

@@ -224,6 +224,6 @@ def history(seed):
     return trace
 
 
-def test_one_seed_one_history():
+def test_the_same_seed_gives_the_same_history():
     assert history(1) == history(1)
     assert history(1) != history(2)
