@@ -17,7 +17,6 @@ import trio
 
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.connect import Cluster
-from dfs.client.data.replication import read_copies
 from dfs.client.diagnosis import answered
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import Restore, RestoreProgress
@@ -180,16 +179,13 @@ class BrowsedVolume:
                 if live.fs.session.volume != self.info.volume_id:
                     raise no_such_volume(name)
                 job = Restore(past, live.fs, live.chunks, done, unreadable=unreadable)
-                await job.restore_parents(target)
                 try:
-                    await job.run(source, target, force=replace)
+                    then, now = await job.restore(source, target, force=replace, parents=True)
                 except AlreadyExists as e:
                     raise AlreadyExists(
                         f"the path {self.location(target)} exists, so nothing was restored"
                     ) from e
-                default = self.cluster.get_map().n
-                copies = {await read_copies(fs.session) or default for fs in (past, live.fs)}
-        return done, len(copies) > 1
+        return done, then != now
 
     @property
     def _label(self) -> str:

@@ -257,7 +257,6 @@ def restore(
     from dfs.cli.common.client import volume
     from dfs.cli.common.lookup import final_target, prefix_errors, stat_location, time_of
     from dfs.cli.display.problems import ErrorReporter
-    from dfs.client.data.replication import read_copies
     from dfs.client.history.restore import Restore, RestoreProgress
     from dfs.client.paths import real_path
 
@@ -287,7 +286,6 @@ def restore(
                 into = target or place._replace(path=await real_path(past, above))
             async with volume(file, into.volume, adds=True) as (fs, chunks):
                 job = Restore(past, fs, chunks, done, unreadable=unreadable)
-                copies = await read_copies(past.session), await read_copies(fs.session)
                 if target is None:
                     into = into / place.name
                 elif place.name:
@@ -295,9 +293,9 @@ def restore(
                         into = await final_target(fs, source, place.name, target)
                 try:
                     with prefix_errors(into), ProgressLine(f"restoring {into}", restored):
-                        if target is None:
-                            await job.restore_parents(into.path)
-                        await job.run(source, into.path, force=force)
+                        copies = await job.restore(
+                            source, into.path, force=force, parents=target is None
+                        )
                 except AlreadyExists:
                     raise AlreadyExists(
                         f"{into} exists already: -f replaces it, --to restores to another place"

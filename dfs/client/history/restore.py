@@ -24,6 +24,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.data.quota import read_limits
+from dfs.client.data.replication import read_copies
 from dfs.client.filesystem import FileSystem
 from dfs.client.paths import list_directory, resolve_parent, split
 from dfs.client.posix.attributes import FLAG_XATTRS, Attr, fs_error, get_inode, patch_inode
@@ -111,6 +112,20 @@ class Restore:
         self._replaced = (0, 0)  # bytes and inodes that are removed in the end
         self._made = (0, 0)  # bytes and inodes that take their place, so far
         self._begun: _Node | None = None  # the last file of which only a part was in one batch
+
+    async def restore(
+        self, source: Attr, target: bytes, *, force: bool, parents: bool
+    ) -> tuple[int, int]:
+        """Call `run`, after `restore_parents` if `parents` is set.
+
+        Returns the redundancy class of the restored data, and the one that the volume asks for.
+        """
+        then, now = await read_copies(self._past.session), await read_copies(self._fs.session)
+        if parents:
+            await self.restore_parents(target)
+        await self.run(source, target, force=force)
+        default = self._fs.session.cluster.get_map().n
+        return then or default, now or default
 
     async def run(self, source: Attr, target: bytes, *, force: bool = False) -> None:
         """Restore the inode `source` to the path `target`.
