@@ -14,6 +14,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 
+from dfs.base.backoff import backoff
 from dfs.base.ids import index_of, scheme_of
 from dfs.chunkserver.peers import ChunkPeers, FetchedChunk
 from dfs.chunkserver.rebuild import FragmentRebuilder
@@ -156,7 +157,7 @@ class Repair(TransferWorker):
             self._may_have.pop(chunk_id, None)
         elif chunk_id in self.queue:
             reason, tries, _ = self.queue[chunk_id]
-            pause = min(MAX_BACKOFF, MIN_BACKOFF * 2.0 ** min(tries, 32))
+            pause = backoff(tries, MIN_BACKOFF, MAX_BACKOFF)
             due = self._env.clock.monotonic() + pause
             self.queue[chunk_id] = (reason, tries + 1, due)
 

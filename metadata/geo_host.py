@@ -8,14 +8,11 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-import trio
-
 from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.daemon.job_pool import run_dedicated
+from dfs.daemon.job_host import JobHost
 from dfs.daemon.metrics import MetricsPage
-from dfs.daemon.workers import PAUSED, Worker
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
@@ -27,8 +24,8 @@ DOUBTS = 3  # failed checks in a row after which it ends the process
 REPORT_LIFETIME = 60.0  # seconds; also the run time after which a crash is not a repeated one
 
 
-class GeoHost(Worker):
-    """One round lasts as long as the process runs."""
+class GeoHost(JobHost):
+    """Hosts the geo-replication process."""
 
     name = "geo"
 
@@ -49,9 +46,7 @@ class GeoHost(Worker):
             return 0
         began = self._env.clock.monotonic()
         try:
-            await run_dedicated(
-                self._wait_until_relieved, JOB, self._get_map().encode(), self._number
-            )
+            await self._host(JOB, CHECK, DOUBTS)
         finally:
             self._reports = {}
             if self._env.clock.monotonic() > began + REPORT_LIFETIME:
@@ -77,12 +72,6 @@ class GeoHost(Worker):
             return False
         self.progress = f"replicating {count(len(self._reports), 'volume')}"
         return True
-
-    async def _wait_until_relieved(self) -> None:
-        doubts = 0
-        while doubts < DOUBTS and self.state != PAUSED:
-            await trio.sleep(CHECK)
-            doubts = 0 if await self._is_responsible() else doubts + 1
 
     def handlers(self) -> dict[str, Handler]:
         """`geo.report`, `geo.status` and `geo.wake`."""

@@ -7,11 +7,8 @@ quorum, so a lost quorum is logged too, and each side of a network partition kee
 from collections.abc import Callable
 from typing import Any
 
-import trio
-
 from dfs.cluster.map import ClusterMap
-from dfs.daemon.job_pool import run_dedicated
-from dfs.daemon.workers import PAUSED, Worker
+from dfs.daemon.job_host import JobHost
 from dfs.env import Env, Reply, RequestContext
 
 JOB = "dfs.metadata.health_job:watch"
@@ -19,8 +16,8 @@ FIRST = 60.0  # seconds in which the other daemons of a starting cluster can com
 CHECK = 5.0  # seconds between checks whether this node must run the process
 
 
-class HealthHost(Worker):
-    """One round lasts as long as the process runs."""
+class HealthHost(JobHost):
+    """Hosts the process that logs health checks."""
 
     name = "health"
 
@@ -35,28 +32,20 @@ class HealthHost(Worker):
 
     async def run_once(self) -> int:
         """Run the process if this node is responsible, until that changes."""
-        if not self._is_responsible():
+        if not await self._is_responsible():
             return 0
         try:
-            await run_dedicated(
-                self._wait_until_relieved, JOB, self._get_map().encode(), self._number
-            )
+            await self._host(JOB, CHECK)
         finally:
             self.since = {}
         return 0
 
-    def _is_responsible(self) -> bool:
+    async def _is_responsible(self) -> bool:
         current = self._get_map()
         live = (n.number for n in current.nodes if n.metadata_addr and self._is_up(n.number))
         first = min(live, default=self._number)
         self.progress = f"health checks are logged by {current.name_of(first)}"
         return first == self._number
-
-    async def _wait_until_relieved(self) -> None:
-        while True:
-            await trio.sleep(CHECK)
-            if self.state == PAUSED or not self._is_responsible():
-                return
 
     def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         """Serve `health.report`."""

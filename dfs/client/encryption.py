@@ -48,11 +48,6 @@ def _reset_derivations() -> None:
 os.register_at_fork(after_in_child=_reset_derivations)
 
 
-def find_secret() -> bytes:
-    """The user's secret; raises `ConfigError`.  Blocking."""
-    return canonical(read_secret())
-
-
 def wrap(key: bytes, secret: bytes) -> bytes:
     """A volume's key, sealed with a secret: the SECRET item.  Blocking, as is `unwrap`."""
     salt, nonce = secrets.token_bytes(_SALT), secrets.token_bytes(_NONCE)

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple, TypedDict, Unpack
 
 import trio
 
+from dfs.base.backoff import backoff
 from dfs.base.buffers import immutable
 from dfs.base.codec import Buffer
 from dfs.base.hashing import digest, partition_of
@@ -293,8 +294,8 @@ class KV:
             node = order[tried % len(order)]
             try:
                 # the timeout doubles only after every node has been tried
-                limit = ATTEMPT_TIMEOUT * 2.0 ** (attempt // len(order))
-                return await self._send(node, call, min(left, limit))
+                limit = backoff(attempt // len(order), ATTEMPT_TIMEOUT, left)
+                return await self._send(node, call, limit)
             except (NoQuorum, DiskFull) as e:
                 if isinstance(e, DiskFull) and not e.details:  # Nothing was written.
                     call.attempts -= 1
@@ -317,7 +318,7 @@ class KV:
             now = clock.monotonic()
 
     async def _pause(self, failures: int, deadline: float) -> None:
-        pause = min(0.5, 0.02 * 2.0 ** min(failures, 10))
+        pause = backoff(failures, 0.02, 0.5)
         left = max(0.0, deadline - self._cluster.clock.monotonic())
         await trio.sleep(min(left, pause * self._cluster.random.uniform(0.5, 1.0)))
 

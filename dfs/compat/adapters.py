@@ -1,4 +1,4 @@
-"""COMPAT(0.1), COMPAT(0.2): released names that have no successor with the same signature."""
+"""COMPAT(0.1), COMPAT(0.2), COMPAT(0.3): released names that have no exact successor."""
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -8,6 +8,7 @@ from dfs.client import lifetime
 from dfs.client.chunks.store import ChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
+from dfs.client.keysource import canonical, read_secret
 from dfs.client.posix import limits
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.session import DEADLINE, Session
@@ -84,3 +85,8 @@ def group_of(key: bytes) -> bytes:
 def first_after(losses: Sequence[tuple[bytes, bytes, int]], at: bytes) -> bytes | None:
     """The start of the first lost key range that ends after the key `at`."""
     return min((start for start, end, _ in losses if end > at), default=None)
+
+
+def find_secret() -> bytes:
+    """The user's secret; raises `ConfigError`.  Blocking."""
+    return canonical(read_secret())

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 import trio
 
+from dfs.base.backoff import backoff
 from dfs.base.clock import Clock
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
 
@@ -19,7 +20,7 @@ TRANSIENT: tuple[type[DfsError], ...] = (Unreachable, Busy, DeadlineExceeded)
 
 def pause(attempt: int, random: Random, *, first: float = 0.02, longest: float = 1.0) -> float:
     """Seconds to wait after attempt number `attempt` (from 0) failed."""
-    return random.uniform(0.0, min(longest, first * 2.0 ** min(attempt, 30)))
+    return random.uniform(0.0, backoff(attempt, first, longest))
 
 
 async def retry(

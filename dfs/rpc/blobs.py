@@ -17,6 +17,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.backoff import backoff
 from dfs.base.clock import Clock
 from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA, ClusterMap
@@ -187,7 +188,7 @@ class _Batch:
             self.client.suspect(node)
         attempt = self.attempts.get(node, 0)
         self.attempts[node] = attempt + 1
-        wait = min(_PAUSE[1], _PAUSE[0] * 2.0 ** min(attempt, 10))
+        wait = backoff(attempt, *_PAUSE)
         self.retry_at[node] = self.client.clock.monotonic() + wait
 
     async def wait(self, until: float) -> None:

@@ -19,6 +19,7 @@ from trio.lowlevel import Task, reschedule
 
 from dfs.auth.credentials import Credential, PeerIdentity, RevocationCheck, never_revoked
 from dfs.auth.local_trust import VARIABLE, LocalTrust
+from dfs.base.backoff import backoff
 from dfs.base.clock import current_clock
 from dfs.cluster.address import is_local
 from dfs.env import Buffer, Buffers, Priority
@@ -394,8 +395,7 @@ class Link:
             if channel is not None:
                 channel.close()
         if not opened:
-            low, high = _BACKOFF
-            pause = min(high, low * 2.0**self._failures) * self._random.uniform(0.5, 1.0)
+            pause = backoff(self._failures, *_BACKOFF) * self._random.uniform(0.5, 1.0)
             self._failures += 1
             self._retry_at = self._now() + pause
             self._counts["failures"] += 1

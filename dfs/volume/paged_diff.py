@@ -2,7 +2,6 @@
 
 The trees are walked side by side in key order, and subtrees with equal IDs are skipped. Equal
 content has equal node boundaries, so the walks realign soon after a difference.
-`dfs.volume.tree.diff` computes the same result all at once.
 """
 
 from bisect import bisect_right

@@ -53,7 +53,7 @@ class View:
         self.reset(root, seq)
 
     def reset(self, root: bytes, seq: int) -> None:
-        """Restart from a checkpoint. `tree.diff` of the old and new roots yields the changes."""
+        """Restart from a checkpoint. Comparing the old and new trees yields the changes."""
         self._switch_tree(root, seq)
         self.seq = seq
         self._overlay = Overlay(self._tree_get, seq)

@@ -21,8 +21,8 @@ from dfs.metadata.leader.notices import HolderNotices, Notice
 from dfs.metadata.leader.open_orphans import REPORT_TIMEOUT
 from dfs.metadata.leader.requests import Close, Request, RevokeLease
 from dfs.metadata.leader.sessions import EXCLUSIVE
-from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import BACKOFF_MIN, SESSION_TIMEOUT, LeaseTimers, lease_busy
+from dfs.system.future import ResultWaiter
 from dfs.volume.leases import Lease, LeaseNeed
 
 log = logging.getLogger(__name__)
@@ -64,7 +64,7 @@ class LeaseRecall:
         self._nursery = nursery
         self._submit = submit
         self._alert = alert
-        self._waiting: dict[AnswerWaiter, None] = {}
+        self._waiting: dict[ResultWaiter, None] = {}
         self._succeeded: deque[SessionId] = deque(maxlen=MAX_SUCCEEDED)
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
@@ -251,7 +251,7 @@ class LeaseRecall:
         await self._wait_until(deadline)
 
     async def _wait_until(self, deadline: float) -> None:
-        waiter = AnswerWaiter()
+        waiter = ResultWaiter()
         self._waiting[waiter] = None
         try:
             with trio.move_on_after(max(0.0, deadline - self._clock.monotonic())):

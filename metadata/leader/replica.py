@@ -20,8 +20,8 @@ from dfs.metadata.leader.requests import Configure
 from dfs.metadata.leader.support import ReplicaSupport
 from dfs.metadata.leader.tail import ANSWER_BYTES, JournalTail, Numbered, kind_of
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
-from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.rpc.latency import Latency
+from dfs.system.future import ResultWaiter
 from dfs.volume import entries
 
 log = logging.getLogger(__name__)
@@ -76,8 +76,8 @@ class VolumeReplica:
         self._seal = seal
         self._quorum = quorum
         self._on_term_began = on_term_began
-        self._watchers: dict[AnswerWaiter, SessionId] = {}
-        self._pausing: dict[AnswerWaiter, SessionId] = {}  # watches that no entry wakes
+        self._watchers: dict[ResultWaiter, SessionId] = {}
+        self._pausing: dict[ResultWaiter, SessionId] = {}  # watches that no entry wakes
         self._taking: _Attempt | None = None
         self._covered = 0  # by the newest checkpoint seen here
         self._configuring = False
@@ -159,7 +159,7 @@ class VolumeReplica:
 
     async def wait_for_entry(self, sid: SessionId, timeout: float) -> None:
         """Wait up to `timeout` seconds for an entry that is new to `sid`, or for a notice to it."""
-        waiter = AnswerWaiter()
+        waiter = ResultWaiter()
         self._watchers[waiter] = sid
         with trio.move_on_after(timeout):
             await waiter.wait()
@@ -167,7 +167,7 @@ class VolumeReplica:
 
     async def wait_for_notice(self, sid: SessionId, timeout: float) -> None:
         """Wait up to `timeout` seconds for a notice to `sid`."""
-        waiter = AnswerWaiter()
+        waiter = ResultWaiter()
         self._pausing[waiter] = sid
         try:
             with trio.move_on_after(timeout):

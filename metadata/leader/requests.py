@@ -26,7 +26,7 @@ Txn = tuple[tuple[bytes, ...], tuple[bytes, ...], tuple[Effect, ...]]  # (keys, 
 class Request:
     """A request in the core's queues."""
 
-    # Receives the answer: an `AnswerWaiter` or `AnswerCallback`, except in the simulator.
+    # Receives the answer: a `ResultWaiter` or `ResultCallback`, except in the simulator.
     token: Any = field(default=None, init=False, repr=False)
 
 

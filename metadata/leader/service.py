@@ -41,9 +41,9 @@ from dfs.metadata.leader.requests import (
 )
 from dfs.metadata.leader.sessions import SessionRecord
 from dfs.metadata.leader.term import LeaderTerm, OwnershipLost
-from dfs.metadata.leader.waiter import AnswerCallback
 from dfs.metadata.leader.watch_service import MAX_WATCH, WatchService
 from dfs.metadata.leader.write_lease import SESSION_TIMEOUT, Delegated
+from dfs.system.future import ResultCallback
 from dfs.volume.entries import JOURNALED, SAME
 from dfs.volume.validation import validate
 
@@ -304,7 +304,7 @@ class VolumeService:
             except DfsError as e:
                 then(e)
 
-        request.token = AnswerCallback(decided)
+        request.token = ResultCallback(decided)
         term.submit(request)
         return True
 

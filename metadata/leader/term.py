@@ -6,7 +6,7 @@ When a majority has synced the entry, the journal calls `VolumeReplica._on_chose
 
 - One batch is in flight at a time. The next one takes all requests that were queued meanwhile
   (group commit). It is proposed from the journal's callback, to save a pass of the scheduler.
-- A request's token (`waiter.py`) receives exactly one outcome: an answer, an error that leaves the
+- A request's token (a future) receives exactly one outcome: an answer, an error that leaves the
   result unknown, or `OwnershipLost`.
 - A reply is built atomically with the check of the leases (`wait_may_answer`). A request that
   may not be answered waits for the recall, and fails with `Busy` if that takes too long.
@@ -31,9 +31,9 @@ from dfs.metadata.leader.open_orphans import OpenOrphanReports
 from dfs.metadata.leader.recall import RECALL_WAIT, Access, LeaseRecall
 from dfs.metadata.leader.replay import Intent, Seal, group_into_commits, missing_intents
 from dfs.metadata.leader.requests import Commit, Configure, Request
-from dfs.metadata.leader.waiter import AnswerWaiter
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.rpc.latency import Latency
+from dfs.system.future import ResultWaiter
 
 PROPOSE_TIMEOUT = 4.0  # seconds, as long as majorities answer quickly
 CONFIRM_TIMEOUT = 2.0
@@ -111,7 +111,7 @@ class LeaderTerm:
         """Submit a request of `sid` and return its answer, recalling the lease if necessary."""
         deadline = 0.0
         while True:
-            waiter = request.token = AnswerWaiter()
+            waiter = request.token = ResultWaiter()
             if type(request) is Commit and not request.writing:
                 await self.confirm_leadership()
                 self._answer_confirmed(request)
@@ -277,7 +277,7 @@ class LeaderTerm:
         )
         for no, effects in group_into_commits(wanted):
             waiter, request = (
-                AnswerWaiter(),
+                ResultWaiter(),
                 Commit(sid, no, core.seq, (((), (), effects),), 0, epoch),
             )
             request.token = waiter

@@ -6,6 +6,8 @@ stall. The delay therefore grows linearly from `THROTTLE_AT`. Halfway to `STALL_
 the rate of recent checkpoints. RocksDB's "delayed write rate" works in the same way.
 """
 
+from dfs.base.backoff import backoff
+
 THROTTLE_AT = 2.0  # backlog, in checkpoints' worth of journal, at which commits slow down
 STALL_AT = 3.0  # backlog at which commits wait for a checkpoint
 RETRY_DELAY = (1.0, 30.0)  # first and longest pause after a failed checkpoint, in seconds
@@ -30,7 +32,7 @@ class CommitThrottle:
 
     def checkpoint_failed(self, now: float) -> float:
         """Record a failure, and return the seconds until the next attempt."""
-        pause = min(RETRY_DELAY[1], RETRY_DELAY[0] * 2.0 ** min(self._failures, 10))
+        pause = backoff(self._failures, *RETRY_DELAY)
         self._failures += 1
         self.retry_at = now + pause
         return pause

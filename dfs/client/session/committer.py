@@ -29,9 +29,9 @@ from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.stall import STALLED, StallMonitor
 from dfs.client.session.state import SessionState
 from dfs.client.session.submission import Submission, select_for_request
-from dfs.client.session.waiter import ResultCallback, ResultWaiter, SyncCallback
 from dfs.client.session.write_lease import LeaseBatch
 from dfs.errors import DfsError, Fenced, Forbidden, FsError, InvalidArgument, NotFound, Outdated
+from dfs.system.future import ResultCallback, ResultWaiter, SyncCallback
 
 log = logging.getLogger(__name__)
 

@@ -3,7 +3,7 @@
 import trio
 
 from dfs.base.clock import Clock
-from dfs.client.session.waiter import ResultWaiter
+from dfs.system.future import ResultWaiter
 
 FRESH_SECONDS = 1.5  # for which a confirmed reply keeps the view fresh
 

@@ -2,7 +2,7 @@
 
 import errno
 
-from dfs.client.session.waiter import ResultWaiter
+from dfs.system.future import ResultWaiter
 from dfs.volume.lock_requests import DONE, QUEUED, LockRequestTuple, LockResult, apply_request
 from dfs.volume.locks import LockTable, LockTarget, RangeLock, TooManyLocks
 

@@ -8,6 +8,7 @@ from typing import Any
 
 import trio
 
+from dfs.base.backoff import backoff
 from dfs.base.hashing import digest, partition_of
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import VolumeSilent
@@ -280,9 +281,7 @@ class VolumeRouter:
 
     async def back_off(self, attempt: int) -> None:
         """Sleep before a retry: exponential with jitter, and at most half a second."""
-        await trio.sleep(
-            self._cluster.random.uniform(0.5, 1.0) * min(0.5, 0.01 * 2 ** min(attempt, 8))
-        )
+        await trio.sleep(self._cluster.random.uniform(0.5, 1.0) * backoff(attempt, 0.01, 0.5))
 
     def no_quorum(self, deadline: float, last: DfsError | None = None) -> VolumeSilent:
         """The error to raise after `deadline` seconds without a confirmed reply."""

@@ -33,10 +33,10 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.state import SessionState
 from dfs.client.session.stranded import StrandedChanges
 from dfs.client.session.transactions import Change, TransactionRunner
-from dfs.client.session.waiter import SyncCallback
 from dfs.client.session.watcher import Watcher
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.errors import DfsError, FsError
+from dfs.system.future import SyncCallback
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View

@@ -4,7 +4,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from dfs.client.session.commit_trace import CommitTrace
-from dfs.client.session.waiter import ResultWaiter
+from dfs.system.future import ResultWaiter
 from dfs.volume import commitsize
 from dfs.volume import effects as fx
 from dfs.volume.view import Txn, View

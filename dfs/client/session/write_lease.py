@@ -34,7 +34,7 @@ from dfs.volume.validation import MAX_EFFECTS
 from dfs.volume.view import View
 
 if TYPE_CHECKING:
-    from dfs.client.session.waiter import ResultCallback, ResultWaiter, SyncCallback
+    from dfs.system.future import ResultCallback, ResultWaiter, SyncCallback
 
 LEASE_SECONDS = 12.0  # The leader revokes the lease after 15 s.
 LINGER = 0.05  # seconds that an operation stays volatile if no caller waits for it

@@ -18,17 +18,22 @@ class ResultWaiter:
     def __init__(self) -> None:
         self._task: trio.lowlevel.Task | None = None
         self._done = False
-        self._value: bool | DfsError = False
+        self._value: Any = False
 
-    def resolve(self, value: bool | DfsError) -> None:
-        """Set the result or the error, and wake the task."""
+    def resolve(self, value: Any) -> None:
+        """Set the result or the error, and wake the task, which sees the latest value."""
         self._value = value
         self._done = True
         task, self._task = self._task, None
         if task is not None:
             trio.lowlevel.reschedule(task)
 
-    async def wait(self) -> bool:
+    def set(self, value: Any) -> None:
+        """Like `resolve`, but only the first value counts."""
+        if not self._done:
+            self.resolve(value)
+
+    async def wait(self) -> Any:
         """Return the result, or raise the error."""
         if not self._done:
             self._task = trio.lowlevel.current_task()
@@ -51,8 +56,15 @@ class ResultWaiter:
 class ResultCallback:
     """Takes the place of a `ResultWaiter`, and calls a function directly with the result."""
 
-    __slots__ = ("resolve",)
+    __slots__ = ("_done", "resolve")
 
-    def __init__(self, then: SyncCallback) -> None:
-        """`then` is called once and must not raise."""
+    def __init__(self, then: Callable[[Any], None]) -> None:
+        """`then` must not raise."""
         self.resolve = then
+        self._done = False
+
+    def set(self, value: Any) -> None:
+        """Like `resolve`, but only the first value counts."""
+        if not self._done:
+            self._done = True
+            self.resolve(value)

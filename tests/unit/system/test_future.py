@@ -1,0 +1,14 @@
+"""Which of two results a receiver gets."""
+
+from dfs.errors import Busy
+from dfs.system.future import ResultCallback, ResultWaiter
+
+
+async def test_set_keeps_the_first_result_and_resolve_replaces_it():
+    waiter, calls = ResultWaiter(), []
+    for receiver in (waiter, ResultCallback(calls.append)):
+        receiver.set(False)
+        receiver.set(Busy("too late"))
+    assert (await waiter.wait(), calls) == (False, [False])
+    waiter.resolve(True)
+    assert await waiter.wait()
