@@ -13,8 +13,8 @@ import logging
 import multiprocessing.util
 import os
 import threading
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -23,6 +23,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.diagnosis import silent_volume
 from dfs.client.history.restore_points import When
 from dfs.client.opening import open_volume
+from dfs.client.pool import IdlePool
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, VolumeDeleted, caused_by
 from dfs.system.trio_thread import TrioThread
@@ -43,98 +44,51 @@ class VolumeChoice(NamedTuple):
     require_encryption: bool
 
 
-@dataclass(slots=True)
-class _Entry:
-    ready: trio.Event = field(default_factory=trio.Event)
-    result: Volume | Exception | None = None
-    idle: trio.CancelScope = field(default_factory=trio.CancelScope)  # its end closes the volume
-    users: int = 0
+class VolumeLoan(NamedTuple):
+    """Keeps a volume open until `release` is called in the background thread."""
+
+    volume: Volume
+    release: Callable[[], None]
 
 
-class VolumeLoan:
-    """Keeps a volume of the pool open until `release` is called."""
-
-    def __init__(self, volume: Volume, entry: _Entry) -> None:
-        self.volume = volume
-        self._entry = entry
-        entry.users += 1
-        entry.idle.deadline = float("inf")
-
-    def release(self) -> None:
-        """End the loan. Call this once, in the background thread."""
-        self._entry.users -= 1
-        if not self._entry.users:
-            self._entry.idle.deadline = trio.current_time() + IDLE_SECONDS
-
-
-class VolumePool:
-    """Open volumes, each held by one task."""
-
-    def __init__(self, nursery: trio.Nursery) -> None:
-        self._nursery = nursery
-        self._entries: dict[VolumeChoice, _Entry] = {}
-        self._closed = trio.Event()
+class VolumePool(IdlePool[Volume]):
+    """The open volumes, by their `VolumeChoice`."""
 
     async def borrow(self, choice: VolumeChoice) -> VolumeLoan:
         """Lend a volume, after checking that it still exists."""
-        writer = self._entries.get(choice._replace(mode="rw"))
-        if writer is not None and isinstance(writer.result, Volume):
+        if self.peek(choice._replace(mode="rw")) is not None:
             choice = choice._replace(mode="rw")
-        while True:
-            entry = self._entries.get(choice)
-            reused = entry is not None
-            if entry is None or entry.idle.cancel_called:
-                entry = self._entries[choice] = _Entry()
-                self._nursery.start_soon(self._hold, choice, entry)
-            while entry.result is None:
-                await entry.ready.wait()
-            if isinstance(entry.result, Exception):
-                raise entry.result
-            loan = VolumeLoan(entry.result, entry)
-            try:
-                await loan.volume.fs.session.refresh(ROOT_INO)
-            except DfsError as e:
-                loan.release()
-                if choice.mode == "rw" and silent_volume(e):
-                    raise  # keep the session: its delayed writes could overwrite those of a new one
-                self._forget(choice, entry)
-                if not (reused and caused_by(e, VolumeDeleted)):  # a new volume may have the name
-                    raise
-            else:
-                return loan
-
-    def close(self) -> None:
-        """Let every task commit and close its volume."""
-        self._closed.set()
-
-    async def _hold(self, choice: VolumeChoice, entry: _Entry) -> None:
         options = choice._asdict()
         if choice.at is None:
             options["delegate"] = False
-        try:
-            async with open_volume(**options, user="fsspec") as volume:
-                entry.result = volume
-                entry.ready.set()
-                with entry.idle:
-                    await self._closed.wait()
-                self._forget(choice, entry)
-        except Exception as e:  # one volume must not end the thread that serves the others
-            if entry.ready.is_set() and not caused_by(e, VolumeDeleted):
-                log.warning("volume %s was closed with an error: %s", choice.volume, e)
-            self._forget(choice, entry)
-            entry.result = e
-            entry.ready.set()
+        opener = partial(open_volume, **options, user="fsspec")
+        while True:
+            reused = choice in self._entries
+            volume, release = await self.lend(choice, opener, IDLE_SECONDS)
+            try:
+                await volume.fs.session.refresh(ROOT_INO)
+            except BaseException as e:
+                release()
+                if not isinstance(e, DfsError) or (choice.mode == "rw" and silent_volume(e)):
+                    raise  # keep the session: its delayed writes could overwrite those of a new one
+                if self.peek(choice) is volume:
+                    self.retire(choice)
+                if not (reused and caused_by(e, VolumeDeleted)):  # a new volume may have the name
+                    raise
+            else:
+                return VolumeLoan(volume, release)
 
-    def _forget(self, choice: VolumeChoice, entry: _Entry) -> None:
-        if self._entries.get(choice) is entry:
-            del self._entries[choice]
+    def _failure(self, key: VolumeChoice, error: Exception, *, opened: bool) -> Exception:
+        if opened and not caused_by(error, VolumeDeleted):
+            log.warning("volume %s was closed with an error: %s", key.volume, error)
+        return error
 
 
 @contextlib.asynccontextmanager
 async def _open_pool() -> AsyncIterator[VolumePool]:
     async with trio.open_nursery() as nursery:
-        with contextlib.closing(VolumePool(nursery)) as pool:
-            yield pool
+        yield (pool := VolumePool(nursery))
+        pool.retire_all(force=True)  # also commits the files that the program has left open
 
 
 # Both by process ID, because a forked child inherits a dead thread and possibly a held lock.

@@ -12,6 +12,7 @@ from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.links import check_mode
 from dfs.client.opening import open_volume, registry
+from dfs.client.pool import IdlePool, T
 from dfs.client.registry import CREATED, Registry, VolumeInfo, check_name
 from dfs.client.session.session import Session, open_session
 from dfs.errors import (
@@ -24,7 +25,7 @@ from dfs.errors import (
 )
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
-from dfs.s3.pool import IdlePool
+from dfs.s3.failures import as_s3_error
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.keys import shown
 
@@ -42,6 +43,15 @@ class _OpenBucket(NamedTuple):
     session: Session
 
 
+class GatewayPool(IdlePool[T]):
+    """A pool whose failures are `S3Error`s."""
+
+    def _failure(self, key: object, error: Exception, *, opened: bool) -> Exception:
+        error = as_s3_error(error)
+        log.info("a session failed: %s", error)
+        return error
+
+
 class GatewayVolumes:
     """Opens volumes on demand, and read-only unless a request writes.
 
@@ -53,8 +63,8 @@ class GatewayVolumes:
         """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
         self._cluster = cluster
         self._timeout = timeout
-        self._registries = IdlePool[Registry](nursery, 1)
-        self._sessions = IdlePool[_OpenBucket](nursery, MAX_SESSIONS)
+        self._registries = GatewayPool[Registry](nursery, 1)
+        self._sessions = GatewayPool[_OpenBucket](nursery, MAX_SESSIONS)
         self._names: dict[str, VolumeInfo] = {}
         self._names_expire = 0.0
 

@@ -7,9 +7,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from dfs.client.pool import IDLE_TIMEOUT
 from dfs.errors import NoQuorum
 from dfs.s3.errors import S3Error
-from dfs.s3.pool import IDLE_TIMEOUT, IdlePool
+from dfs.s3.volumes import GatewayPool
 
 
 def timeline(*uses, limit=9, fails_after=None):
@@ -44,7 +45,7 @@ def timeline(*uses, limit=9, fails_after=None):
 
     async def main():
         async with trio.open_nursery() as nursery:
-            pool = IdlePool(nursery, limit)
+            pool = GatewayPool(nursery, limit)
             for arguments in uses:
                 nursery.start_soon(use, pool, *arguments)
         assert len(pool) == 0
