@@ -14,12 +14,13 @@ from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.auth.request import RequestHead
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.failures import as_s3_error
-from dfs.s3.http import ClientGone, ConnectionTable, HttpConnection
+from dfs.s3.http import ConnectionTable
 from dfs.s3.metrics import GatewayMetrics
 from dfs.s3.operations.call import S3Call
 from dfs.s3.operations.table import route
 from dfs.s3.request import S3Request
 from dfs.s3.volumes import GatewayVolumes
+from dfs.system.http_connection import ClientGone, HttpConnection
 
 log = logging.getLogger(__name__)
 

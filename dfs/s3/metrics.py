@@ -4,8 +4,9 @@ from collections import Counter, defaultdict
 
 from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricsPage, measure_build
-from dfs.s3.http import ConnectionTable, HttpConnection
+from dfs.s3.http import ConnectionTable
 from dfs.s3.volumes import GatewayVolumes
+from dfs.system.http_connection import HttpConnection
 
 
 class GatewayMetrics:

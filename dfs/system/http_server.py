@@ -7,11 +7,11 @@ import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from http import HTTPStatus
 from typing import NamedTuple
 
-import h11
 import trio
+
+from dfs.system.http_connection import BadHttpRequest, ClientGone, HttpConnection
 
 
 class HttpRequest(NamedTuple):
@@ -32,7 +32,7 @@ class HttpServer:
     """Passes each request to `handler` and sends the status, content type and body it returns."""
 
     handler: Callable[[HttpRequest], Awaitable[tuple[int, str, bytes]]]
-    max_head: int  # bytes
+    max_head: int  # bytes at which a head is refused
     max_body: int = 0  # bytes; with 0, the body is not read
     receive_timeout: float = math.inf  # seconds until an incomplete request gets the error 408
     total_timeout: float = math.inf  # seconds until a connection is closed without a response
@@ -53,49 +53,34 @@ class HttpServer:
         self._connections[scope] = None
         try:
             # A client that has disconnected needs no response.
-            with scope, contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            with scope, contextlib.suppress(ClientGone, trio.ClosedResourceError):
                 async with stream:
-                    await self._exchange(stream)
+                    await self._exchange(HttpConnection(stream, max_head=self.max_head - 1))
         finally:
             self._connections.pop(scope, None)
 
-    async def _exchange(self, stream: trio.SocketStream) -> None:
-        http = h11.Connection(h11.SERVER, max_incomplete_event_size=self.max_head - 1)
-        request = await self._receive(http, stream)
-        status, content_type, body = await self.handler(request)
-        headers = [
-            ("Content-Type", content_type),
-            ("Content-Length", str(len(body))),
-            ("Connection", "close"),
-        ]
-        head = h11.Response(status_code=status, reason=HTTPStatus(status).phrase, headers=headers)
-        await stream.send_all(http.send(head) + (b"" if request.method == "HEAD" else body))
-
-    async def _receive(self, http: h11.Connection, stream: trio.SocketStream) -> HttpRequest:
-        """Read a request; raises `trio.BrokenResourceError` if the client sends nothing."""
-        start, body = b"", bytearray()
+    async def _exchange(self, connection: HttpConnection) -> None:
+        connection.keep_alive = False
+        body = b""
         error: tuple[int, str] | None = (408, "the request did not arrive in time")
-        with trio.move_on_after(self.receive_timeout):
-            try:
-                last = h11.EndOfMessage if self.max_body else h11.Request
-                while not isinstance(event := http.next_event(), last):
-                    if event is h11.NEED_DATA:
-                        if http.they_are_waiting_for_100_continue:
-                            proceed = h11.InformationalResponse(status_code=100, headers=[])
-                            await stream.send_all(http.send(proceed))
-                        data = await stream.receive_some(self.max_head)
-                        start += data[: self.max_head - len(start)]
-                        http.receive_data(data)
-                    elif isinstance(event, h11.Data):
-                        body += event.data
-                        if len(body) > self.max_body:
-                            error = 413, f"more than {self.max_body} bytes"
-                            break
-                    elif isinstance(event, h11.ConnectionClosed):
-                        raise trio.BrokenResourceError
-                else:
-                    error = None
-            except h11.RemoteProtocolError as e:
-                error = e.error_status_hint, str(e)
-        method, target, *_ = *start.decode("latin-1").split(" ", 2), ""
-        return HttpRequest(method, target.partition("?")[0], bytes(body), error)
+        try:
+            with trio.move_on_after(self.receive_timeout):
+                if await connection.next_request() is None:
+                    return
+                body, error = await self._read_body(connection) if self.max_body else b"", None
+        except BadHttpRequest as e:
+            error = e.args
+        method, target, *_ = *connection.first_bytes.decode("latin-1").split(" ", 2), ""
+        request = HttpRequest(method, target.partition("?")[0], body, error)
+        status, content_type, body = await self.handler(request)
+        headers = {"Content-Type": content_type, "Content-Length": str(len(body))}
+        await connection.respond(status, headers, b"" if method == "HEAD" else body)
+
+    async def _read_body(self, connection: HttpConnection) -> bytes:
+        body = bytearray()
+        async with contextlib.aclosing(connection.body()) as blocks:
+            async for block in blocks:
+                body += block
+                if len(body) > self.max_body:
+                    raise BadHttpRequest(413, f"more than {self.max_body} bytes")
+        return bytes(body)

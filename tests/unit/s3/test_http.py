@@ -8,6 +8,7 @@ from trio.testing import MockClock, lockstep_stream_pair
 
 from dfs.s3 import http
 from dfs.s3.errors import S3Error
+from dfs.system.http_connection import HEAD_TIMEOUT, LINGER, STALL_TIMEOUT
 
 GET = b"GET / HTTP/1.1\r\nHost: h\r\n\r\n"
 
@@ -71,18 +72,18 @@ async def rest(client):
 @pytest.mark.parametrize(
     ("sent", "statuses", "text", "closed_after"),
     [
-        (put() + b"ab" + put() + b"cd", [200, 200], b"\r\ncd", http.HEAD_TIMEOUT),
-        (put(b"/refused", len(GET)) + GET, [403], b"", http.HEAD_TIMEOUT),
-        (put(b"/refused", 2, b"Expect: 100-continue\r\n"), [403], b"close", http.LINGER),
-        (put(b"/refused", 10**6) + bytes(10**6), [403], b"close", http.LINGER),
+        (put() + b"ab" + put() + b"cd", [200, 200], b"\r\ncd", HEAD_TIMEOUT),
+        (put(b"/refused", len(GET)) + GET, [403], b"", HEAD_TIMEOUT),
+        (put(b"/refused", 2, b"Expect: 100-continue\r\n"), [403], b"close", LINGER),
+        (put(b"/refused", 10**6) + bytes(10**6), [403], b"close", LINGER),
         (put(headers=b"Transfer-Encoding: chunked\r\n") + b"0\r\n\r\n" + GET, [200], b"close", 0),
         (put(b"/broken", 0) + GET, [200], b"half", 0),
-        (put() + b"a", [400], b"RequestTimeout", http.STALL_TIMEOUT + http.LINGER),
-        (GET[:-2], [], b"", http.HEAD_TIMEOUT),
+        (put() + b"a", [400], b"RequestTimeout", STALL_TIMEOUT + LINGER),
+        (GET[:-2], [], b"", HEAD_TIMEOUT),
         (b"GET / HTTP/1.0\r\n\r\n", [200], b"close", 0),
-        (b"\x16\x03\x01 not HTTP", [400], b"InvalidRequest", http.LINGER),
+        (b"\x16\x03\x01 not HTTP", [400], b"InvalidRequest", LINGER),
         (put(length=0, headers=b"a: b\r\n" * 6000), [400], b"HeaderSectionTooLarge", 0),
-        (b"GET /" + b"a" * 10**6, [400], b"HeaderSectionTooLarge", http.LINGER),
+        (b"GET /" + b"a" * 10**6, [400], b"HeaderSectionTooLarge", LINGER),
     ],
     ids=range(12),
 )
@@ -113,7 +114,7 @@ def test_a_client_that_does_not_read_loses_its_place():
     async def scenario(server):
         await server.connect(GET)
         assert b"SlowDown" in await rest(await server.connect(GET))
-        await trio.sleep(http.STALL_TIMEOUT)
+        await trio.sleep(STALL_TIMEOUT)
         assert b"200 OK" in await rest(await server.connect(GET))
 
     run(scenario)

@@ -1,0 +1,163 @@
+"""The server side of an HTTP/1.1 connection, with streamed bodies, keep-alive and timeouts."""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from email.utils import formatdate
+from http import HTTPStatus
+from typing import cast
+
+import h11
+import trio
+
+_Buffer = bytes | bytearray | memoryview
+
+MAX_HEAD = 32 << 10  # bytes of the request line and the headers
+HEAD_TIMEOUT = 60.0  # seconds until the next request's headers are complete
+STALL_TIMEOUT = 60.0  # seconds without progress in a body
+LINGER = 10.0  # seconds for which the rest of a refused request is read and discarded
+_KEPT = 1024  # the length of `first_bytes`
+_SLICE = 256 << 10  # bytes for each call to the socket
+
+
+class ClientGone(Exception):
+    """The client has closed the connection, or has stopped reading from it."""
+
+
+class BadHttpRequest(Exception):
+    """A malformed, oversized or stalled request. The arguments are a status and the reason."""
+
+
+class HttpConnection:
+    """One connection, as the handler of its current request sees it."""
+
+    def __init__(self, stream: trio.abc.Stream, peer: str = "", max_head: int = MAX_HEAD) -> None:
+        self._stream = stream
+        self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=max_head)
+        self._max_head = max_head
+        self._head_only = False
+        self.peer = peer
+        self.first_bytes = b""  # of the connection, even if they are not valid HTTP
+        self.scope = trio.CancelScope()  # cancel it to close the connection
+        self.keep_alive = True
+        self.status = 0  # of the current response, once it has begun
+        self.received = self.sent = 0  # bytes of the current bodies
+
+    async def next_request(self) -> h11.Request | None:
+        """The next request's head, or None at the end. Raises `BadHttpRequest` or `ClientGone`."""
+        if self._http.our_state is self._http.their_state is h11.DONE and self.keep_alive:
+            self._http.start_next_cycle()
+        elif self._http.our_state is not h11.IDLE:
+            return None
+        self.status = self.received = self.sent = 0
+        self._head_only = False
+        event = None
+        try:
+            with trio.move_on_after(HEAD_TIMEOUT):
+                event = await self._next_event(self._max_head)
+        except h11.RemoteProtocolError as e:
+            if e.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE:
+                raise self._head_too_large() from e
+            reason = f"The request is not valid HTTP: {e!s:.200}"
+            raise self._refusal(e.error_status_hint, reason) from e
+        if not isinstance(event, h11.Request):
+            return None
+        self._head_only = event.method == b"HEAD"
+        headers = list(event.headers)
+        size = len(event.target) + sum(len(name) + len(text) + 4 for name, text in headers)
+        if size > self._max_head:
+            raise self._head_too_large()  # h11 limits only a head that is still incomplete
+        if {b"content-length", b"transfer-encoding"} <= dict(headers).keys():
+            self.keep_alive = False  # a proxy may disagree about where the next request begins
+        return event
+
+    async def body(self) -> AsyncGenerator[bytes, None]:
+        """The request's body. A client that expects `100 Continue` gets it on the first read."""
+        if self._http.they_are_waiting_for_100_continue:
+            proceed = h11.InformationalResponse(status_code=100, reason="Continue", headers=[])
+            await self._send(self._http.send(proceed))
+        while True:
+            try:
+                with trio.fail_after(STALL_TIMEOUT):
+                    event = await self._next_event(_SLICE)
+            except trio.TooSlowError as e:
+                reason = f"No data arrived for {STALL_TIMEOUT:g} s."
+                raise self._refusal(408, reason, in_body=True) from e
+            except h11.RemoteProtocolError as e:
+                reason = f"The body is incomplete: {e!s:.200}"
+                raise self._refusal(e.error_status_hint, reason, in_body=True) from e
+            if not isinstance(event, h11.Data):
+                return
+            self.received += len(event.data)
+            yield bytes(event.data)
+
+    async def respond(
+        self, status: int, headers: Mapping[str, str], body: bytes | AsyncIterator[_Buffer] = b""
+    ) -> None:
+        """Send the response. `headers` are Latin-1, and give the length of a streamed body.
+
+        The first block is read before the status is sent, so that its failure can be reported.
+        """
+        fields = {"Date": formatdate(usegmt=True), "Server": "dfs", **headers}
+        first = body if isinstance(body, bytes) else await anext(body, b"")
+        if status not in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED):
+            fields.setdefault("Content-Length", str(len(first)))
+        if not (self._finish_request() and self.keep_alive):
+            fields["Connection"] = "close"
+        encoded = [(name.encode(), value.encode("latin-1")) for name, value in fields.items()]
+        head = h11.Response(status_code=status, reason=HTTPStatus(status).phrase, headers=encoded)
+        self.status = status
+        await self._send(self._http.send(head) + (b"" if self._head_only else self._frame(first)))
+        if not isinstance(body, bytes):
+            async for block in body:
+                await self._send(self._frame(block))
+        if self.keep_alive:  # h11 would demand a body in the response to a malformed HEAD
+            self._http.send(h11.EndOfMessage())
+
+    async def linger(self) -> None:
+        """Discard unread input. Closing with it would reset the connection and lose the error."""
+        if self.status and self._http.their_state in (h11.SEND_BODY, h11.ERROR):
+            with trio.move_on_after(LINGER):
+                while await self._receive(_SLICE):
+                    pass
+
+    def _refusal(self, status: int, reason: str, *, in_body: bool = False) -> Exception:
+        return BadHttpRequest(status, reason)
+
+    def _head_too_large(self) -> Exception:
+        return self._refusal(431, f"The URL and headers exceed {self._max_head} bytes.")
+
+    def _frame(self, block: _Buffer) -> bytes:
+        self.sent += len(block)
+        return self._http.send(h11.Data(cast("bytes", block)))  # h11 takes any buffer
+
+    def _finish_request(self) -> bool:
+        """Skip the part of the body that has arrived, and return whether that was all of it."""
+        if self._http.they_are_waiting_for_100_continue:
+            return False
+        try:
+            while self._http.their_state is h11.SEND_BODY:
+                if self._http.next_event() is h11.NEED_DATA:
+                    return False
+        except h11.RemoteProtocolError:
+            return False
+        return self._http.their_state is h11.DONE
+
+    async def _next_event(self, size: int) -> object:
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._http.receive_data(data := await self._receive(size))
+            self.first_bytes += data[: _KEPT - len(self.first_bytes)]
+        return event
+
+    async def _receive(self, size: int) -> bytes:
+        try:
+            return bytes(await self._stream.receive_some(size))
+        except trio.BrokenResourceError as e:
+            raise ClientGone(str(e.__cause__ or e)) from e
+
+    async def _send(self, data: bytes) -> None:
+        view = memoryview(data)
+        try:
+            for start in range(0, len(view), _SLICE):
+                with trio.fail_after(STALL_TIMEOUT):
+                    await self._stream.send_all(view[start : start + _SLICE])
+        except (trio.BrokenResourceError, trio.TooSlowError) as e:
+            raise ClientGone(str(e) or "the client does not read the response") from e
