@@ -64,12 +64,12 @@ def operation(view, ino):
 
 
 def report(what, seconds, count, note=""):
-    """One line."""
+    """Print one line of results."""
     print(f"{what:28s} {seconds / count * 1e6:8.2f} us/item  {note}")
 
 
 def main():
-    """Run all."""
+    """Run all measurements."""
     content = files(0, 100_000)
     clock = time.process_time
     t = clock()
@@ -106,7 +106,7 @@ def main():
             rounds += 1
             for name in e.hashes:
                 cold.add({name: nodes[name]})
-            # a caller goes on where it stopped; here: only fetch
+            # A real caller resumes where it stopped. Only the fetch is measured here.
             try:
                 for _, node in tree.reachable(cold.get, root, set()):
                     if node.level == 1:

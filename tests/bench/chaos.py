@@ -4,11 +4,11 @@
     .venv/bin/python tests/bench/chaos.py --seconds 120 --seed 1
     .venv/bin/python tests/bench/chaos.py --mode exclusive
 
-A three-node cluster is made below --dir (default: a temporary directory, removed unless something is
-wrong).  Faults come in an order that the seed gives: kill -9 of a node's daemons, one or both, and a
-restart; SIGSTOP of them for up to 15 s, or of a mount for up to 8; kill -9 of a mount and mounting it
-again; unmount and mount.
-Never is more than one node away, so nothing acknowledged may be lost and everything must go on.
+A three-node cluster is made below --dir (default: a temporary directory, removed unless something
+is wrong).  Faults come in an order that the seed gives: kill -9 of a node's daemons, one or both,
+and a restart; SIGSTOP of them for up to 15 s, or of a mount for up to 8; kill -9 of a mount and
+mounting it again; unmount and mount. At most one node is down at a time, so nothing acknowledged
+may be lost and all operations must continue.
 
 | mode | mounts | what is durable |
 |---|---|---|
@@ -16,11 +16,11 @@ Never is more than one node away, so nothing acknowledged may be lost and everyt
 | single | one | what was synced, and all that came before it; the rest is lost as a suffix |
 | exclusive | one, with the kernel's writeback cache | the same, but what is not synced page by page |
 
-Each worker is a process with a directory of its own and a model of it (`chaosmodel`): what it reads is
-compared all the time, and all of it after each death of its mount, each unmount, and at the end on each
-mount and on a new one; then `dfs fsck`.  With two mounts the workers also pass files to each other: whoever opens a
-file that was renamed or closed before sees that version or a newer one, and of those that create a name
-exclusively one succeeds.
+Each worker is a process with a directory of its own and a model of it (`chaosmodel`): what it reads
+is compared all the time, and all of it after each death of its mount, each unmount, and at the end
+on each mount and on a new one; then `dfs fsck`.  With two mounts the workers also pass files to
+each other: a worker that opens a file that was renamed or closed before sees that version or a
+newer one, and of those that create a name exclusively one succeeds.
 
 Operations that take longer than --slow seconds are listed with the faults that were active meanwhile,
 and so are seconds in which nothing was done at all.  Exit status 1: something was wrong.
@@ -60,7 +60,7 @@ VOLUME = "chaos"
 
 
 class Faults:
-    """What was wrong when: (since, until, what)."""
+    """The injected faults, as (start, end, description)."""
 
     def __init__(self, out):
         self.all = []
@@ -120,7 +120,7 @@ class Chaos:
         return [w for w in range(self.args.workers) if w % len(self.mounts) == m]
 
     def wait_idle(self, m, timeout=60):
-        """Until no worker uses the mount."""
+        """Wait until no worker uses the mount."""
         end = time.monotonic() + timeout
         generation = self.shared.generation[m]
         while any(self.shared.idle[w] != generation + 1 for w in self.workers_of(m)):
@@ -181,7 +181,7 @@ class Chaos:
         self.random.choices([self.kill_mount, self.remount, self.stop_mount], [5, 3, 2])[0](m)
 
     def stop_mount(self, m):
-        """Not for as long as it takes to lose a session."""
+        """Pause a mount, too briefly for it to lose its session."""
         away = self.random.uniform(0.5, 8)
         pid = int(self.pid_file(m).read_text())
         with self.faults.during(f"mount {m} is stopped for {away:.1f} s"):
@@ -192,7 +192,7 @@ class Chaos:
                 os.kill(pid, signal.SIGCONT)
 
     def disturb_both(self):
-        """A mount dies while a node is stopped that has its last requests unread."""
+        """Kill a mount while a paused node has not yet read its last requests."""
         node = self.random.choice(self.cluster.nodes)
         with self.faults.during(f"{node} metadata stopped"):
             self.cluster.kill(node, ("metadata",), signal.SIGSTOP)
@@ -210,7 +210,7 @@ class Chaos:
         except BaseException:
             self.violation(f"nemesis: {traceback.format_exc()}")
 
-    # -- what workers say
+    # reports from workers
 
     def violation(self, text):
         at = time.monotonic()
@@ -236,7 +236,7 @@ class Chaos:
         while not self.over.wait(1):
             self.rates.append((time.monotonic(), list(self.shared.done)))
 
-    # -- the whole
+    # the run
 
     def run(self):
         args, shared = self.args, self.shared
@@ -277,14 +277,14 @@ class Chaos:
             shared.reports.put(None)
             threads[0].join(10)
         finally:
-            self.tell()
+            self.print_summary()
             if self.violations or self.args.keep:
                 self.keep()
             self.cluster.destroy()
         return 1 if self.violations else 0
 
     def end(self, processes, workers):
-        """All is quiet: every mount shows the same, and so does a new one; fsck is content."""
+        """Check that all mounts and a new one show the same files, and that fsck passes."""
         time.sleep(2)
         for m in range(len(self.mounts)):
             self.shared.order[m] = STOP
@@ -321,8 +321,8 @@ class Chaos:
             found |= {f"w{w.number}/{p}": hash(c) for p, c in part.items()}
         return found
 
-    def tell(self):
-        """What it was like."""
+    def print_summary(self):
+        """Print the summary of the run."""
         rates = self.rates
         quiet = []
         for m in range(len(self.mounts)):

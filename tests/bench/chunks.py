@@ -1,4 +1,4 @@
-"""Throughput and processor time of chunk puts and reads: three chunkservers, one client, loopback.
+"""Throughput and CPU time of chunk puts and reads: three chunkservers, one client, loopback.
 
 Usage: python tests/bench/chunks.py [--mib N] [--only WORD] [--dir DIRECTORY] [--pids]
 
@@ -68,13 +68,13 @@ async def serve(number: int, directory: str) -> None:
 
 
 def cpu(pid: int) -> float:
-    """Seconds of processor time a process has used."""
+    """Seconds of CPU time a process has used."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
 class Span:
-    """Wall and processor time of a block."""
+    """Wall and CPU time of a block."""
 
     def __init__(self, label: str, servers: list[int]) -> None:
         self.label = label

@@ -2,10 +2,11 @@
 
     python tests/bench/churn.py [SECONDS] [--disk MIB] [--live MIB]     needs root: it mounts
 
-Three nodes with chunk disks of 2 GiB (tmpfs); a mount on which a few hundred MiB live, of files from
-10 KB to 4 MiB; snapshots that come and go, and clones; now and then one node is killed and started
-again.  Every ten seconds a line: what was written in all, what is live, what the disks hold, and the
-memory of the daemons.  In the end everything but the live files is deleted, and the volume is proven.
+Three nodes with chunk disks of 2 GiB (tmpfs); a mount on which a few hundred MiB live, of files
+from 10 KB to 4 MiB; snapshots that come and go, and clones; now and then one node is killed and
+started again.  Every ten seconds a line: what was written in all, what is live, what the disks
+hold, and the memory of the daemons.  In the end everything but the live files is deleted, and the
+volume is checked.
 """
 
 import argparse
@@ -22,9 +23,9 @@ sys.path[:0] = [str(Path(__file__).resolve().parents[2]), str(Path(__file__).res
 from tests.support.clusters.smalldisks import SmallDisks
 
 MIB = 1 << 20
-EVERY = 10.0  # seconds between lines
-KILL = 45.0  # seconds between deaths of a node
-CAUGHT_UP = 400.0  # seconds that a node which was away is given to get its copies
+REPORT_INTERVAL = 10.0  # seconds between lines
+KILL_INTERVAL = 45.0  # seconds between deaths of a node
+CATCH_UP_TIMEOUT = 400.0  # seconds allowed for a restarted node to catch up
 
 
 class Churn:
@@ -80,7 +81,7 @@ def memory(cluster):
 
 
 def used(small, role="chunks"):
-    """Bytes that the disks of a role hold, the fullest."""
+    """The bytes used on the fullest disk of a role."""
     found = [os.statvfs(at) for (_, which), at in small.disks.items() if which == role]
     return max((s.f_blocks - s.f_bfree) * s.f_frsize for s in found)
 
@@ -100,13 +101,13 @@ def run(small, seconds, live):
     cluster.dfs("volume", "create", "v")
     mount = cluster.mount("v", cluster.dir.parent / "mnt")
     churn = Churn(small, mount, live)
-    began = told = killed = time.monotonic()
+    began = last_report = killed = time.monotonic()
     down, names, clones = None, [], 0
     while time.monotonic() < began + seconds:
         churn.step()
         now = time.monotonic()
-        if now > told + EVERY:
-            told = now
+        if now > last_report + REPORT_INTERVAL:
+            last_report = now
             line(churn, small, began)
             if len(names) > 2:
                 cluster.dfs("snapshot", "delete", "v", names.pop(0), check=False)
@@ -118,7 +119,7 @@ def run(small, seconds, live):
             if clones % 4 == 1:
                 cluster.dfs("volume", "delete", "--yes", f"c{clones - 1}", check=False)
             clones += 1
-        if now > killed + KILL:
+        if now > killed + KILL_INTERVAL:
             killed = now
             if down is None:
                 down = churn.random.choice(cluster.nodes)
@@ -140,7 +141,7 @@ def run(small, seconds, live):
     print(cluster.dfs("gc", "status").stdout)
     began = time.monotonic()
     while (proof := cluster.dfs("fsck", "--all-copies", "v", check=False)).returncode:
-        if time.monotonic() > began + CAUGHT_UP:
+        if time.monotonic() > began + CATCH_UP_TIMEOUT:
             break
         time.sleep(5)
     print(f"{proof.stdout}after {time.monotonic() - began:.0f} s")

@@ -1,10 +1,10 @@
-"""What a round of the collector reads and takes, beside counting everything.
+"""The reads and CPU time of an incremental GC cycle, compared with a full count.
 
     python tests/bench/collect.py [FILES]      default 1,000,000: some minutes, 3 GiB of memory
 
 One volume with so many files of one chunk each, 1,000 in a directory, built in memory. Counted: all
 of it; then 10,000 new files; then 10,000 files that were changed all over the volume.  CPU and
-bytes are of the counting alone: nodes come from memory, not from their homes.
+bytes are of the counting alone: nodes come from memory, not from their replicas.
 """
 
 import sys

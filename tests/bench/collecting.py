@@ -1,4 +1,4 @@
-"""What programs on a mount notice of the collector: workloads with rounds under way and without, in turns.
+"""The effect of garbage collection on a mount: workloads alternately with and without GC cycles.
 
     .venv/bin/python tests/bench/collecting.py [--only a,b] [--runs N] [--files N]    needs root: it mounts
 

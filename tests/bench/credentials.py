@@ -5,17 +5,18 @@
 
 Each cluster has three machines and a client with two mounts, all in network namespaces of their own, so that
 everything passes between machines: encrypted in the one cluster, plain in the other.  Every round does each piece
-of work on both, one directly after the other, the first being last in the next round.  Processor time is that of
+of work on both, one directly after the other, the first being last in the next round.  CPU time is that of
 all daemons, mounts and their helpers, without what they use when nothing is asked of them (the last line).  Ratios are
 those of the pairs: their median, and the middle half of them.
 
---here: all on one machine over loopback.  Nothing is encrypted there; in the one cluster the kernel is asked who
-connects, in the other nobody asks.
+--here: all on one machine over loopback.  Nothing is encrypted there; in the one cluster the kernel
+is asked who connects, in the other there is no check.
 
---workloads: the workloads of `workload.py` as often as that, on one machine; see `turns.py`.  With --clusters so many of
-each kind are made, one after the other, since each has its own placement and shares the machine with nobody.
+--workloads: the workloads of `workload.py` as often as that, on one machine; see `turns.py`.  With
+--clusters so many of each kind are made, one after the other, since each has its own placement and
+runs alone on the machine.
 
---together: both do it at the same time, so that other programs on the machine disturb them alike.  Only processor time
+--together: both do it at the same time, so that other programs on the machine disturb them alike.  Only CPU time
 counts then.
 """
 
@@ -38,7 +39,7 @@ from tests.support.clusters.netcluster import NetCluster
 
 TICK = os.sysconf("SC_CLK_TCK")
 MIB = 1 << 20
-IDLE = 10.0  # seconds in which it is measured what they use anyway
+IDLE = 10.0  # seconds for measuring the idle CPU use
 SETTLE = 0.2  # seconds in which the third copies arrive
 
 
@@ -74,7 +75,7 @@ def write(here, _there, number, mib=64):
 
 
 def read(_here, there, number, mib=64):
-    """The same, read by the other mount, which has nothing of it; MiB."""
+    """Read that file through the other mount, whose cache is cold. Returns the MiB read."""
     with (there / f"large{number}").open("rb", buffering=0) as file:
         assert sum(len(file.read(MIB)) for _ in range(mib)) == mib * MIB
     (there / f"large{number}").unlink()
@@ -110,11 +111,11 @@ class Side:
         return sum(_used(pid, fields[pid]) for pid in ours if pid in fields)
 
     def pids(self):
-        """Of daemons and mounts."""
+        """The process IDs of the daemons and mounts."""
         return {int(path.read_text()) for path in (self.cluster.dir / "run").glob("*.pid")}
 
     def measure(self, work, number):
-        """(operations or MiB, their seconds, processor time, seconds in which that was used)."""
+        """(operations or MiB, their seconds, CPU time, seconds in which that was used)."""
         cpu, began = self.cpu(), time.monotonic()
         count = work(*self.mounts, number)
         took = time.monotonic() - began
@@ -151,7 +152,7 @@ def on_one_machine(stack, base, *, secure):
 
 @contextmanager
 def sides(make, mounts, names=KINDS):
-    """A cluster without credentials and one with them, by that name; gone afterwards."""
+    """Run one cluster without credentials and one with them, keyed by name."""
     with tempfile.TemporaryDirectory(prefix="dfs-bench-") as folder, ExitStack() as stack:
         made = {}
         for name in names:
@@ -162,8 +163,8 @@ def sides(make, mounts, names=KINDS):
 
 
 def table(pairs, idles):
-    """Of {work: [(without, with)]}, and what both use a second anyway."""
-    print("| | without | with | time | processor time | middle half |\n|---|---|---|---|---|---|")
+    """Show the results {work: [(without, with)]} and the idle CPU use of both clusters."""
+    print("| | without | with | time | CPU time | middle half |\n|---|---|---|---|---|---|")
     for name, slices in pairs.items():
         measured = [
             [

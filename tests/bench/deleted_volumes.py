@@ -39,7 +39,7 @@ def held() -> int:
 
 
 async def use(client: RawVolumeClient, volume: bytes) -> None:
-    """The life of one volume."""
+    """Create, use and delete one volume."""
     await client.cluster.create(volume)
     sid, seq, *_ = await client.ask("vol.open", volume, "rw", nonce(volume), "bench")
     txns = (((), (), (EFFECT,)),)
@@ -64,8 +64,8 @@ async def main(count: int) -> None:
             await use(client, volume)
         await trio.sleep(60)
         deleted = held()
-        for home in cluster.nodes:
-            await client.call(home, "jrnl.forget", tuple(volumes), timeout=60.0)
+        for replica in cluster.nodes:
+            await client.call(replica, "jrnl.forget", tuple(volumes), timeout=60.0)
         await trio.sleep(60)
         forgotten = held()
         node = cluster.nodes[1].node

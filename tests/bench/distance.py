@@ -1,4 +1,4 @@
-"""Commits between machines that are apart: how long they take, and what the death of others costs.
+"""Commit latency between distant machines, also while one of them fails.
 
     .venv/bin/python tests/bench/distance.py [--delay MS] [--seconds N] [--against CHECKOUT]         needs root
 
@@ -29,7 +29,7 @@ SLICE, MOURNING = 1, 4
 
 
 class Cluster(NetCluster):
-    """Of a version, on machines that are apart."""
+    """A cluster of one version on distant machines."""
 
     def __init__(self, base, tree, delay):
         super().__init__(base, 3)
@@ -38,7 +38,7 @@ class Cluster(NetCluster):
         self.tree = tree
 
     def volume(self):
-        """The name of a new volume whose first home is the first node."""
+        """The name of a new volume whose first replica is on the first node."""
         for i in range(100):
             self.dfs("volume", "create", f"v{i}")
             if (
@@ -50,7 +50,7 @@ class Cluster(NetCluster):
 
 
 class Side:
-    """A version at work."""
+    """The cluster and mount of one version."""
 
     def __init__(self, stack, tree, delay):
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dfs-bench-")))
@@ -66,7 +66,7 @@ class Side:
         self.medians, self.slow = [], []
 
     def appends(self, seconds):
-        """How long each took, in ms."""
+        """The latency of each append, in ms."""
         took, end = [], time.monotonic() + seconds
         while (began := time.monotonic()) < end:
             os.write(self.fd, b"x" * 100)
@@ -79,8 +79,8 @@ class Side:
         self.medians.append(statistics.median(took))
         self.slow.append(statistics.quantiles(took, n=100)[-1])
 
-    def mourn(self):
-        """The longest that one took while another machine died."""
+    def latency_during_kill(self):
+        """The highest append latency while another machine is killed."""
         longest = 0.0
         for node in ("node1", "node2"):
             death = threading.Timer(1, self.cluster.kill, (node, self.cluster.running(node)))
@@ -111,7 +111,7 @@ def main():
         print("| | median, ms | p99, ms | longest while another machine died, ms |")
         print("|---|---|---|---|")
         for side in sides:
-            found = (*map(statistics.median, (side.medians, side.slow)), side.mourn())
+            found = (*map(statistics.median, (side.medians, side.slow)), side.latency_during_kill())
             print(f"| {side.name} | {' | '.join(f'{ms:.2f}' for ms in found)} |")
         if len(sides) > 1:
             ours, theirs = (side.medians for side in sides)

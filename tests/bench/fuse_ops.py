@@ -130,7 +130,7 @@ class FakeFileSystem:
         return None
 
 
-class Told:
+class NullInvalidator:
     """An invalidator with nothing to do."""
 
     def prune(self, inos):
@@ -146,7 +146,7 @@ class Told:
 
 
 def cases(on, fs):
-    """name -> (the handler's call, what of it is the file system's, units per call)."""
+    """Map each name to (handler call, the file system's part of it, units per call)."""
     flags = os.O_RDWR
     fields = SimpleNamespace(
         update_mode=True, update_uid=False, update_gid=False, update_size=False, update_atime=False,
@@ -199,7 +199,7 @@ def main():
     fs = FakeFileSystem()
     # the reply of a listing needs a request of the kernel's
     forms = FORMS._replace(add_entry=lambda *_: True)
-    on = Operations(fs, KernelCache(fs, Told()), forms, lambda: None)
+    on = Operations(fs, KernelCache(fs, NullInvalidator()), forms, lambda: None)
     print(f"{'handler':10} {'total':>8} {'own':>8}  us")
     for name, (handler, bare, units) in cases(on, fs).items():
         if arguments.names and name not in arguments.names:

@@ -1,4 +1,4 @@
-"""What the kernel asks a mount for, and what that costs: requests and processor time per operation.
+"""What the kernel asks a mount for, and what that costs: requests and CPU time per operation.
 
     .venv/bin/python tests/bench/fuse_requests.py [--only stat,git] [--runs N] [--against CHECKOUT] [OPTION...]
 
@@ -75,7 +75,7 @@ def git(where):
 
 
 def create(where):
-    """Each is made, written, synced, closed and removed."""
+    """Create, write, sync, close and remove each file."""
     for n in range(200):
         fd = os.open(where / f"new{n}", os.O_CREAT | os.O_WRONLY, 0o644)
         os.write(fd, b"x" * 1000)
@@ -95,7 +95,7 @@ def sqlite(where):
     return 100
 
 
-WORKLOADS = {  # name -> (what is there before, what is done, its unit)
+WORKLOADS = {  # name -> (setup, operation, unit)
     "stat": (make_files, stat, "stat"),
     "read": (make_files, read, "open, read, close"),
     "ls": (make_files, ls, "entry of `ls -l`"),
@@ -124,7 +124,7 @@ class Side:
             return Counter({k: float(n) for k, n in REQUEST.findall(answer.read().decode())})
 
     def cpu(self):
-        """Microseconds."""
+        """The CPU time in microseconds."""
         tasks = Path(f"/proc/{self.pid}/task").glob("*/schedstat")
         return sum(int(task.read_text().split()[0]) for task in tasks) / 1000
 

@@ -2,7 +2,7 @@
 
 Simulates the cores on virtual time (0.5 to 3 ms per message) and prints a markdown table for 10,
 100 and the given number of members.  "rounds" is the longest chain of messages by which a change
-reached anybody.
+reached a member.
 """
 
 import argparse
@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from dfs.gossip.messages import TABLE, VERSION
 from dfs.testing.gossip.simulation import GossipSimulation, everywhere, key_of
 
-STEADY = 30.0  # virtual seconds measured with nothing to tell
+STEADY = 30.0  # virtual seconds measured without membership changes
 CHANGES = 5
 
 
@@ -58,7 +58,7 @@ def traffic(sim, seconds):
 
 
 def acquaint(sim):
-    """Everybody is told of everybody, as by a comparison of tables: a cluster that runs for long."""
+    """Give each member the full membership table, as in a long-running cluster."""
     cores = [p.core for p in sim.processes()]
     claims = tuple(core.my_raw for core in cores)
     for process in sim.processes():
@@ -92,7 +92,7 @@ def measure(n, minutes, loss):
     for number in range(n):
         sim.start(number, range(n))
     acquaint(sim)
-    sim.run_until(15.0)  # what is still told comes to an end
+    sim.run_until(15.0)  # let the remaining gossip end
     row = {"n": n, "log2 n": math.log2(n)}
     row["msg/s"], row["B/s"] = traffic(sim, STEADY)
 

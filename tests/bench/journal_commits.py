@@ -24,7 +24,7 @@ from dfs.metadata.journal.host import JournalHost
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.volume import entries
 
-HOMES = (0, 1, 2)
+REPLICAS = (0, 1, 2)
 
 
 class Map:
@@ -39,7 +39,7 @@ class Map:
         ]
 
     def volume_replicas(self, volume):
-        return HOMES
+        return REPLICAS
 
 
 async def node(me, ports, root, seconds, size, volumes):
@@ -73,7 +73,7 @@ async def measure(host, seconds, size, volumes):
     await trio.sleep(0.5)
     names = [bytes([v]) * 16 for v in range(volumes)]
     for name in names:
-        entry = entries.encode(entries.GENESIS, 0, {}, 1, HOMES)
+        entry = entries.encode(entries.GENESIS, 0, {}, 1, REPLICAS)
         await host.create(name, entry, timeout=10)
         await host.get(name).acquire(10)
     payload = os.urandom(size)
@@ -108,7 +108,7 @@ def main():
         return
     seconds, size, volumes = (*sys.argv[1:], *("5", "200", "1")[len(sys.argv) - 1 :])
     base = 20000 + os.getpid() % 20000
-    ports = ",".join(str(base + i) for i in HOMES)
+    ports = ",".join(str(base + i) for i in REPLICAS)
     with tempfile.TemporaryDirectory(
         dir=os.environ.get("BENCH_DIR", Path(__file__).parent)
     ) as root:
@@ -117,7 +117,7 @@ def main():
                 [sys.executable, __file__, "node", str(i), ports, root, seconds, size, volumes],
                 stdin=subprocess.PIPE,
             )
-            for i in reversed(HOMES)
+            for i in reversed(REPLICAS)
         ]
         processes[-1].wait()
         for process in processes:

@@ -33,7 +33,7 @@ from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 VOLUME = "kills"
 FREEZE = 0.2  # seconds
-ANSWER = 30.0  # seconds that a busy machine may take
+REPLY_TIMEOUT = 30.0  # seconds allowed for a reply
 MAKERS = 0.2  # of the programs, a share that makes directories
 
 
@@ -58,8 +58,8 @@ class Watch:
         except OSError:
             return ""
 
-    def look(self, patience=10.0):
-        """Note how long a read that waits now goes on; raises when it does not end."""
+    def look(self, timeout=10.0):
+        """Record how long the current blocked read lasts. Raises if it does not end."""
         began = time.monotonic()
         first = self.reading()
         if first is None:
@@ -67,13 +67,15 @@ class Watch:
         last = began
         while self.reading() == first:
             last = time.monotonic()
-            if last - began > patience:
-                raise AssertionError(f"the mount has hung in a read for {patience:g} s")
+            if last - began > timeout:
+                raise AssertionError(f"the mount has hung in a read for {timeout:g} s")
         self.hung.append(last - began)
 
 
-def program(mount, directory, said):
-    """Use the mount until killed; tell the number of each directory made, or once that it runs."""
+def program(mount, directory, progress_fd):
+    """Use the mount until killed. Report each new directory's number, or only that the program
+    runs.
+    """
     n = 0
     absent = f"{mount}/absent"
     while True:
@@ -84,11 +86,11 @@ def program(mount, directory, said):
             with contextlib.suppress(FileNotFoundError):
                 os.stat(absent)
         if directory is not None or n == 1:
-            os.write(said, n.to_bytes(4, "big"))
+            os.write(progress_fd, n.to_bytes(4, "big"))
 
 
 def kill_one(mount, name, chance):
-    """Start a program, kill it at work; returns how many directories it had made, if it was to."""
+    """Start a program and kill it while it works. Returns the number of directories that it made."""
     directory = None
     if chance.random() < MAKERS:
         directory = mount / name
@@ -102,14 +104,14 @@ def kill_one(mount, name, chance):
         finally:
             os._exit(1)
     os.close(into)
-    with os.fdopen(out, "rb") as told:
-        if not select.select([told], [], [], ANSWER)[0]:
-            raise AssertionError(f"the mount has not answered for {ANSWER:g} s")
-        first = told.read(4)
+    with os.fdopen(out, "rb") as progress:
+        if not select.select([progress], [], [], REPLY_TIMEOUT)[0]:
+            raise AssertionError(f"the mount has not answered for {REPLY_TIMEOUT:g} s")
+        first = progress.read(4)
         time.sleep(chance.random() * 0.003)
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        made = int.from_bytes((first + told.read())[-4:], "big")
+        made = int.from_bytes((first + progress.read())[-4:], "big")
     return made if directory else None
 
 
@@ -123,7 +125,7 @@ def missing(mount, made):
 
 
 def kill(mount, kills, seed, pause, look):
-    """Kill so many, with a `look` after each; how many directories each maker has made."""
+    """Kill programs, with a `look` after each. Returns the number of directories that each made."""
     chance, made = random.Random(seed), {}
     for n in range(kills):
         number = kill_one(mount, f"w{n}", chance)

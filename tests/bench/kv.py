@@ -1,7 +1,7 @@
-"""Measures registers on a real cluster of three metadata daemons: `python tests/bench/kv.py`.
+"""Measures the KV store on a real cluster of three metadata daemons: `python tests/bench/kv.py`.
 
 N = 3, R = W = 2, values of 100 bytes, one client process that drives any number of operations at
-once.  Everything, the client included, shares the machine; `CPU us` is the processor time of all
+once.  Everything, the client included, shares the machine; `CPU us` is the CPU time of all
 four processes for one operation, in brackets the client's part.  `put` writes new keys blindly,
 `put, read first` replaces keys as `dfs kv put` does without a context.  The rows with a kill run
 gets and puts together while one of the daemons is killed and started again.  Prints Markdown, and
@@ -69,7 +69,7 @@ class Run:
 
 
 def processor_time(pids):
-    """Seconds of processor time used so far by this process and the daemons."""
+    """Seconds of CPU time used so far by this process and the daemons."""
     total = time.process_time()
     for pid in pids:
         with contextlib.suppress(OSError):
@@ -79,7 +79,7 @@ def processor_time(pids):
 
 
 def conditions(folder):
-    """Says what the numbers were measured on: they mean nothing without it."""
+    """Describe the machine on which the numbers were measured."""
     times = []
     with open(os.path.join(folder, "probe"), "wb", buffering=0) as file:
         for _ in range(200):
@@ -124,7 +124,7 @@ async def drive(run, operation, seconds, pids=()):
 
 
 async def counters(live):
-    """Sums over the daemons of what their registers count."""
+    """The key-value counters, summed over the daemons."""
     total = {}
     for node in live.get_map().nodes:
         (status,), _ = await live.rpc.call(node.metadata_addr, "node.status", (), timeout=5)

@@ -67,7 +67,7 @@ def status(pid, field="VmRSS"):
 
 
 def cpu_ms(pid):
-    """Processor time of a process."""
+    """CPU time of a process."""
     with contextlib.suppress(OSError):
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) * TICK
@@ -85,7 +85,7 @@ def children(pid):
 
 
 def sync_directory(path):
-    """Have all that was done so far synced."""
+    """Sync all changes made so far."""
     fd = os.open(path, os.O_RDONLY)
     try:
         os.fsync(fd)
@@ -186,9 +186,10 @@ class Watched:
 
 
 class Canary:
-    """Looks at a name, creates it, removes it, in a thread; knows its longest silences.
+    """A thread that looks up, creates and removes a name, and records its longest stalls.
 
-    `sync`: has the directory synced too, which needs the cluster; without, the mount answers alone.
+    With `sync` it also syncs the directory, which needs the cluster. Otherwise the mount answers
+    alone.
     """
 
     def __init__(self, directory, sync=False):
@@ -234,7 +235,7 @@ class Canary:
         self._thread.join(60)
 
     def during(self, spans):
-        """The longest silence that fell into one of the spans of time, and their lengths."""
+        """The longest stall within any of the intervals, and the lengths of the intervals."""
         worst = max(
             (took for took, at, _ in self.gaps for a, b in spans if at < b and at + took > a),
             default=0.0,
@@ -295,7 +296,7 @@ class Bench:
 
     @contextlib.contextmanager
     def phase(self, name, count):
-        """Time and processor time of a phase, and what the mount and the nodes take after it."""
+        """Time and CPU time of a phase, and what the mount and the nodes take after it."""
         self.watched.progress = 0
         self.watched.peak = {}
         self.watched.folding = []
@@ -309,7 +310,7 @@ class Bench:
         self.note(
             name,
             {"seconds": took, "count": count, "peak": self.watched.peak},
-            f"{name}: {took:.1f} s, {count / took:,.0f}/s; processor time per file: mount"
+            f"{name}: {took:.1f} s, {count / took:,.0f}/s; CPU time per file: mount"
             f" {mount / count * 1000:.0f} us, servers together {servers / count * 1000:.0f} us; peaks"
             f" {', '.join(f'{n} {s / MIB:.0f}' for n, s in self.watched.peak.items() if 'chunk' not in n)}",
         )
@@ -459,14 +460,15 @@ class Bench:
             sync_directory(self.mnt)
 
     def soak(self, seconds):
-        """Write, read and delete for so long; then judge the slope of each process's memory."""
+        """Write, read and delete for the given time, then check the memory growth of each process."""
         rng = random.Random(1)
         top = self.mnt / "soak"
         os.mkdir(top)
         self.fill_cache()
         began = last = time.monotonic()
         rows, rounds, live = [], 0, []
-        least = {}  # each process's size in this minute at its smallest: between, it keeps free memory
+        # The minimum size of each process in this minute, which excludes retained free memory.
+        least = {}
         while (now := time.monotonic()) - began < seconds:
             directory = top / f"d{rounds}"
             os.mkdir(directory)
@@ -499,7 +501,7 @@ class Bench:
         return self.judge(rows)
 
     def fill_cache(self):
-        """Have the mount's cache of file data full from the beginning: filling up is no growth."""
+        """Fill the mount's data cache first, so that filling it does not count as growth."""
         path, size = self.mnt / "filler", 80 * MIB
         path.write_bytes(os.urandom(size))
         with mmap.mmap(-1, MIB) as buffer:
@@ -510,7 +512,7 @@ class Bench:
         path.unlink()
 
     def caches(self):
-        """Bytes of what is bounded and fills up: "NODE-ROLE caches" -> bytes."""
+        """The sizes of the bounded caches, as "NODE-ROLE caches" -> bytes."""
 
         async def chunkservers(c):
             found = {}
@@ -553,7 +555,7 @@ class Bench:
 
 
 def slope(at, values):
-    """Of the line through the points; 0 for fewer than three."""
+    """The slope of the line through the points, or 0 for fewer than three."""
     if len(at) < 3:
         return 0.0
     return statistics.linear_regression(at, values).slope

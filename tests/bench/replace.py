@@ -33,7 +33,7 @@ from dfs.metadata.store.engine import Store
 MIB = 1 << 20
 ROWS = 10  # small rows for each tree node
 BATCH = 200  # deleted at once, if that is little of everything
-EVERY = 0.2  # seconds between two looks at the disk
+EVERY = 0.2  # seconds between samples of the disk usage
 
 
 def on_disk(directory):

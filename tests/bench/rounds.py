@@ -1,4 +1,4 @@
-"""What programs on a mount lose to the collector as it runs by itself, one round a minute.
+"""The throughput that a mount loses to automatic garbage collection, at one cycle a minute.
 
     .venv/bin/python tests/bench/rounds.py [--minutes N] [--only append,create,sqlite] [--files N]
 
@@ -28,7 +28,7 @@ from dfs.base.clock import SystemClock
 from tests.support.clusters.localcluster import LocalCluster, end_in_order
 
 TICK = 0.1  # seconds
-AFTER, BESIDE = 5.0, 10.0  # seconds after a round that count as its own; to compare with
+AFTER, BESIDE = 5.0, 10.0  # seconds after a cycle that count towards it; seconds of baseline
 
 
 def append(place):
@@ -75,7 +75,7 @@ PROGRAMS = {program.__name__: program for program in (append, create, sqlite)}
 
 
 def count(name, place, seconds):
-    """Run a program and print how often it got through in each tick since which time."""
+    """Run a program, and print its start time and its operations in each tick."""
     clock, steps = SystemClock(), PROGRAMS[name](Path(place))
     next(steps)  # it is ready then
     began = clock.time_ns() / 1e9
@@ -105,7 +105,7 @@ async def watch(file, program):
 
 
 def compare(began, ticks, rounds):
-    """[(speed beside the round's time, speed in it, its length)] for each that has all of it."""
+    """Return (baseline rate, rate during the cycle, duration) for each fully observed GC cycle."""
 
     def speed(start, end):
         found = ticks[round((start - began) / TICK) : round((end - began) / TICK)]

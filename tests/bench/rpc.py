@@ -1,7 +1,7 @@
 """Measures the RPC layer between two processes: `python tests/bench/rpc.py [--unix | --tls]`.
 
 Prints small calls per second one at a time and at several depths, and bulk throughput both ways, with
-the processor time of both processes for a call or a MiB.
+the CPU time of both processes for a call or a MiB.
 """
 
 import multiprocessing
@@ -65,7 +65,7 @@ def server(address, pipe):
 
 
 def cpu(pid):
-    """Seconds of processor time that a process has used; its clock's number is as in clock_getcpuclockid(3)."""
+    """Seconds of CPU time that a process has used; its clock's number is as in clock_getcpuclockid(3)."""
     return time.clock_gettime(~pid << 3 | 2)
 
 

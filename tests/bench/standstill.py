@@ -1,9 +1,8 @@
-"""Times in which a processor of this machine did not run at all; needs root.
+"""Measures the intervals in which a CPU of this machine did not run at all. Needs root.
 
-The host of a virtual machine takes processors away, for up to 20 ms at a time where it limits their
-use.  Whoever waits then waits that much longer, for nothing that the machine's own programs did.  So
-a sentinel on each processor, which goes before all of them, notes when it is woken late (as
-`cyclictest` does).
+The host of a virtual machine can take a CPU away for up to 20 ms at a time. This adds latency that
+the machine's own programs did not cause. A sentinel with the highest priority on each CPU therefore
+records when it wakes up late, as `cyclictest` does.
 """
 
 import multiprocessing
@@ -28,7 +27,7 @@ def _watch(processor, until, found):
 
 
 class Sentinels:
-    """They watch until a time of the monotonic clock."""
+    """One sentinel per CPU, running until a time on the monotonic clock."""
 
     def __init__(self, until):
         self._found = multiprocessing.Queue()
@@ -40,7 +39,7 @@ class Sentinels:
             process.start()
 
     def wait(self):
-        """What they have seen, once their time is over."""
+        """Wait for the sentinels to end, and return their observations."""
         gaps = [gap for _ in self._processes for gap in self._found.get(timeout=10)]
         for process in self._processes:
             process.join()
@@ -62,7 +61,7 @@ class Standstills:
         self._sums = list(accumulate(lengths))
 
     def between(self, begin, end):
-        """Seconds of them."""
+        """The seconds of standstill within an interval."""
         return self._until(end) - self._until(begin)
 
     def _until(self, moment):

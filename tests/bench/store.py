@@ -47,7 +47,7 @@ ROWS = (
     ("pages", "items/s, ranges of 100"),
     ("disk", "MiB on disk"),
     ("rss", "MiB of memory, peak"),
-    ("cpu", "s of processor time for the load"),
+    ("cpu", "s of CPU time for the load"),
 )
 
 
@@ -220,7 +220,7 @@ def run_lmdb(directory, plan, measure):
 
 
 def cpu():
-    """Seconds of processor time of this process and of workers that have ended."""
+    """Seconds of CPU time of this process and of workers that have ended."""
     used = [resource.getrusage(w) for w in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return sum(u.ru_utime + u.ru_stime for u in used) - cpu.before
 

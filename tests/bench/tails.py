@@ -1,11 +1,12 @@
-"""How long programs wait for their syncs: most of them, and the slowest of a hundred and of a thousand.
+"""Sync latency: the median, and the 99th and 99.9th percentiles.
 
     .venv/bin/python tests/bench/tails.py [--seconds N] [--writers N] [--against CHECKOUT]
 
-Programs append 4 KiB to files of their own and sync them, on the mount of a three-node cluster: one, then many, then many
-while a node is killed half-way, first one that only votes, then the home of the volume.  --against: another version
-does the same in turn.  The last columns tell for how much of the time the machine stood still (`standstill.py`), and
-what is left of the waits without that.
+Programs append 4 KiB to files of their own and sync them, on the mount of a three-node cluster:
+one, then many, then many while a node is killed half-way, first one that only votes, then the
+leader of the volume.  --against: another version does the same in turn.  The last columns show for
+how much of the time the machine stood still (`standstill.py`), and what is left of the waits
+without that.
 """
 
 import argparse
@@ -31,7 +32,7 @@ COLUMNS = (
 
 
 def write(path, until, found):
-    """One program."""
+    """The main function of one writer."""
     took, data = [], os.urandom(4096)
     with path.open("ab", buffering=0) as file:
         while (began := time.monotonic()) < until:
@@ -42,7 +43,7 @@ def write(path, until, found):
 
 
 def measure(where, name, writers, seconds, halfway=lambda: None):
-    """Print what so many programs saw."""
+    """Run a number of writers, and print their latencies."""
     found, until = multiprocessing.Queue(), time.monotonic() + seconds
     programs = [
         multiprocessing.Process(target=write, args=(where / f"{name} {i}", until, found))
@@ -68,7 +69,7 @@ def measure(where, name, writers, seconds, halfway=lambda: None):
 
 
 def quantiles(seconds, *parts):
-    """Of sorted times, in ms."""
+    """The quantiles of sorted times, in ms."""
     return [f"{1000 * seconds[int(part * len(seconds))]:.1f}" for part in parts]
 
 
@@ -89,8 +90,8 @@ def main():
 def run(tree, writers, seconds):
     """All rows of one version."""
     with running(tree) as (cluster, where):
-        homes = cluster.dfs("volume", "info", "v", "--json")
-        first, *_, last = json.loads(homes.stdout)["homes"]
+        replicas = cluster.dfs("volume", "info", "v", "--json")
+        first, *_, last = json.loads(replicas.stdout)["homes"]
         measure(where, "one writer", 1, seconds)
         measure(where, f"{writers} writers", writers, seconds)
         for what, node in (("a voter", last), ("the home", first)):

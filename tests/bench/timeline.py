@@ -27,7 +27,7 @@ from versions import THIS, pids, running
 from tests.support.clusters.localcluster import end_in_order
 
 APPENDS = 100  # in one turn
-# What each does for a commit, in the order in which they first do something.
+# The events of each process in a commit, with the processes in order of their first event.
 KEEPER = ["receive", "sync", "synced", "send"]  # a voter, or a witness
 BY_JOURNAL = [["send", "receive"], ["receive", "send", "sync", "synced", "receive", "send"], KEEPER]
 BY_INTENT = [["send", "send", "receive", "receive"], KEEPER, KEEPER]
@@ -79,9 +79,9 @@ def steps(stamps, began, ended):
         return None
     mount, *nodes = ([at for at, _ in its] for its in done.values())
     if way == BY_JOURNAL:
-        home, voter = nodes
-        times = began, mount[0], *home[:2], *voter, *home[-2:], mount[-1], ended
-    else:  # no home is on the way: its steps take no time
+        leader, voter = nodes
+        times = began, mount[0], *leader[:2], *voter, *leader[-2:], mount[-1], ended
+    else:  # the leader is not involved, so its steps take no time
         witness = max(nodes, key=lambda its: its[-1])
         times = began, *3 * mount[:1], *witness, *2 * witness[-1:], mount[-1], ended
     return [*(later - earlier for earlier, later in pairwise(times)), ended - began]

@@ -1,9 +1,9 @@
-"""The two ways between the kernel and a mount, in turns: what each workload does and costs.
+"""Compares the throughput and CPU time of the two FUSE transports, in alternating runs.
 
     .venv/bin/python tests/bench/transports.py [--only "a b,c"] [--runs N] [--exclusive]    needs root: it mounts
 
 One cluster of three nodes on this machine with a volume for each transport (`fuse/README.md`), both mounted all
-the time.  The processor time is that of the mount's process for each operation.  `turns.py` says what is compared.
+the time.  The CPU time is that of the mount's process for each operation.  `turns.py` says what is compared.
 """
 
 import argparse

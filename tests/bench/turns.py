@@ -16,7 +16,7 @@ WORKLOADS = (
 def take_turns(mounts, workloads, runs, found=None):
     """{(workload, unit): {name: [(rate, CPU seconds of an operation)]}}, added to what was `found`.
 
-    `mounts`: name -> (directory, the pids whose processor time counts).
+    `mounts`: name -> (directory, the pids whose CPU time counts).
     """
     found = {} if found is None else found
     names = list(mounts)
@@ -36,7 +36,7 @@ def take_turns(mounts, workloads, runs, found=None):
 def show(found, first, second):
     """Ratios are `first` to `second`, medians of the runs.
 
-    Above 1 for the rate, and below 1 for the processor time, is in favour of `first`.
+    Above 1 for the rate, and below 1 for the CPU time, is in favour of `first`.
     """
     print(f"| workload | unit | {first} | {second} | rate | CPU time |\n|---|---|---|---|---|---|")
     for (workload, unit), rates in found.items():

@@ -2,7 +2,7 @@
 
     .venv/bin/python tests/bench/versions.py CHECKOUT [--only "a b,c"] [--runs N]    needs root: it mounts
 
-Each has a cluster of three nodes on this machine and a default mount.  The processor time is that of all their processes
+Each has a cluster of three nodes on this machine and a default mount.  The CPU time is that of all their processes
 for each operation.  `turns.py` says what is compared.
 """
 
@@ -41,7 +41,7 @@ def running(tree, *path):
 
 
 def pids(cluster):
-    """Of its daemons and its mount."""
+    """The process IDs of a cluster's daemons and mount."""
     return [int(file.read_text()) for file in (cluster.dir / "run").glob("*.pid")]
 
 

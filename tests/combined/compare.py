@@ -6,7 +6,7 @@ import os
 import stat
 import time
 
-PATIENCE = 30  # seconds for what dfs promises within a few; the machine may be busy
+TIMEOUT = 30  # seconds for what dfs promises within a few; the machine may be busy
 
 
 class Mismatch(AssertionError):
@@ -40,7 +40,7 @@ def fails_with(what, number):
 
 def eventually(function, *arguments, tolerate=()):
     """Repeat a comparison that dfs promises to come true soon.  Returns what the function returns."""
-    end, pause = time.monotonic() + PATIENCE, 0.005
+    end, pause = time.monotonic() + TIMEOUT, 0.005
     while True:
         try:
             return function(*arguments)

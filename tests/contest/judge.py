@@ -1,17 +1,16 @@
 """Checks what programs on several mounts saw against the guarantees of `docs/consistency.md`.
 
-`judge(lines, faults)` takes the lines of `program.py` and says what cannot have happened, in words.
+`judge(lines, faults)` takes the lines of `program.py` and describes each violation.
 
-- *Names* are linearizable; that a name is there may be news of 1.5 s ago.  An operation counts when its
-  directory was synced afterwards; else it is one whose outcome is unknown.
-- A *line* that was appended and synced is there once, in one piece, behind its writer's last one; others
-  once or not at all.  Whoever opens the file finds all that were synced before.
-- *Locks* exclude each other, and whoever gets one reads what its last owner left.  Where that one's mount
-  was lost under him, or soon after and he had not synced, this may be any part of what he did.
-- A *file* stays whole for who has it open, whatever becomes of its name.
+- *Names* are linearizable, except that the existence of a name may be 1.5 s stale.  An operation
+  counts if its directory was synced afterwards.  Otherwise its outcome is unknown.
+- A *line* that was appended and synced appears once, in one piece, after its writer's previous line.
+  Other lines appear at most once.  An open sees all lines that were synced before it.
+- *Locks* exclude each other, and a new holder reads what the previous holder wrote.  Any part of those
+  writes may be missing if that holder's mount was lost under the lock, or soon after without a sync.
+- An open *file* stays intact, whatever happens to its name.
 
-Nobody is told of an error that is not part of this, but by a mount that was killed, or was stopped for longer
-than the cluster waits.
+Other errors are allowed only on a mount that was killed, or paused for longer than the session timeout.
 """
 
 import itertools
@@ -25,11 +24,11 @@ from dfs.testing.client import linearizability
 from tests.contest.program import SLOT, unpacked
 
 STALE = 1.5  # seconds that a name, or data of an open file, may be old
-SILENCE = 10.0  # a mount that was stopped for so long may have lost its session
-AFTER = 15.0  # seconds after which a mount that goes on has noticed
+SILENCE = 10.0  # seconds of pause after which a mount may have lost its session
+AFTER = 15.0  # seconds within which a resumed mount notices that
 PAGE = 4096
-MOST = 500  # contents that a file may have, beyond which they are followed no further
-POSITIVE = {"EEXIST", "EISDIR", "ENOTDIR"}  # say that a name is there
+MAX_CONTENTS = 500  # possible contents of a file, beyond which they are no longer tracked
+POSITIVE = {"EEXIST", "EISDIR", "ENOTDIR"}  # these imply that a name exists
 NAMES = {"create", "mkdir", "unlink", "rmdir", "rename", "lookup"}
 USUAL = {"ENOENT", "EEXIST", "EISDIR", "ENOTDIR"}
 LOST = {"EIO", "ENOTCONN", "ECONNABORTED"}
@@ -43,7 +42,7 @@ class Call:
     what: tuple[Any, ...]
     called: float
     returned: float = math.inf
-    result: str | None = None  # "ok", the name of an errno, or None: nobody knows
+    result: str | None = None  # "ok", the name of an errno, or None if unknown
     value: Any = None
 
     @property
@@ -62,7 +61,7 @@ class Fault:
     mount: int
     kind: str  # "kill" | "stop"
     begin: float
-    end: float  # when it went on, or the next one was there
+    end: float  # when the mount resumed or was replaced
 
 
 def parse(who, lines):
@@ -89,7 +88,7 @@ class Judge:
     unfollowed: int = 0  # times that a file under locks could have had too many contents
 
     def run(self):
-        """All that cannot have happened."""
+        """Return all violations."""
         self.errors()
         self.names()
         self.lines()
@@ -101,7 +100,7 @@ class Judge:
         return [call for calls in self.programs for call in calls if call.what[0] in kinds]
 
     def lost(self, mount, begin, end):
-        """Whether a mount may have lost its session in a time."""
+        """Whether a mount may have lost its session during an interval."""
         return any(
             fault.mount == mount
             and fault.begin <= end
@@ -111,14 +110,14 @@ class Judge:
         )
 
     def disturbed(self, mount, begin, end):
-        """Whether it may have noticed then that it has."""
+        """Whether a mount may have noticed the loss of its session during an interval."""
         return self.lost(mount, begin - AFTER, end)
 
     # ------------------------------------------------------------------ errors
 
     def errors(self):
         for calls in self.programs:
-            since = {}  # what is open -> since when
+            since = {}  # open file -> time of the open
             for call in calls:
                 kind, result = call.what[0], call.result
                 if kind in ("open", "make", "hold") or kind == "lock":
@@ -156,10 +155,10 @@ class Judge:
         self.wrong += verdict.violations
 
     def changed(self):
-        """(mount, name) -> of each change there: when it returned, and as of when the name is known then.
+        """Map (mount, name) to its changes: when each returned, and how fresh the name was then.
 
-        That is the same, but for others who changed the name at the same time: it may
-        have taken effect before theirs, and what it found then is news that may be old.
+        The two times differ only if other mounts changed the name concurrently. The change may then
+        have taken effect before theirs, and the state that it saw may be stale.
         """
         changes = defaultdict(list)
         for call in self.calls(*NAMES - {"lookup"}):
@@ -182,10 +181,10 @@ class Judge:
         return found
 
     def settled(self, calls, result):
-        """What is known of operations after such a result of an fsync of their directory.
+        """The outcomes of operations, given the result of an fsync of their directory.
 
-        Without a good one they may be lost: each took effect, or never will, and what it said is of
-        names that others may not have seen.
+        Without a successful fsync they may be lost. Each has taken effect or never will, and its
+        result may depend on names that other mounts have not seen.
         """
         if result == "ok":
             return calls
@@ -195,7 +194,8 @@ class Judge:
     def operation(self, call, changed):
         kind, *names = call.what
         called, result = call.called, call.result
-        if kind == "rename" and result in POSITIVE:  # news of each name may be of another moment
+        # Each name may have been cached at a different time.
+        if kind == "rename" and result in POSITIVE:
             kind = {"EEXIST": "create", "EISDIR": "unlink", "ENOTDIR": "rmdir"}[result]
             names = [names[1], *[0] * (kind == "create")]
         if result in (None, *LOST):
@@ -217,9 +217,9 @@ class Judge:
         return linearizability.RecordedCall(call.who, what, result, called, call.returned)
 
     def same(self, call):
-        """Whether both names may have been the same file's, as far as its mount knew.
+        """Whether both names may have referred to the same file, as far as the mount knew.
 
-        Then rename has nothing to do, as POSIX has it, and the kernel asks nobody.
+        POSIX makes such a rename a no-op, and the kernel sends no request.
         """
         _, old, new, _ = call.what
         moved = {
@@ -235,7 +235,7 @@ class Judge:
     # ------------------------------------------------------------------ appends
 
     def lines(self):
-        """Each log: what was written, what was certain when, and what was read."""
+        """Check each log's reads against the lines that were written and synced by then."""
         begun, certain = defaultdict(dict), defaultdict(dict)  # turn -> line -> when
         for calls in self.programs:
             loose = defaultdict(list)
@@ -247,7 +247,7 @@ class Judge:
                     begun[turn][line] = (call.called, size)
                     if call.result == "ok" and call.value == size:
                         loose[turn].append(line)
-                    else:  # an error is told once, and may be of earlier ones
+                    else:  # an error is reported once, and may concern earlier writes
                         loose.pop(turn, None)
                 elif kind in ("fsync", "close") and what[0] == "log":
                     # A close does not wait for disks.
@@ -255,7 +255,7 @@ class Judge:
                     kept = kind == "fsync" or not self.lost(call.mount, call.returned, until)
                     if call.result == "ok" and kept:
                         certain[what[1]] |= dict.fromkeys(loose.pop(what[1], ()), call.returned)
-                    else:  # nobody knows any more
+                    else:  # the outcome is now unknown
                         loose.pop(what[1], None)
         reads = defaultdict(list)
         for call in self.calls("read"):
@@ -286,7 +286,7 @@ class Judge:
                 continue
             if (who, int(number)) in seen and (
                 final or certain.get((who, int(number)), math.inf) < read.called
-            ):  # what is not synced may find its place between two reads of a program
+            ):  # an unsynced line may be placed between two reads of a program
                 return f"a line is there twice: {who}:{number}"
             seen[who, int(number)] = len(seen)
         if final and rest:
@@ -323,7 +323,7 @@ class Judge:
             self.contents(key, found)
 
     def exclusion(self, key, found):
-        """Nobody has a lock that somebody else has for certain."""
+        """Check that no lock is granted while another program certainly holds it."""
         held = []
         for section in found:
             at = section.lock.returned
@@ -334,7 +334,7 @@ class Judge:
             held.append(section)
 
     def held_until(self, section):
-        """Up to when it was certainly locked."""
+        """The time until which the lock was certainly held."""
         until = section.ended
         for fault in self.faults:
             here = fault.mount == section.lock.mount and fault.end > section.lock.returned
@@ -344,7 +344,7 @@ class Judge:
 
     def contents(self, key, found):
         length = SLOT if key.startswith("slots") else 0
-        maybe = [b""]  # or None: too many to follow, until somebody reads for certain
+        maybe = [b""]  # None if there are too many to track, until the next certain read
         writer = None
         for section in found:
             read = next(
@@ -354,10 +354,10 @@ class Judge:
                 content = unpacked(read.value)
                 padded = content.ljust(length, b"\0")
                 if maybe and not any(padded == m.ljust(length, b"\0") for m in maybe):
-                    told = ", ".join(f"{len(m)}:{m[:40]!r}" for m in maybe[:3])
+                    shown = ", ".join(f"{len(m)}:{m[:40]!r}" for m in maybe[:3])
                     self.wrong.append(
                         f"{key}: {read} has {len(content)}:{content[:40]!r}, not what its last owner"
-                        f" {writer and writer.lock} left: {told}; {difference(padded, maybe[-1])}"
+                        f" {writer and writer.lock} left: {shown}; {difference(padded, maybe[-1])}"
                     )
                 seen = [padded if length else content]
                 if self.lasts(section):
@@ -367,15 +367,15 @@ class Judge:
             if not section.shared and maybe:
                 certain = section.certain and self.lasts(section)
                 maybe, writer = section.leaves(maybe, length, certain), section
-                if len(maybe) > MOST:
+                if len(maybe) > MAX_CONTENTS:
                     self.unfollowed += 1
                     maybe = None
 
     def lasts(self, section):
-        """Whether nothing can undo what was seen and done under a lock.
+        """Whether the reads and writes under a lock are durable.
 
-        While nobody else wants the volume, a mount has it to itself: then it can lose what was not
-        synced, though that was unlocked.
+        A mount that is alone on the volume holds its write lease. It can then lose unsynced changes
+        even after the unlock.
         """
         end = section.calls[-1].returned if section.calls else section.lock.returned
         return section.synced or not self.lost(section.lock.mount, end, end + AFTER)
@@ -405,7 +405,7 @@ class Judge:
 
 @dataclass(slots=True)
 class Section:
-    """What a program did under a lock."""
+    """The operations of a program under one lock."""
 
     lock: Call
     calls: list[Call]
@@ -419,7 +419,7 @@ class Section:
 
     @property
     def certain(self):
-        """Whether all went well."""
+        """Whether all operations succeeded."""
         done = self.calls and self.calls[-1].what[0] in ("unlock", "close")
         return done and all(c.result == "ok" for c in self.calls)
 
@@ -430,7 +430,7 @@ class Section:
         return "fsync" in kinds and not {"write", "truncate"} & {*kinds[kinds.index("fsync") :]}
 
     def leaves(self, maybe, length, certain):
-        """What the file may contain afterwards; `certain`: if all that was done is there."""
+        """The possible contents of the file afterwards. With `certain`, all operations took effect."""
         found = list(maybe)
         for before in maybe:
             now = before

@@ -1,11 +1,11 @@
-"""A program that does what others do at the same time to the same files, and writes down what it saw.
+"""A program that works on the same files as its concurrent peers, and records its history.
 
-`program.py MOUNT HISTORY NAME SEED BEGIN END`: times are those of the machine's monotonic clock.  It needs
-nothing of dfs.  Each operation is a line when it is called and another one when it has returned, so
-what a dead program, or a dead mount, was doing is known to be unknown.
+In `program.py MOUNT HISTORY NAME SEED BEGIN END`, times refer to the machine's monotonic clock. The
+program does not import dfs. It logs one line when an operation starts and one when it returns, so
+an operation that a kill interrupts has a recognizably unknown outcome.
 
-What is shared changes every `TURN` seconds, so that no history of one thing grows long.  The mode of
-a file is its token: it is made together with the name.
+The shared files change every `TURN` seconds, which keeps each history short. The mode of a file
+serves as its token, because it is created atomically with the name.
 """
 
 import base64
@@ -24,8 +24,8 @@ from pathlib import Path
 TURN = 4.0  # seconds
 NAMES = "abc"
 PROGRAMS = 16  # at most
-TOKENS = 0o2000 // PROGRAMS  # that each has for a directory
-SLOT, SLOTS = 1000, 5  # bytes, ranges that are locked by themselves: several in a page
+TOKENS = 0o2000 // PROGRAMS  # per program and directory
+SLOT, SLOTS = 1000, 5  # size and number of separately locked ranges; several share a page
 HELD = 3  # names of files that are replaced while others have them open
 HEAD = 32  # bytes of such a file before its filling: token and version
 OFD_SETLKW = 38
@@ -40,12 +40,12 @@ class Gone(Exception):
 
 
 def packed(data):
-    """Bytes for a line of the history; what is written here is repetitive."""
+    """Encode bytes, which are repetitive, for a line of the history."""
     return base64.b85encode(zlib.compress(data, 1)).decode()
 
 
 def unpacked(text):
-    """The bytes again."""
+    """The inverse of `packed`."""
     return zlib.decompress(base64.b85decode(text))
 
 
@@ -56,15 +56,16 @@ def renameat2(old, new, flags):
         raise OSError(code, os.strerror(code))
 
 
-def wholly(fd, data, at):
-    """Write all of it."""
+def write_all(fd, data, at):
+    """Write all of the data."""
     if (done := os.pwrite(fd, data, at)) != len(data):
-        os.pwrite(fd, data[done:], at + done)  # says why: the mount may have died between two pages
+        # Raises the cause: the mount may have died between two pages.
+        os.pwrite(fd, data[done:], at + done)
         raise AssertionError("a short write")
 
 
 def content(fd):
-    """All of an open file."""
+    """Read the whole of an open file."""
     found, at = [], 0
     while part := os.pread(fd, 1 << 20, at):
         found.append(part)
@@ -81,7 +82,7 @@ class Program:
         self.number = int(name.partition(".")[0])
         self.random = random.Random(f"{seed} {name}")
         self.history = os.open(history, os.O_CREAT | os.O_APPEND | os.O_WRONLY, 0o644)
-        self.count = 0  # of operations, lines, tokens: whatever needs a number
+        self.count = 0  # numbers operations, lines and tokens
         self.turn = -1
         self.log = self.directory = None
         self.used = 0  # tokens of this turn
@@ -93,7 +94,7 @@ class Program:
         os.write(self.history, (json.dumps(what) + "\n").encode())
 
     def do(self, what, fn, *args):
-        """Call it between two lines; an error is the result, and returned as its name."""
+        """Make a call, and log its start and result. An error is returned as its name."""
         self.count += 1
         number = self.count
         self.note(number, time.monotonic(), *what)
@@ -102,8 +103,8 @@ class Program:
             value = fn(*args)
         except OSError as e:
             code, result = e.errno, errno.errorcode[e.errno]
-        told = value if value is None or isinstance(value, int | str | list) else packed(value)
-        self.note(-number, time.monotonic(), result, told)
+        logged = value if value is None or isinstance(value, int | str | list) else packed(value)
+        self.note(-number, time.monotonic(), result, logged)
         if code in GONE:
             raise Gone
         return result, value
@@ -111,7 +112,7 @@ class Program:
     # ------------------------------------------------------------------ names
 
     def new_turn(self):
-        """What is shared now; what was written before is settled."""
+        """Switch to the current shared files, after settling the earlier writes."""
         turn = int((time.monotonic() - self.begin) / TURN)
         if turn == self.turn:
             return
@@ -178,7 +179,7 @@ class Program:
     # ------------------------------------------------------------------ appends
 
     def do_append(self):
-        """Lines; some are longer than a page."""
+        """Append lines, some of them longer than a page."""
         if self.log is None:
             return
         for _ in range(self.random.randrange(1, 4)):
@@ -191,7 +192,7 @@ class Program:
             self.do(("fsync", "log", self.turn), os.fsync, self.log)
 
     def do_log(self):
-        """What others have appended."""
+        """Read the lines that other programs have appended."""
         path = self.root / f"log{self.turn}"
         self.do(("read", "log", self.turn), self.read_log, path)
 
@@ -205,14 +206,14 @@ class Program:
     # ------------------------------------------------------------------ locks
 
     def do_locked(self):
-        """A file that is read and changed by whoever has it locked."""
+        """Lock, read and change a shared file."""
         family = self.random.choice(("flock", "lockf", "ofd"))
         name = f"{family}{self.turn // 4}"
         shared = self.random.random() < 0.2
         self.locked(name, family, shared, 0, 0)
 
     def do_slot(self):
-        """One of the ranges of a file."""
+        """Lock, read and change one range of a file."""
         slot = self.random.randrange(SLOTS)
         shared = self.random.random() < 0.2
         self.locked(f"slots{self.turn // 4}", "lockf", shared, slot * SLOT, SLOT)
@@ -249,7 +250,9 @@ class Program:
         self.do(("close", key), os.close, fd)
 
     def section(self, fd, key, start, length, shared):
-        """Read it, and change it in some steps; whether all went well."""
+        """Read the locked data and change it in several steps. Returns whether all of them
+        succeeded.
+        """
         read = (os.pread, fd, length, start) if length else (content, fd)
         result, found = self.do(("read", key), *read)
         if result != "ok":
@@ -272,7 +275,7 @@ class Program:
                         return False
                     continue
             what = ("write", key, at, packed(data))
-            if self.do(what, wholly, fd, data, start + at)[0] != "ok":
+            if self.do(what, write_all, fd, data, start + at)[0] != "ok":
                 return False
             size = max(size, at + len(data))
         if self.random.random() < 0.2:
@@ -288,7 +291,7 @@ class Program:
             token, fd, version = self.made.pop(0)
             version += 1
             data = f"{version:16}".encode()
-            good = self.do(("version", token, version), wholly, fd, data, 16)[0] == "ok"
+            good = self.do(("version", token, version), write_all, fd, data, 16)[0] == "ok"
             good = good and self.do(("synced", token, version), os.fsync, fd)[0] == "ok"
             if good and self.random.random() < 0.8:
                 self.made.append((token, fd, version))
@@ -314,7 +317,7 @@ class Program:
         return fd
 
     def do_look(self):
-        """Open such a file, or read again what is open."""
+        """Open a replaceable file, or reread one that is already open."""
         if len(self.looks) < 3 and self.random.random() < 0.5:
             name = f"held{self.random.randrange(HELD)}"
             path, called = self.root / name, time.monotonic()
@@ -333,7 +336,7 @@ class Program:
             self.do(("close", "look"), os.close, fd)
 
     def look(self, fd):
-        """Token, version, and whether all of it fits."""
+        """Return a file's token and version, and whether its content matches them."""
         found = content(fd)
         token, version = found[:16].decode().strip(), found[16:HEAD].decode().strip()
         size = len(found) - HEAD
@@ -344,7 +347,7 @@ class Program:
     # ------------------------------------------------------------------
 
     def enter(self):
-        """Stay in this mount: there is an empty directory in its place once it is gone."""
+        """Pin this mount, because its path leads to an empty directory once it is gone."""
         try:
             os.chdir(self.mount)
             there = self.root.stat().st_dev != self.mount.parent.stat().st_dev
@@ -354,7 +357,7 @@ class Program:
             raise Gone
 
     def run(self, end):
-        """Until then, or until the mount is gone."""
+        """Run until the end time, or until the mount is gone."""
         os.umask(0)
         kinds, weights = zip(*WEIGHTS.items(), strict=True)
         try:

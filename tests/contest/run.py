@@ -1,4 +1,4 @@
-"""Programs on several mounts of a volume, faults in between, and whether what they saw can be true.
+"""Runs programs on several mounts of a volume, injects faults, and checks the history.
 
 `PYTHONPATH=tests python -m tests.contest.run --seconds 600 --seed 7 --mounts 3`: each seed has its own
 programs and faults.  Leaves the histories in `--keep`, where `--judge` finds them again.
@@ -34,7 +34,7 @@ class Contest:
     """One volume of a running cluster, its mounts and the programs on them."""
 
     def __init__(self, cluster, base, seed, mounts=2, programs=3, surviving=0):
-        """`surviving`: so many mounts outlive their processes."""
+        """`surviving` is the number of mounts that outlive their processes."""
         self.cluster, self.seed, self.programs = cluster, seed, programs
         self.random = random.Random(seed)
         self.volume = f"contest{next(NAMES)}"
@@ -62,7 +62,7 @@ class Contest:
                     self.pids[i] = int(pid)
 
     def start(self, i):
-        """The programs of a mount."""
+        """Start the programs of a mount."""
         for n in range(self.programs):
             name = f"{i * self.programs + n}.{i}.{self.lives[i]}"
             command = [sys.executable, SOURCE, self.mounts[i], self.history / name, name]
@@ -73,7 +73,7 @@ class Contest:
         print(f"{time.monotonic() - self.begin:7.1f}", *what, flush=True)
 
     def run(self, seconds, stops=STOPS):
-        """Let them run while others stop for so many seconds, or are killed; what is wrong."""
+        """Run the programs while processes are paused or killed. Returns the violations."""
         for turn in range(int(seconds / program.TURN) + 60):
             (self.mounts[0] / f"names{turn}").mkdir()
         held = self.mounts[0] / "held0"
@@ -99,7 +99,7 @@ class Contest:
         return hung + judge(self.history)
 
     def disturb(self, stops):
-        """One fault after the other; a mount's and a home's may coincide."""
+        """Inject faults in sequence. A mount's fault may overlap with a node's."""
         free = dict.fromkeys([*range(len(self.mounts)), "home"], 0.0)
         undo = []  # (when, function, arguments)
         while time.monotonic() < self.end or undo:
@@ -120,7 +120,7 @@ class Contest:
                     self.cluster.kill(
                         node, ("metadata",), signal.SIGKILL if kill else signal.SIGSTOP
                     )
-                    undo.append((now + length, self.home_again, node, kill))
+                    undo.append((now + length, self.restore_node, node, kill))
                 elif kill:
                     self.note("mount", victim, "killed")
                     self.kill(victim)
@@ -133,7 +133,7 @@ class Contest:
                     undo.append((now + length, self.mount_again, victim, pid, fault))
             time.sleep(0.1)
 
-    def home_again(self, node, killed):
+    def restore_node(self, node, killed):
         self.note(node, "again")
         if killed:
             self.cluster.up(node)
@@ -146,7 +146,7 @@ class Contest:
         fault.end = time.monotonic()
 
     def kill(self, i):
-        """The mount's process; another mount takes its place, and new programs come."""
+        """Kill a mount process, then start a new mount with new programs."""
         fault = Fault(i, "kill", time.monotonic(), 0.0)
         if i < self.surviving:
             os.kill(self.server(i), signal.SIGKILL)
@@ -163,14 +163,14 @@ class Contest:
         self.faults.append(fault)
 
     def server(self, i):
-        """The process that serves a mount, once one does."""
+        """Wait for the process that serves a mount, and return it."""
         if i >= self.surviving:
             return self.pids[i]
         os.statvfs(self.mounts[i])
         return servers_of(self.pids[i])[-1]
 
     def save(self):
-        """The faults, and what each mount shows in the end."""
+        """Save the faults and the final contents of each mount."""
         faults = [astuple(fault) for fault in self.faults]
         (self.history / "faults").write_text(json.dumps(faults))
         found = []
@@ -187,7 +187,7 @@ class Contest:
         )
 
     def close(self):
-        """End what is left of it."""
+        """Stop the remaining programs and mounts."""
         for log in (self.cluster.dir / "log").glob("mount*"):
             shutil.copy(log, self.base)
         for pid in (one for holder in self.pids for one in (holder, *servers_of(holder))):
@@ -203,9 +203,9 @@ class Contest:
 
 
 def read(history):
-    """The judge of a history in a directory."""
-    told = json.loads((history / "last").read_text())
-    last = [[Call(who, tuple(what), *more) for who, what, *more in calls] for calls in told]
+    """Load the history in a directory into a `Judge`."""
+    final = json.loads((history / "last").read_text())
+    last = [[Call(who, tuple(what), *more) for who, what, *more in calls] for calls in final]
     faults = [Fault(*fault) for fault in json.loads((history / "faults").read_text())]
     programs = [
         parse(path.name, path.read_text().splitlines())
@@ -216,7 +216,7 @@ def read(history):
 
 
 def judge(history):
-    """What is wrong with it."""
+    """Return the violations in a saved history."""
     found = read(history)
     found.run()
     counts = sum(map(len, found.programs))
@@ -226,7 +226,7 @@ def judge(history):
 
 
 def main():
-    """Run seeds until one finds something."""
+    """Run seeds until one finds a violation."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60)
     parser.add_argument("--seed", type=int, default=1)

@@ -23,7 +23,7 @@ from tests.support.clusters.localcluster import LocalCluster, end_in_order
 from tests.support.clusters.meteredmount import MeteredMount
 from tests.turns.programs import CHANGES, READS, tool, tree
 
-HOMES = ("top/a", "top/b", "top/deep/c")  # where each mount does most of its work
+WORK_DIRS = ("top/a", "top/b", "top/deep/c")  # where each mount does most of its work
 NAMES = ("f", "g", "log", "d", "d/f", "d/g", "d/d", "d/d/f", "link", "link/f")
 OPTIONS = (["--xattrs"], ["--xattrs"], ["--xattrs", "--survive"])
 
@@ -51,11 +51,11 @@ class Step(NamedTuple):
 
 
 def populate(top):
-    for home in HOMES:
-        (top / home / "d").mkdir(parents=True)
+    for work_dir in WORK_DIRS:
+        (top / work_dir / "d").mkdir(parents=True)
         for name in ("f", "log", "d/f"):
-            (top / home / name).write_text(name)
-        (top / home / "link").symlink_to("d")
+            (top / work_dir / name).write_text(name)
+        (top / work_dir / "link").symlink_to("d")
 
 
 def plan(rng, top, turns):
@@ -67,16 +67,16 @@ def plan(rng, top, turns):
         daring = rng.random() < turn / turns
         writer = rng.randrange(3) if daring else owner
         follower = rng.choice([n for n in range(3) if n != writer])
-        path = f"{HOMES[owner]}/{rng.choice(NAMES)}"
-        other = f"{rng.choice(HOMES) if daring else HOMES[owner]}/{rng.choice(NAMES)}"
+        path = f"{WORK_DIRS[owner]}/{rng.choice(NAMES)}"
+        other = f"{rng.choice(WORK_DIRS) if daring else WORK_DIRS[owner]}/{rng.choice(NAMES)}"
         changed, change = path, rng.choice(changes)
         if daring and rng.random() < 0.2:  # a directory above the lease
-            changed, change = HOMES[owner], rng.choice(["chmod parent", "archive directory"])
+            changed, change = WORK_DIRS[owner], rng.choice(["chmod parent", "archive directory"])
         steps = [(follower, rng.choice([*READS]), path), (writer, change, changed)]
         steps.append((follower, rng.choice(changes if daring else [*READS]), path))
         steps.append((rng.randrange(3), rng.choice([*READS]), rng.choice([path, other])))
-        if not (top / HOMES[owner] / "d").exists():
-            steps.insert(0, (owner, "mkdir", f"{HOMES[owner]}/d"))
+        if not (top / WORK_DIRS[owner] / "d").exists():
+            steps.insert(0, (owner, "mkdir", f"{WORK_DIRS[owner]}/d"))
         if not (top / path).exists() and not path.endswith("d"):
             steps.insert(0, (owner, "write", path))
         for mount, program, at in steps:
@@ -96,12 +96,12 @@ class Turns:
     def earn_leases(self, rng, name):
         roles = rng.choice(["www", "www", "wwr", "rww", "rrr", "w--", "--w", "wr-"])
         for attempt in range(60):
-            for mount, home, role in zip(self.mounts, HOMES, roles, strict=True):
+            for mount, work_dir, role in zip(self.mounts, WORK_DIRS, roles, strict=True):
                 if role == "w":
-                    (mount / name / home / "probe").mkdir()
-                    (mount / name / home / "probe").rmdir()
+                    (mount / name / work_dir / "probe").mkdir()
+                    (mount / name / work_dir / "probe").rmdir()
                 if role != "-":
-                    (mount / name / home / "f").read_bytes()
+                    (mount / name / work_dir / "f").read_bytes()
             if attempt % 10 == 9:
                 held = sum(
                     m.metric("subtree_leases") + m.metric("delegated") > 0 for m in self.mounts

@@ -79,12 +79,12 @@ class ExceedQuota(Action):
     def perform(self, rig, model):
         mount = model.mounts[self.mount]
         rig.visibility.sync(mount.volume)
-        room = max(0, mount.volume.settings["quota_bytes"] - mount.volume.tree.size())
+        remaining = max(0, mount.volume.settings["quota_bytes"] - mount.volume.tree.size())
         with (
             rig.opened(mount, "large", os.O_WRONLY | os.O_CREAT) as fd,
             fails_with("a file that exceeds the quota by one byte", errno.EDQUOT),
         ):
-            os.ftruncate(fd, room + 1)
+            os.ftruncate(fd, remaining + 1)
         os.unlink(rig.path(mount, "large"))
 
 

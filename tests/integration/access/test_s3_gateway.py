@@ -19,7 +19,7 @@ import pytest
 from botocore.exceptions import BotoCoreError, ClientError
 
 from dfs.s3.operations.table import OPERATIONS
-from tests.support.clusters.geoclusters import PATIENCE, linked
+from tests.support.clusters.geoclusters import GEO_TIMEOUT, linked
 from tests.support.clusters.localcluster import wait_until
 from tests.support.services.s3gateway import GatewayProcess, add_user, refused
 
@@ -72,7 +72,9 @@ def succeeds(call, **arguments):
 def uploading(s3, at, size):
     """A connection whose PUT the gateway has admitted; the caller sends the body."""
     url = urlsplit(s3.generate_presigned_url("put_object", at))
-    with contextlib.closing(http.client.HTTPConnection(url.netloc, timeout=PATIENCE)) as connection:
+    with contextlib.closing(
+        http.client.HTTPConnection(url.netloc, timeout=GEO_TIMEOUT)
+    ) as connection:
         headers = {"Content-Length": size, "Expect": "100-continue"}
         connection.request("PUT", f"{url.path}?{url.query}", headers=headers)
         assert connection.sock.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -126,7 +128,7 @@ def test_range_and_conditional_requests_are_honoured(s3, at):
     url = s3.generate_presigned_url("get_object", at)
     for version, data in {etag: b"9", '"old"': b"0123456789"}.items():
         headers = {"Range": "bytes=-1", "If-Range": version}
-        assert httpx.get(url, headers=headers, trust_env=False, timeout=PATIENCE).content == data
+        assert httpx.get(url, headers=headers, trust_env=False, timeout=GEO_TIMEOUT).content == data
 
 
 def test_keys_stay_text_in_listings_headers_and_logs(s3, bucket, gateway):
@@ -426,13 +428,15 @@ def test_a_running_upload_counts_towards_the_limit_and_outlasts_sigterm(s3, seou
         with uploading(client, at, 4) as connection:
             with refused(503, "SlowDown"):
                 client.list_buckets()
-            assert httpx.get(f"{small.url}/-/healthz", trust_env=False, timeout=PATIENCE).is_success
+            assert httpx.get(
+                f"{small.url}/-/healthz", trust_env=False, timeout=GEO_TIMEOUT
+            ).is_success
             small.process.terminate()
-            wait_until(lambda: "requests in progress: 1" in small.log(), PATIENCE)
+            wait_until(lambda: "requests in progress: 1" in small.log(), GEO_TIMEOUT)
             connection.send(b"data")
             with connection.getresponse() as response:
                 assert (response.status, response.headers["Connection"]) == (200, "close")
-        assert small.process.wait(PATIENCE) == 0
+        assert small.process.wait(GEO_TIMEOUT) == 0
     assert read(s3, **at) == b"data"
 
 
@@ -462,7 +466,7 @@ def test_the_gateway_exports_metrics(s3, gateway):
     with refused(404, "NoSuchBucket"):
         s3.get_bucket_location(Bucket="missing")
     url = re.search(r"metrics are at (\S+)", gateway.log())[1]
-    page = httpx.get(url, trust_env=False, timeout=PATIENCE).text
+    page = httpx.get(url, trust_env=False, timeout=GEO_TIMEOUT).text
     assert 'dfs_s3_requests_total{operation="GetBucketLocation",status="404"} 1.0' in page
 
 
@@ -478,7 +482,7 @@ def test_unusable_options_are_explained(seoul, gateway):
 def test_the_gateway_outlasts_an_outage(s3, seoul, admin, at):
     with GatewayProcess(seoul, env={"DFS_TIMEOUT": "3"}) as impatient:
         client = impatient.client(admin)
-        wait_until(lambda: succeeds(client.put_object, **at, Body=b"before"), PATIENCE)
+        wait_until(lambda: succeeds(client.put_object, **at, Body=b"before"), GEO_TIMEOUT)
         seoul.kill("node1")
         try:
             with refused(503, "ServiceUnavailable"):
@@ -486,5 +490,5 @@ def test_the_gateway_outlasts_an_outage(s3, seoul, admin, at):
         finally:
             seoul.up()
         copy = at | {"Key": "copy"}
-        wait_until(lambda: succeeds(client.copy_object, **copy, CopySource=at), PATIENCE)
+        wait_until(lambda: succeeds(client.copy_object, **copy, CopySource=at), GEO_TIMEOUT)
     assert seoul.dfs("cat", f"{at['Bucket']}:/copy").stdout == "before"

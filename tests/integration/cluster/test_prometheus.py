@@ -9,7 +9,7 @@ import httpx
 import pytest
 import yaml
 
-from tests.support.clusters.geoclusters import PATIENCE
+from tests.support.clusters.geoclusters import GEO_TIMEOUT
 from tests.support.clusters.localcluster import free_ports, wait_until
 from tests.support.services.dashboardserver import DashboardServer
 from tests.support.services.prometheusfiles import (
@@ -37,7 +37,7 @@ def running_prometheus(directory, dashboard, mount):
     address = f"127.0.0.1:{free_ports(1)}"
     options = ["--config.file=prometheus.yml", "--storage.tsdb.path=data"]
     with (
-        httpx.Client(base_url=f"http://{address}", timeout=PATIENCE, trust_env=False) as http,
+        httpx.Client(base_url=f"http://{address}", timeout=GEO_TIMEOUT, trust_env=False) as http,
         subprocess.Popen(
             ["prometheus", *options, f"--web.listen-address={address}"], cwd=directory
         ) as process,
@@ -54,7 +54,7 @@ def running_prometheus(directory, dashboard, mount):
             return [series["metric"] for series in response.json()["data"]["result"]]
 
         try:
-            wait_until(is_ready, PATIENCE, "Prometheus is ready")
+            wait_until(is_ready, GEO_TIMEOUT, "Prometheus is ready")
             yield query
         finally:
             process.kill()
@@ -95,12 +95,12 @@ def unknown_names(query, expression, template=""):
 
 
 def wait_for_none(find):
-    wait_until(lambda: not find(), PATIENCE, lambda: f"nothing is left of {find()}")
+    wait_until(lambda: not find(), GEO_TIMEOUT, lambda: f"nothing is left of {find()}")
 
 
 def test_every_panel_has_data(query):
     for expression, _ in panel_queries():
-        wait_until(partial(query, expression), PATIENCE, f"{expression} has a result")
+        wait_until(partial(query, expression), GEO_TIMEOUT, f"{expression} has a result")
 
 
 def test_every_metric_and_label_of_the_rules_and_panels_is_scraped(query):
@@ -113,7 +113,7 @@ def test_every_metric_and_label_of_the_rules_and_panels_is_scraped(query):
 
 def test_a_check_fires_an_alert_until_it_is_muted(query, seoul):
     firing = partial(query, 'ALERTS{alertstate="firing", cluster="main", code="QUOTA_NEAR"}')
-    wait_until(firing, PATIENCE, "the alert fires")
+    wait_until(firing, GEO_TIMEOUT, "the alert fires")
     seoul.dfs("health", "mute", "QUOTA_NEAR", "--for", "1h")
     muted = partial(query, 'dfs_health_check{code="QUOTA_NEAR", muted="true"}')
-    wait_until(lambda: muted() and not firing(), PATIENCE, "the alert ends")
+    wait_until(lambda: muted() and not firing(), GEO_TIMEOUT, "the alert ends")

@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 
 from dfs.client.geo.mirror import MAX_COMMIT
-from tests.support.clusters.geoclusters import PATIENCE, contents, linked, scrape, wait_for_equal
+from tests.support.clusters.geoclusters import GEO_TIMEOUT, contents, linked, scrape, wait_for_equal
 from tests.support.clusters.localcluster import wait_until
 from tests.support.services.postgresserver import BIN, Postgres, directory
 
@@ -52,11 +52,11 @@ def test_a_read_only_mount_follows_small_and_large_changes(seoul, busan):
             assert (top / "kept").read_bytes() == files["kept"]
             return (top / "f0").exists()
 
-        wait_until(has_switched, PATIENCE, "the large change arrives")
+        wait_until(has_switched, GEO_TIMEOUT, "the large change arrives")
         wait_for_equal(partial(contents, top), files | large)
         assert_still_readable()
         seoul.write(volume, {"last": b""})
-        wait_until((top / "last").exists, PATIENCE, "the mount still follows")
+        wait_until((top / "last").exists, GEO_TIMEOUT, "the mount still follows")
 
 
 def test_a_mirror_refuses_writes(seoul, busan, tmp_path):
@@ -107,11 +107,11 @@ def test_the_lag_is_in_the_metrics_and_the_status(seoul, busan):
 
         seoul.dfs("mirror", "pause", volume)
         high = found[lag] + 5
-        wait_until(lambda: metrics(seoul)["paused"], PATIENCE, "the pause shows")
-        wait_until(lambda: not metrics(busan)["link_up"], PATIENCE, "the link is down")
-        wait_until(lambda: metrics(busan)[lag] > high, PATIENCE, "the lag grows")
+        wait_until(lambda: metrics(seoul)["paused"], GEO_TIMEOUT, "the pause shows")
+        wait_until(lambda: not metrics(busan)["link_up"], GEO_TIMEOUT, "the link is down")
+        wait_until(lambda: metrics(busan)[lag] > high, GEO_TIMEOUT, "the lag grows")
         seoul.dfs("mirror", "resume", volume)
-        wait_until(lambda: metrics(busan)[lag] < high, PATIENCE, "the lag shrinks")
+        wait_until(lambda: metrics(busan)[lag] < high, GEO_TIMEOUT, "the lag shrinks")
 
 
 @contextlib.contextmanager
@@ -146,7 +146,7 @@ def test_a_database_fails_over_and_back(seoul, busan):
 
     def wait_for_commits():
         wanted = len(acknowledged) + 20
-        wait_until(lambda: len(acknowledged) > wanted, PATIENCE, "the writer commits")
+        wait_until(lambda: len(acknowledged) > wanted, GEO_TIMEOUT, "the writer commits")
 
     with directory() as base, linked("mirror", seoul, busan) as volume:
         with ThreadPoolExecutor() as load, database(seoul, volume, base, create=True) as pg:

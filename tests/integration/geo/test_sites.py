@@ -8,7 +8,13 @@ from functools import partial
 
 import pytest
 
-from tests.support.clusters.geoclusters import PATIENCE, contents, linked, untagged, wait_for_equal
+from tests.support.clusters.geoclusters import (
+    GEO_TIMEOUT,
+    contents,
+    linked,
+    untagged,
+    wait_for_equal,
+)
 from tests.support.clusters.localcluster import wait_until
 
 pytestmark = pytest.mark.mount
@@ -49,7 +55,7 @@ class SharedDirectory:
     def partition(self):
         """Both sites have the same files before the block, and exchange nothing during it."""
         self.seoul.wait("site", self.volume)
-        wait_until(self.there.exists, PATIENCE, "the directory is in Busan")
+        wait_until(self.there.exists, GEO_TIMEOUT, "the directory is in Busan")
         self.expect(contents(self.here))
         self.seoul.dfs("site", "pause", self.volume)
         try:
@@ -73,7 +79,9 @@ def mounts(seoul, busan):
     ):
         seoul.dfs("site", "policy", volume, "*.united=union")
         policy = [{"pattern": "*.united", "action": "union"}]
-        wait_until(lambda: busan.json("site", "policy", volume) == policy, PATIENCE, "the policy")
+        wait_until(
+            lambda: busan.json("site", "policy", volume) == policy, GEO_TIMEOUT, "the policy"
+        )
         yield volume, here, there
 
 
@@ -86,7 +94,7 @@ def shared(seoul, mounts, tmp_path):
 
 def run(*command, **kw):
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=PATIENCE, check=False, **kw
+        command, capture_output=True, text=True, timeout=GEO_TIMEOUT, check=False, **kw
     )
     assert done.returncode == 0, done
     return done.stdout.strip()

@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 
-from tests.support.clusters.geoclusters import PATIENCE, LoopbackSite, linked, running, scrape
+from tests.support.clusters.geoclusters import GEO_TIMEOUT, LoopbackSite, linked, running, scrape
 from tests.support.clusters.localcluster import wait_gone, wait_until
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.plugins.tiers import tiered
@@ -155,7 +155,7 @@ def test_a_full_disk_stops_fetching_until_there_is_space(seoul, tmp_path, kind, 
                 new.update(written(seoul, volume, f"new{len(new)}"))
                 return small.dfs(kind, "status", volume, check=False).returncode
 
-            wait_until(has_stopped, PATIENCE, "fetching stops")
+            wait_until(has_stopped, GEO_TIMEOUT, "fetching stops")
             small.wait_for_status(kind, volume, "full.*add capacity")
             seoul.wait_for_status(kind, volume, "^small: .*full.*add capacity")
             assert files.items() <= small.read(volume).items()
@@ -223,10 +223,10 @@ def test_killed_workers_are_replaced(seoul, busan, kind):
         seoul.dfs(kind, "pause", volume)
         seoul.write(volume, files := {f"f{i}": os.urandom(100_000) for i in range(200)})
         seoul.dfs(kind, "resume", volume)
-        wait_until(lambda: fetched() > before, PATIENCE, "the transfer begins")
+        wait_until(lambda: fetched() > before, GEO_TIMEOUT, "the transfer begins")
         for pid in workers:
             os.kill(pid, signal.SIGKILL)
-            wait_gone(pid, PATIENCE)
+            wait_gone(pid, GEO_TIMEOUT)
         files |= written(busan if kind == "site" else seoul, volume, "later")
         assert_converges(kind, seoul, busan, volume, files)
         assert re.search(" geo +running ", busan.dfs("node", "workers").stdout)
@@ -240,7 +240,7 @@ def test_another_node_takes_over_the_worker(seoul, tmp_path, kind):
     ):
         node, pid = three.worker()
         three.kill(node)
-        wait_gone(pid, PATIENCE)
+        wait_gone(pid, GEO_TIMEOUT)
         files |= written(seoul, volume, "seoul")
         seoul.wait(kind, volume)  # No client of the damaged cluster prompts the failover.
         assert three.worker()[0] != node

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.support.clusters.geoclusters import (
-    PATIENCE,
+    GEO_TIMEOUT,
     describe,
     described,
     sites_on,
@@ -58,7 +58,7 @@ def files_of(tree):
 )
 def test_three_sites_converge_after_a_partition(tmp_path, count):
     """The ship is cut off from Seoul and Busan. Each side writes `count` files and 100 conflicts."""
-    timeout = PATIENCE + count // 10
+    timeout = GEO_TIMEOUT + count // 10
     with sites_on(Network(["seoul", "busan", "ship"]), tmp_path) as sites:
         seoul, busan, ship = sites
         seoul.dfs("volume", "create", "v")

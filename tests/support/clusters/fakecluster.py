@@ -1,8 +1,9 @@
-"""A cluster for commands: its map, registers and daemons are dicts of this process.
+"""An in-memory cluster for command tests. Its map, key-value entries and daemons are dicts.
 
-`FakeCluster` answers what `dfs.client` and the command line ask of metadata nodes, without a
-network: registers with siblings and contexts, agreement on maps, and whatever a test puts into
-`answers` (method -> function of (address, args), or a value).  `down` are addresses nobody is at.
+`FakeCluster` answers the requests of `dfs.client` and the command line without a network. It
+supports entries with siblings and contexts, agreement on maps, and the replies that a test puts
+into `answers` (method -> function of (address, args), or a value). `down` holds unreachable
+addresses.
 """
 
 import contextlib
@@ -28,7 +29,7 @@ class FakeCluster:
         self.down = set()
         self.asked = []  # (address, method, args)
         self.proposed = []  # (note, map)
-        self.moves = True  # whether a change that begins also ends
+        self.moves = True  # whether a membership change completes
         self._count = itertools.count(1)
 
     def client(self):
@@ -73,7 +74,7 @@ class FakeCluster:
 
         trio.lowlevel.spawn_system_task(ask)
 
-    # -- what daemons do
+    # request handlers
 
     def do_kv_get(self, _address, args):
         space, key, _ = args

@@ -17,7 +17,7 @@ import dfs.blocking
 from tests.support.clusters.localcluster import LocalCluster, wait_until
 from tests.support.clusters.netcluster import NetCluster
 
-PATIENCE = 240  # seconds; enough for a machine with a load of 10
+GEO_TIMEOUT = 240  # seconds; generous, for overloaded machines
 _numbers = itertools.count()
 
 
@@ -35,10 +35,10 @@ class GeoCommands:
         """Make the volume an ordinary one in this cluster."""
         self.dfs(kind, "remove", volume, *([self.name] if kind == "site" else []))
 
-    def wait(self, kind, volume, timeout=PATIENCE):
+    def wait(self, kind, volume, timeout=GEO_TIMEOUT):
         self.dfs(kind, "wait", volume, "--timeout", f"{timeout}s", timeout=timeout + 60)
 
-    def sync(self, volume, timeout=PATIENCE):
+    def sync(self, volume, timeout=GEO_TIMEOUT):
         self.dfs("site", "sync", volume, "--timeout", f"{timeout}s", timeout=timeout + 60)
 
     def wait_for_status(self, kind, volume, pattern=None):
@@ -51,11 +51,11 @@ class GeoCommands:
                 return done.returncode == 0
             return done.returncode == 1 and re.search(pattern, done.stdout, re.MULTILINE)
 
-        wait_until(is_shown, PATIENCE, lambda: f"{pattern} in {runs[-1]}\n{self.logs()}")
+        wait_until(is_shown, GEO_TIMEOUT, lambda: f"{pattern} in {runs[-1]}\n{self.logs()}")
 
     def assert_sound(self, volume):
         """`dfs fsck` finds no problem, and no metadata daemon or worker has logged a bug."""
-        report = self.json("fsck", volume, timeout=PATIENCE)
+        report = self.json("fsck", volume, timeout=GEO_TIMEOUT)
         assert report["ok"], report
         for node in self.nodes:
             assert "Traceback" not in self.log(node), self.log(node)
@@ -66,7 +66,7 @@ class GeoCommands:
         return name
 
     def metrics_address(self):
-        """Of the first metadata daemon."""
+        """The metrics address of the first metadata daemon."""
         return self.status()["nodes"][0]["roles"]["metadata"]["metrics"]
 
     def worker(self):
@@ -83,7 +83,7 @@ class GeoCommands:
                             found.append((node, int(pid)))
             return found
 
-        wait_until(is_found, PATIENCE, f"{self.name} has a worker")
+        wait_until(is_found, GEO_TIMEOUT, f"{self.name} has a worker")
         return found[0]
 
 
@@ -98,7 +98,7 @@ class LoopbackSite(GeoCommands, LocalCluster):
 
     def open(self, volume, **options):
         return dfs.blocking.open_volume(
-            self.dir / "cluster.json", volume, timeout=PATIENCE, **options
+            self.dir / "cluster.json", volume, timeout=GEO_TIMEOUT, **options
         )
 
     def write(self, volume, files):
@@ -190,7 +190,7 @@ def sites_on(network, base):
 
 def scrape(address):
     """The samples of a metrics page."""
-    with urllib.request.urlopen(f"http://{address}/metrics", timeout=PATIENCE) as answer:
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=GEO_TIMEOUT) as answer:
         families = text_string_to_metric_families(answer.read().decode())
     return [sample for family in families for sample in family.samples]
 
@@ -223,7 +223,7 @@ def contents(top):
     return found
 
 
-def wait_for_equal(read, wanted, timeout=PATIENCE):
+def wait_for_equal(read, wanted, timeout=GEO_TIMEOUT):
     """Wait until `read()` returns the dict `wanted`. Files may vanish while it reads them."""
     differences = {}
 

@@ -36,7 +36,7 @@ from tests.support.waiting import wait_until
 ROOT = Path(__file__).resolve().parents[3]
 ROLES = ("metadata", "chunkserver")
 COPIES = 3
-RECONNECT_PAUSE = 1.0  # seconds for which a mount of 0.1 takes a restarted server for down
+RECONNECT_PAUSE = 1.0  # seconds for which a 0.1 mount considers a restarted server down
 
 
 BLOCK = 250  # ports
@@ -44,10 +44,10 @@ _blocks = {}  # first port -> the socket that keeps this block for this process
 
 
 def block_of_ports():
-    """The first port of a block that no other process uses that starts clusters from here.
+    """Reserve a block of ports against other test processes, and return its first port.
 
-    A cluster listens only a while after its ports were chosen: another run of the tests that looks
-    for free ones meanwhile must look elsewhere.  The block is free again when this process ends.
+    A cluster starts to listen some time after its ports are chosen, so concurrent test runs must
+    search elsewhere. The reservation ends with this process.
     """
     for first in range(21000, 32000, BLOCK):  # the kernel gives out those from 32768 on
         claim = socket.socket(socket.AF_UNIX)
@@ -83,7 +83,7 @@ def free_ports(count):
 
 
 def end_in_order():
-    """For a script that makes clusters: SIGTERM, as of timeout(1), leaves nothing behind either."""
+    """Make a script clean up its clusters on SIGTERM, for example from timeout(1)."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 
 
@@ -139,7 +139,8 @@ class LocalCluster:
     def spec(self, addresses):
         """Write the description of a cluster of metadata nodes, each in a zone of its own.
 
-        Copies are as many as there are chunkservers, so the first three nodes have one.
+        The replication factor follows the number of chunkservers, so the first three nodes have
+        one.
         """
         nodes = [
             {"name": name, "zone": f"zone{i + 1}", "host": f"host-{name}"}
@@ -164,7 +165,7 @@ class LocalCluster:
         return done.stderr.strip()
 
     def apply(self, *edit, wait=60):
-        """Stage one edit, if given, and apply what is staged; waits so many seconds for the end."""
+        """Stage one edit, if given, then apply the staged edits and wait for them to complete."""
         if edit:
             self.dfs("cluster", "node", *edit)
         epoch = json.loads(self.dfs("cluster", "plan", "--json").stdout)["epoch"]
@@ -240,7 +241,7 @@ class LocalCluster:
         return self.ask(newest)
 
     def node_status(self, *names):
-        """What the metadata nodes say of themselves; those that are silent are left out."""
+        """The status of each metadata node that responds."""
 
         async def work(c):
             found = {}
@@ -257,7 +258,7 @@ class LocalCluster:
     def flushed(self, node):
         """Wait until a metadata node has a table, and has finished those that it is writing.
 
-        Their files are there earlier; a node that stops then starts again from its log.
+        Table files appear before they are complete. A node that stops then recovers from its log.
         """
 
         def done():
@@ -268,7 +269,7 @@ class LocalCluster:
         return sorted((self.dir / node / "metadata").rglob("*.sst"))
 
     def copies(self, keys, space=0):
-        """key -> {home: register bytes, or the error}, as each home itself answers."""
+        """Ask each replica directly. Returns key -> {replica: stored bytes, or the error}."""
 
         async def work(c):
             await c.refresh_map()
@@ -276,29 +277,29 @@ class LocalCluster:
             wanted = {}  # node -> rows
             for key in keys:
                 row = row_of(space, key)
-                for home in current.read_replicas(METADATA, partition_of_row(row)):
-                    wanted.setdefault(home, []).append((key, row))
+                for replica in current.read_replicas(METADATA, partition_of_row(row)):
+                    wanted.setdefault(replica, []).append((key, row))
             found = {key: {} for key in keys}
-            for home, rows in wanted.items():
+            for replica, rows in wanted.items():
                 for i in range(0, len(rows), 100):
                     part = rows[i : i + 100]
                     requests = tuple((GET, row) for _, row in part)
                     (replies,), _ = await c.rpc.call(
-                        current.address(METADATA, home), "reg.batch", (home, requests),
+                        current.address(METADATA, replica), "reg.batch", (replica, requests),
                         timeout=10, epoch=current.epoch,
                     )  # fmt: skip
                     for (key, _), reply in zip(part, replies, strict=True):
-                        found[key][current.node(home).name] = reply
+                        found[key][current.node(replica).name] = reply
             return found
 
         return self.ask(work)
 
     def differing(self, keys):
-        """Keys whose homes do not all hold the same bytes."""
+        """The keys whose replicas differ."""
         return [key for key, held in self.copies(keys).items() if len(set(held.values())) > 1]
 
     def rows(self, node):
-        """The registers in the store of a node that is down: row -> bytes."""
+        """The key-value entries in the store of a stopped node, as row -> bytes."""
         env = Env(
             SystemClock(), RealDisk(self.dir / node / "metadata"), None, None, random.Random(1)
         )
@@ -313,7 +314,7 @@ class LocalCluster:
         return trio.run(work)
 
     def log(self, node, role="metadata"):
-        """All that a daemon said."""
+        """The complete log of a daemon."""
         return (self.dir / "log" / f"{node}-{role}.log").read_text(errors="replace")
 
     def logs(self, lines=15):

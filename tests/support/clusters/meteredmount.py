@@ -15,7 +15,7 @@ from dfs.client.session.lease_planner import READ_AFTER
 from dfs.client.session.write_lease import LEASE_SECONDS
 from tests.support.clusters.localcluster import free_ports, wait_until
 
-PATIENCE = 90  # seconds; a contended directory is not requested for up to a minute
+LEASE_TIMEOUT = 90  # seconds; a contended directory is not requested for up to a minute
 PROMPT = LEASE_SECONDS - 2  # An operation that takes longer has waited for a lease to expire.
 SAMPLE = re.compile(r'^dfs_(?:mount_|fuse_requests_total\{kind=")(\w+)\S* (\S+)', re.MULTILINE)
 
@@ -62,7 +62,7 @@ def acquire_write_leases(*places):
 
     At least two mounts must take part, because a lone writer gets the lease on the whole volume.
     """
-    give_up = time.monotonic() + PATIENCE
+    give_up = time.monotonic() + LEASE_TIMEOUT
     while not all(found := [mount.writes_locally(directory) for mount, directory in places]):
         assert time.monotonic() < give_up, f"write leases on {[d for _, d in places]}: {found}"
         time.sleep(0.02)
@@ -70,7 +70,7 @@ def acquire_write_leases(*places):
 
 def acquire_read_lease(mount, file):
     """Open the file again and again, until the mount's only lease is a read lease."""
-    give_up = time.monotonic() + PATIENCE
+    give_up = time.monotonic() + LEASE_TIMEOUT
     while True:
         for _ in range(READ_AFTER):
             (mount / file).read_bytes()
@@ -117,4 +117,6 @@ def assert_sound(cluster, volume, top):
         return (report["inodes"], report["bytes"]) == wanted
 
     # On a shared volume, a removed file counts until its orphan is purged in the background.
-    wait_until(agrees, PATIENCE, lambda: f"(inodes, bytes) are {wanted}, but not in {reports[-1]}")
+    wait_until(
+        agrees, LEASE_TIMEOUT, lambda: f"(inodes, bytes) are {wanted}, but not in {reports[-1]}"
+    )

@@ -26,14 +26,14 @@ METADATA_PORT, CHUNK_PORT = 7400, 7401
 
 
 def run(*args):
-    """Run a command; raises AssertionError with what it said."""
+    """Run a command. On failure, raise AssertionError with its output."""
     done = subprocess.run(list(map(str, args)), capture_output=True, text=True, check=False)
     assert done.returncode == 0, f"{' '.join(map(str, args))}: {done.stderr}"
     return done.stdout
 
 
 def within(netns):
-    """Words before a command that is to run in a network namespace.
+    """The command prefix that enters a network namespace.
 
     `ip netns exec` would give it a mount namespace as well, in which whatever is mounted at that
     moment stays mounted: a FUSE mount of another test would not end with its `umount`.
@@ -92,7 +92,8 @@ class Network:
 class NetCluster(LocalCluster):
     """Metadata nodes, node N at 10.99.0.N; clients run beside any of them (`netns`).
 
-    `others`: names of further machines, for clients.  With `secure` everybody has a credential.
+    `others`: names of further machines, for clients.  With `secure` every node and client has a
+    credential.
     """
 
     daemon_options = ()
@@ -105,7 +106,7 @@ class NetCluster(LocalCluster):
         self.addresses = {name: self.network.addresses[name] for name in self.nodes}
         self.netns = self.network.netns
         self.beside = self.nodes[0]  # where `dfs` runs
-        self.tree = None  # of another version, which `dfs` and the daemons are to be of
+        self.tree = None  # the checkout of another version for `dfs` and the daemons
 
     def __enter__(self):
         try:
@@ -116,7 +117,7 @@ class NetCluster(LocalCluster):
             raise
 
     def ask(self, work):
-        """Never from here, where its addresses may be somebody else's."""
+        """Not available: outside the namespaces, the cluster's addresses may belong to other hosts."""
         raise AssertionError("its nodes are in networks of their own: use `dfs` or `netns`")
 
     def __exit__(self, *exc):
@@ -140,7 +141,8 @@ class NetCluster(LocalCluster):
     def up(self, *names):
         """Start the daemons of nodes; returns when the metadata nodes serve.
 
-        Not with `dfs cluster up`, which rightly refuses to listen where strangers could come by.
+        `dfs cluster up` cannot be used, because it refuses to listen beyond loopback without
+        credentials.
         """
         begun = {}
         for name in names:
@@ -199,8 +201,8 @@ class NetCluster(LocalCluster):
             )
             for node, args in commands
         ]
-        said = [process.communicate(timeout=90)[1] for process in processes]
-        assert not any(process.returncode for process in processes), "".join(said) + self.logs()
+        stderr = [process.communicate(timeout=90)[1] for process in processes]
+        assert not any(process.returncode for process in processes), "".join(stderr) + self.logs()
 
     def versioned(self):
         return self.env | ({"PYTHONPATH": str(self.tree)} if self.tree else {})
@@ -228,7 +230,7 @@ class NetCluster(LocalCluster):
         time.sleep(RECONNECT_PAUSE)
 
     def works(self):
-        """Whether all daemons do their work, before the next one is stopped."""
+        """Whether all daemons are healthy, so that the next one may be stopped."""
         roles = [r for node in self.status()["nodes"] for r in node["roles"].values()]
         return all(role["up"] and not role.get("unhealthy") for role in roles)
 
@@ -245,25 +247,25 @@ class NetCluster(LocalCluster):
         run(*within(self.netns(node)), "iptables", "-A", *rule, "-j", "DROP")
 
     def cut(self, one_side, other_side):
-        """No packet passes between any of these and any of those."""
+        """Drop all packets between the two groups."""
         for node in one_side:
             for peer in other_side:
                 self.deafen(node, peer)
                 self.rule(node, "OUTPUT", "-d", self.addresses[peer])
 
     def deafen(self, node, peer):
-        """`node` hears nothing of `peer`, which goes on hearing `node`."""
+        """Drop the packets from `peer` to `node`, but not those in the other direction."""
         self.rule(node, "INPUT", "-s", self.addresses[peer])
 
     def lose(self, node, share):
-        """A share of the packets that reach a node is lost."""
+        """Drop a fraction of the packets that reach a node."""
         self.rule(
             node, "INPUT", "-i", "eth0", "-m", "statistic", "--mode", "random",
             "--probability", share,
         )  # fmt: skip
 
     def heal(self):
-        """The network is whole again."""
+        """Remove all network faults."""
         for node in self.nodes:
             run(*within(self.netns(node)), "iptables", "-F")
 

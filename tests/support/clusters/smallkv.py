@@ -1,4 +1,4 @@
-"""Small parts for tests of registers: a table, hints, maps of a few nodes."""
+"""Small parts for key-value tests: a table, hints, and maps of a few nodes."""
 
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.node import ClusterNode, ReplicationParams

@@ -105,7 +105,7 @@ class Node:
         return [self.sync.digests.totals(t, range(4096)) for t in TABLES]
 
     def own(self):
-        """Rows that no other node has, but for those that each start changes."""
+        """Rows that no other node has, except those that change at each start."""
         return {k: v for c in OWN for k, v in self.store.scan(bytes((c,))) if k[:5] != b"nhlc"}
 
     def rows(self):

@@ -1,11 +1,12 @@
-"""Containers out of namespaces, so that tests run the deployment files' own command lines.
+"""Containers built from namespaces, so that tests run the deployment files' own command lines.
 
 A `Machine` is a network of its own with its own /etc/hosts: each name of a service resolves to an
-address of its own, which is not loopback, so that daemons ask for credentials as they do between machines.  A `Container` is a process in a root of its own: /usr and the environment of the tests are
-what its image would have, volumes are bind mounts at the paths that the file says, and user,
-capabilities, environment and read-only root are those of the file.  Needs root.  What is not as in a
-real container: pids are shared, there is no cgroup and no seccomp filter, nothing plays tini, and all
-containers of a machine share its network, so that nobody can listen on 0.0.0.0.
+address of its own, which is not loopback, so that daemons ask for credentials as they do between
+machines.  A `Container` is a process in a root of its own: /usr and the environment of the tests
+are what its image would have, volumes are bind mounts at the paths that the file says, and user,
+capabilities, environment and read-only root are those of the file.  Needs root.  Unlike in a real
+container, pids are shared, there is no cgroup and no seccomp filter, tini does not run, and all
+containers of a machine share its network, so that none can listen on 0.0.0.0.
 """
 
 import shlex
@@ -83,14 +84,14 @@ class Volume:
 
 @dataclass
 class Container:
-    """What to run, and in what surroundings."""
+    """A command and the environment in which it runs."""
 
     command: list[str]
     volumes: list[Volume] = field(default_factory=list)
     environment: dict[str, str] = field(default_factory=dict)
     uid: int = UID
     read_only: bool = False
-    privileged: bool = False  # or whatever may mount
+    privileged: bool = False  # also stands for any capability that allows mounting
 
 
 class Machine:
@@ -176,8 +177,8 @@ class Machine:
                 stdin=subprocess.DEVNULL,
             )
         except subprocess.TimeoutExpired as e:
-            said = f"{e.stdout!r} {e.stderr!r}"
-            raise AssertionError(f"{container.command} hangs: {said}\n{self.words()}") from None
+            output = f"{e.stdout!r} {e.stderr!r}"
+            raise AssertionError(f"{container.command} hangs: {output}\n{self.words()}") from None
         if check and done.returncode:
             raise AssertionError(
                 f"{container.command}: {done.returncode}\n{done.stdout}{done.stderr}\n{self.words()}"
@@ -200,7 +201,7 @@ class Machine:
     def wait(self, *names, timeout=60):
         """Wait for containers that end by themselves; returns their statuses."""
         end = time.monotonic() + timeout
-        # one that outlives its time is killed when the machine ends
+        # A container that exceeds its timeout is killed when the machine ends.
         return {name: self._wait(name, end - time.monotonic()) for name in names}
 
     def _wait(self, name, timeout):
@@ -219,19 +220,19 @@ class Machine:
                 return True
             ended = {n: p.returncode for n, p in self.processes.items() if p.poll() is not None}
             if ended:
-                logs = "".join(self._said(name, 40) for name in ended)
+                logs = "".join(self._log_tail(name, 40) for name in ended)
                 raise AssertionError(f"{what}: containers exited: {ended}\n{logs}{self.words()}")
             return False
 
         wait_until(holds, timeout, lambda: f"{what}\n{self.words()}")
 
     def words(self, lines=8):
-        """The ends of all logs."""
-        return "".join(self._said(path.name, lines) for path in sorted(self.logs.iterdir()))
+        """The last lines of all logs."""
+        return "".join(self._log_tail(path.name, lines) for path in sorted(self.logs.iterdir()))
 
-    def _said(self, name, lines):
-        said = (self.logs / name).read_text(errors="replace").splitlines()
-        return "\n".join([f"== {name}", *said[-lines:], ""]) if said else ""
+    def _log_tail(self, name, lines):
+        output = (self.logs / name).read_text(errors="replace").splitlines()
+        return "\n".join([f"== {name}", *output[-lines:], ""]) if output else ""
 
 
 def image_environment():
@@ -240,8 +241,8 @@ def image_environment():
     (line,) = [line for line in text.splitlines() if line.startswith("ENV ")]
     pairs = dict(word.split("=", 1) for word in line.split()[1:])
     path = pairs["PATH"].replace("$PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
-    # what is tested, also where the environment belongs to another checkout
+    # Import the checkout under test, even if the virtual environment belongs to another one.
     ours = {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(REPO)}
-    if sys.pycache_prefix:  # what the tests have compiled
+    if sys.pycache_prefix:  # reuse the tests' bytecode
         ours["PYTHONPYCACHEPREFIX"] = sys.pycache_prefix
     return {**pairs, "PATH": path, "HOME": "/var/lib/dfs", **ours}

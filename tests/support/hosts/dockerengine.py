@@ -1,4 +1,4 @@
-"""A Docker engine of our own, with everything that it has below one directory; no network.
+"""A private Docker engine without a network, whose files are all in one directory.
 
 Where the engine's packages are missing or it cannot start, `Engine.start` says why.
 """
@@ -57,7 +57,9 @@ class Engine:
         return self
 
     def _containerd(self):
-        """Its command line: a process of its own, as in Debian, which survives the engine."""
+        """The command line of containerd. As in Debian, it is a separate process that survives the
+        engine.
+        """
         config = self.base / "containerd.toml"
         config.write_text('version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n')
         where = [f"--root={self.base}/containers", f"--state={self.base}/exec/containerd"]
@@ -117,17 +119,17 @@ class Engine:
         return self.docker("run", "--network=none", "-v/usr:/usr:ro", *args, check=check)
 
     def kill(self):
-        """kill -9 of the engine; containers go on with their shims."""
+        """Kill the engine with SIGKILL. Containers keep running under their shims."""
         self.process.kill()
         self.process.wait()
 
     def stop(self):
-        """End it, and the containers."""
+        """Stop the engine and its containers."""
         self.process.terminate()
         self.process.wait(180)
 
     def close(self):
-        """Leave nothing."""
+        """Stop the engine and clean up after it."""
         if self.process is None:
             return
         if self.process.poll() is not None:

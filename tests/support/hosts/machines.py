@@ -52,7 +52,7 @@ exec cat > /dev/null
 
 
 class Machine:
-    """One of them; `sh` runs what somebody types there as root."""
+    """One machine. `sh` runs shell commands on it as root."""
 
     def __init__(self, base, network, name):
         self.name, self.netns, self.address = name, network.netns(name), network.addresses[name]
@@ -71,7 +71,7 @@ class Machine:
         self._pid = int(children.split()[0])
 
     def sh(self, script, *, check=True, timeout=120):
-        """Run a script of a shell; returns what it printed."""
+        """Run a shell script, and return its output."""
         done = subprocess.run(
             self._command(script),
             env=self.environment(),
@@ -88,7 +88,7 @@ class Machine:
         return done.stdout if check else done
 
     def begin(self, script):
-        """Run one whose output is read while it works; returns the process."""
+        """Start a shell script whose output is read while it runs. Returns the process."""
         return subprocess.Popen(
             self._command(script), env=self.environment(), text=True,
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -100,23 +100,23 @@ class Machine:
     @staticmethod
     def environment():
         ours = {"PYTHONPATH": str(REPO), "PYTHONDONTWRITEBYTECODE": "1", "NO_COLOR": "1"}
-        if sys.pycache_prefix:  # what the tests have compiled
+        if sys.pycache_prefix:  # reuse the tests' bytecode
             ours["PYTHONPYCACHEPREFIX"] = sys.pycache_prefix
         return {"PATH": "/run/test:/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", **ours}
 
     def journal(self, lines=12):
-        """What daemons and mounts have said last."""
+        """The latest log lines of the daemons and mounts."""
         found = self.sh(f"cd /run/test && tail -n {lines} *.log", check=False)
         return found.stdout
 
     def change_address(self, address):
-        """As when a router gives out another one."""
+        """Change the machine's address, as a new DHCP lease would."""
         run("ip", "-n", self.netns, "address", "del", f"{self.address}/24", "dev", "eth0")
         run("ip", "-n", self.netns, "address", "add", f"{address}/24", "dev", "eth0")
         self.address = address
 
     def destroy(self):
-        """Pull its plug."""
+        """Kill all of the machine's processes, as a power failure would."""
         if self._init.poll() is None:
             os.kill(self._pid, signal.SIGKILL)
         self._init.stdin.close()
@@ -125,7 +125,7 @@ class Machine:
 
 
 class Machines:
-    """Several on one network; a context manager that leaves nothing behind."""
+    """Several machines on one network. The context manager removes them all."""
 
     def __init__(self, base, names):
         self._base, self.network, self.all = base, Network(names), {}

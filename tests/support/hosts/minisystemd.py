@@ -1,9 +1,9 @@
 #!/opt/dfs/.venv/bin/python
-"""`systemctl` of the machines in `machines.py`: starts and stops what the units of dfs say.
+"""`systemctl` of the machines in `machines.py`: starts and stops the units of dfs.
 
-Of systemd it has `%i`, users, environment files, splitting of variables, and sd_notify(3): `start` of
-a unit with `Type=notify` returns once the program says READY, and fails if it ends before.  `poweroff`
-stops all units, in an order that `Before=` and `After=` allow.
+It supports `%i`, users, environment files, splitting of variables, and sd_notify(3): `start` of a
+unit with `Type=notify` returns once the program says READY, and fails if it ends before.
+`poweroff` stops all units, in an order that `Before=` and `After=` allow.
 """
 
 import os
@@ -19,7 +19,7 @@ UNITS, STATE = Path("/etc/systemd/system"), Path("/run/test")
 
 
 def read(name):
-    """What a unit says for its instance; the words of a key that is repeated count together."""
+    """The settings of a unit for its instance. The values of a repeated key are joined."""
     kind, _, instance = name.removesuffix(".service").partition("@")
     text = (UNITS / f"{kind}@.service").read_text().replace("%i", instance)
     for drop_in in sorted(UNITS.glob(f"{kind}@{instance}.service.d/*.conf")):
@@ -42,7 +42,7 @@ def environment(service):
 
 
 def arguments(line, env):
-    """`$NAME` alone is as many words as it has; `${NAME}` is a part of one."""
+    """Expand variables: a lone `$NAME` is split into words, and `${NAME}` is part of one word."""
     words = []
     for word in line.split():
         if word.startswith("$") and not word.startswith("${"):
@@ -62,10 +62,10 @@ def start(name):
     env = environment(service)
     if before := service.get("ExecStartPre"):
         subprocess.run(arguments(before, env), env=env, check=True)
-    told = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     address = STATE / f"{name}.notify"
     address.unlink(missing_ok=True)
-    told.bind(str(address))
+    notifications.bind(str(address))
     address.chmod(0o666)
     who = pwd.getpwnam(service.get("User", "root"))
     if logs := service.get("LogsDirectory"):
@@ -82,14 +82,14 @@ def start(name):
             user=who.pw_uid, group=who.pw_gid, extra_groups=[], umask=0o077,
         )  # fmt: skip
     pid_file.write_text(str(process.pid))
-    told.settimeout(0.2)
+    notifications.settimeout(0.2)
     lines = []
     while notifies and "READY=1" not in lines:
         if process.poll() is not None:
             sys.stderr.write(f"Job for {name}.service failed.\n")
             return 1
         try:
-            lines += told.recv(4096).decode().splitlines()
+            lines += notifications.recv(4096).decode().splitlines()
         except TimeoutError:
             continue
     (STATE / f"{name}.status").write_text("\n".join(lines))

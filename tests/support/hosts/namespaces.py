@@ -4,10 +4,10 @@ import shlex
 
 
 def forgets(keep=None):
-    """Shell commands by which a new one lets go of the volumes that other tests have mounted.
+    """Shell commands that detach the volumes of other tests from a new mount namespace.
 
-    Otherwise who unmounts one of those meanwhile is told that it is mounted here, too.  What is
-    below `keep` stays.
+    Otherwise, unmounting one of those volumes would report that it is still mounted here. Mounts
+    below `keep` stay.
     """
     others = f" | grep -v ^{shlex.quote(str(keep))}" if keep else ""
     return f"findmnt -rno TARGET -t fuse.dfs{others} | xargs -rd '\\n' umount -i -l || true; "

@@ -1,7 +1,7 @@
 """Runs Python as another user of the machine: `python tests/support/hosts/otheruser.py UID SCRIPT ARGUMENT...`
 
-The interpreter and the checkout may lie where only root gets at, so everything is imported before
-the process changes its user.  The script is a file, or `dfs` for the command.
+The interpreter and the checkout may be readable only by root, so everything is imported before the
+process changes its user.  The script is a file, or `dfs` for the command.
 """
 
 import importlib
@@ -17,7 +17,7 @@ def command(uid, *args):
 
 
 def start(uid, *args):
-    """The running process; what it prints can be read."""
+    """Start the process with readable output, and return it."""
     return subprocess.Popen(command(uid, *args), stdout=subprocess.PIPE, text=True)
 
 
@@ -37,7 +37,7 @@ def main():
     import dfs.volume
     import dfs.wire
 
-    importlib.import_module("encodings.idna")  # of getaddrinfo
+    importlib.import_module("encodings.idna")  # getaddrinfo imports this
     packages = (dfs.cli, dfs.client, dfs.rpc, dfs.volume, dfs.chunks, dfs.cluster, dfs.wire)
     for package in packages:
         for module in pkgutil.walk_packages(package.__path__, package.__name__ + "."):

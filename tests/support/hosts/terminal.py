@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 
-PATIENCE = 240  # seconds
+TIMEOUT = 240  # seconds
 _ESCAPE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 
 
@@ -26,7 +26,7 @@ class Terminal:
         return _ESCAPE.sub("", self.raw.decode(errors="replace"))
 
     def _read(self):
-        assert select.select([self._master], [], [], PATIENCE)[0], self.text
+        assert select.select([self._master], [], [], TIMEOUT)[0], self.text
         try:
             self.raw += os.read(self._master, 65536)
         except OSError:  # EIO: the program has closed the terminal
@@ -34,7 +34,7 @@ class Terminal:
         return True
 
     def expect(self, pattern):
-        end = time.monotonic() + PATIENCE
+        end = time.monotonic() + TIMEOUT
         while not re.search(pattern, self.text):
             assert self._read(), self.text
             assert time.monotonic() < end, self.text
@@ -44,7 +44,7 @@ class Terminal:
         self.process.stdin.close()
         while self._read():
             pass
-        return self.process.wait(PATIENCE), self.process.stdout and self.process.stdout.read()
+        return self.process.wait(TIMEOUT), self.process.stdout and self.process.stdout.read()
 
 
 @contextlib.contextmanager

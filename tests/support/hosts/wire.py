@@ -1,4 +1,4 @@
-"""A network on which packets take their time: machines at the ends of one process that holds them.
+"""A network with latency: one process delays and forwards the packets between machines.
 
     python tests/support/hosts/wire.py SECONDS NAMESPACE=ADDRESS ...                                               needs root
 
@@ -22,7 +22,7 @@ from tests.support.clusters.netcluster import Network, entered, run
 TUNSETIFF, TUN, PLAIN = 0x400454CA, 0x0001, 0x1000  # linux/if_tun.h
 PR_SET_TIMERSLACK = 29
 PACKET = 65536
-MANY = 64  # packets of one machine before the others have their turn
+MANY = 64  # packets read from one machine before the next is served
 
 
 class Distant(Network):
@@ -77,7 +77,7 @@ def carry(delay, ends):
                         waiting.append((time.monotonic() + delay, to, packet))
         while waiting and waiting[0][0] <= time.monotonic():
             _, to, packet = waiting.popleft()
-            with suppress(OSError):  # it has no room, or is gone: packets get lost
+            with suppress(OSError):  # packets to a full or removed device are lost
                 os.write(to, packet)
 
 

@@ -1,11 +1,11 @@
-"""The watchdog: a test that hangs fails, says where, and the others still run.
+"""The watchdog fails a test that hangs, shows where it hangs, and lets the other tests run.
 
-It is a process of its own, since a test may wait for a mount with the interpreter's lock held, and
-deaf to signals.  pytest writes it the name of each test that begins.  If the next does not come in
-time it takes one step after the other, each only if the one before did not help:
+It is a separate process, because a test may wait for a mount while it holds the interpreter lock
+and cannot handle signals. pytest sends it the name of each test that begins. If the next name is
+late, it takes these steps, each only if the previous one did not help:
 
 1. show what pytest and its children wait for, and raise a failure in the test;
-2. abort the FUSE mounts in the temporary folder of this pytest, which frees whoever waits for them;
+2. abort the FUSE mounts in the temporary folder of this pytest, which releases their blocked callers;
 3. show the stacks of pytest's threads, and kill it.
 """
 
@@ -24,7 +24,7 @@ import pytest
 from dfs.system import linux
 from dfs.system.mountinfo import mounts
 
-LIMIT = 900  # seconds for a test with its fixtures; the longest takes 200 on a busy machine
+LIMIT = 900  # seconds for a test with its fixtures; the longest takes 200 under load
 SOAK_LIMIT = 4 * 3600
 PAUSE = 60  # between two steps
 MNT_FORCE = 1
@@ -36,16 +36,16 @@ class Watchdog:
     def __init__(self, limit):
         self._limit = limit
         self._stderr = os.dup(sys.__stderr__.fileno())  # the real one, which is not captured
-        self._heard, self._said = os.pipe()
+        self._read_fd, self._write_fd = os.pipe()
 
     @pytest.hookimpl(trylast=True)
     def pytest_sessionstart(self, session):
         folder = session.config._tmp_path_factory.getbasetemp()
         faulthandler.register(signal.SIGUSR1, self._stderr)
         signal.signal(signal.SIGUSR2, self._fail)
-        # Nobody waits for it: it outlives pytest, which may hang in its last step, over a thread or a
-        # child that a failed test has left.
-        streams = [(os.POSIX_SPAWN_DUP2, self._heard, 0), (os.POSIX_SPAWN_DUP2, self._stderr, 2)]
+        # The watchdog is not waited for. It outlives pytest, which may hang at exit because of a
+        # thread or child that a failed test left behind.
+        streams = [(os.POSIX_SPAWN_DUP2, self._read_fd, 0), (os.POSIX_SPAWN_DUP2, self._stderr, 2)]
         command = [sys.executable, __file__, str(self._limit), folder]
         os.posix_spawn(sys.executable, command, os.environ, file_actions=streams)
 
@@ -56,15 +56,15 @@ class Watchdog:
         self.allow("the end of pytest", self._limit)
 
     def allow(self, what, seconds):
-        """Something begins that may take so long."""
-        os.write(self._said, f"{seconds} {what}\n".encode())
+        """Announce a step and its time limit."""
+        os.write(self._write_fd, f"{seconds} {what}\n".encode())
 
     def _fail(self, *_):
         pytest.fail("it hangs, says the watchdog")
 
 
 def family(pid):
-    """A process and all that descend from it."""
+    """A process and its descendants."""
     yield pid
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):  # it has ended meanwhile
@@ -73,7 +73,7 @@ def family(pid):
 
 
 def show(pid):
-    """Where in the kernel each of its threads is."""
+    """Print where in the kernel each thread of the process waits."""
     with contextlib.suppress(OSError):  # it has ended meanwhile
         command = Path(f"/proc/{pid}/comm").read_text().strip()
         places = [p.read_text() for p in Path(f"/proc/{pid}/task").glob("*/wchan")]
@@ -97,7 +97,8 @@ def abort_mounts(_runner, folder):
 def kill(runner, _folder):
     os.kill(runner, signal.SIGUSR1)
     time.sleep(1)
-    with contextlib.suppress(ProcessLookupError):  # to show stacks while they change may end it
+    # Dumping stacks while they change may crash pytest.
+    with contextlib.suppress(ProcessLookupError):
         os.kill(runner, signal.SIGKILL)
 
 
@@ -105,7 +106,7 @@ STEPS = (interrupt, abort_mounts, kill)
 
 
 def fair_time(pid):
-    """Seconds that pass while it does not wait for a processor, as lanes with `nice` mostly do."""
+    """A clock that excludes the time spent waiting for a CPU, which is long for lanes under `nice`."""
     try:
         starved = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except OSError:  # not every kernel counts it
@@ -114,7 +115,7 @@ def fair_time(pid):
 
 
 def watch(runner, limit, folder):
-    """Until pytest has ended."""
+    """Watch the tests until pytest has ended."""
     ended = linux.pidfd_open(runner)
     what, steps, due = "the collection of tests", list(STEPS), fair_time(runner) + limit
     while steps:

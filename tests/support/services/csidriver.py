@@ -61,7 +61,7 @@ class Driver:
         return ask(CLASSES[f"{call}Request"](**fields), timeout=90, wait_for_ready=True)
 
     def refused(self, code, call, /, **fields):
-        """What is said when a call fails with that code."""
+        """Make a call that must fail with this code, and return the error message."""
         with pytest.raises(grpc.RpcError) as caught:
             self(call, **fields)
         assert caught.value.code().name == code, caught.value.details()
@@ -78,7 +78,7 @@ class Driver:
         return found.volume
 
     def delete(self, volume):
-        """As orchestrators do: again while it is in use.
+        """Delete a volume, retrying while it is in use, as orchestrators do.
 
         Another test on this machine may have a copy of its mount in a namespace of its own.
         """
@@ -153,7 +153,7 @@ class Pod:
 
 @contextlib.contextmanager
 def running(base, cluster):
-    """A driver and a mount service, with all that is theirs in a directory."""
+    """Run a driver and a mount service, whose files are all in one directory."""
     mounts = Service(base, cluster)
     made = Driver(base, cluster, mounts)
     try:

@@ -23,7 +23,7 @@ class Service:
     def __init__(self, base, cluster):
         self.base = Path(base)
         self.socket = self.base / "mounts.sock"
-        self.name = f"dfs-{os.getpid()}"  # of the plugin: others may have one called dfs
+        self.name = f"dfs-{os.getpid()}"  # unique, because a plugin called dfs may exist
         self.plugin = PLUGINS / f"{self.name}.sock"
         self.state = self.base / "state"
         self.secrets = self.base / "secrets"
@@ -74,7 +74,7 @@ class Service:
         return pid
 
     def call(self, name, **value):
-        """What Docker's engine does: a call of the plugin."""
+        """Call the plugin as Docker's engine does."""
         status, answer = trio.run(request_json, self.plugin, "POST", name, value)
         assert status == 200, answer
         return answer

@@ -28,7 +28,9 @@ class Postgres:
     """One server, its data directory, and clients of it; all as the user postgres."""
 
     def __init__(self, base, data, *options, port=5432):
-        """`base` is for its socket and its log, where the port is its name; options are the server's."""
+        """`base` holds the log and the socket, which is named after the port. Options go to the
+        server.
+        """
         self.base, self.data, self.options = base, data, options
         self.server = None
         self.env = {"PATH": os.defpath, "PGHOST": str(base), "PGPORT": str(port)}
@@ -64,11 +66,12 @@ class Postgres:
         return self
 
     def start(self):
-        """Returns when it takes connections; seconds that this took, recovery included."""
+        """Wait until the server accepts connections. Returns the seconds taken, including recovery."""
         began = time.monotonic()
         where = ["-D", self.data, "-k", self.base, "-p", self.env["PGPORT"]]
         with open(self.base / "log", "a") as log:
-            # A child of ours: as a zombie of somebody else's it would seem to hold its lock file.
+            # Run it as our child. A zombie that another parent has not reaped would seem to hold
+            # the lock file.
             self.server = subprocess.Popen(
                 [BIN / "postgres", *where, *self.options], **AS_POSTGRES, cwd=self.base, stderr=log
             )
@@ -129,7 +132,7 @@ class Postgres:
         )
 
     def writer(self, acknowledged, stopping, pause=0):
-        """Insert rows until told to stop or the server is gone; note each one once it is committed."""
+        """Insert rows until stopped or the server is gone, and record each committed row."""
         self.number += 1
         mine = self.number
         n = 0

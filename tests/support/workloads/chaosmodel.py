@@ -1,7 +1,7 @@
-"""What one worker's part of a file system may look like: now, and after its mount has died.
+"""A model of the allowed states of one worker's files, both now and after its mount has died.
 
-The worker is the only one that changes anything below its directory, one operation at a time.  It
-says what it is about to do (`make`, `write`, ...), does it, and says so (`ack`).  The model keeps
+Only the worker changes its directory, one operation at a time. It announces each operation (`make`,
+`write`, ...), performs it, and acknowledges it (`ack`). The model keeps
 
 - the present: what every read on a living mount must return, exactly;
 - a line of *states* of the names since the last one that is known to be durable.  After a crash the
@@ -10,9 +10,9 @@ says what it is about to do (`make`, `write`, ...), does it, and says so (`ack`)
   version of each file that goes with it, a version the state that it came after: nothing that was
   done later is there while something earlier is missing.
 
-A write of more than a page may reach the mount in several requests, so what is not synced may also
-be cut at a page within such a write.  With `pages` the kernel sends pages when and in which order it
-likes, so each page of what is not synced is as in any version.
+A write of more than a page may reach the mount in several requests, so an unsynced write may end at
+any page boundary. With `pages`, the kernel writes pages back at any time and in any order, so each
+unsynced page may come from any version.
 """
 
 from dataclasses import dataclass, field
@@ -26,7 +26,7 @@ def over(content, at, data):
 
 
 def resized(content, size):
-    """Content cut or filled with zeros to a size."""
+    """Content truncated or padded with zeros to a size."""
     return content[:size].ljust(size, b"\0")
 
 
@@ -37,7 +37,7 @@ class Version:
     write: tuple[bytes, int, bytes] | None = None  # (content before, offset, data) of a long write
 
     def allows(self, found):
-        """Whether this may be what was found, some of its last write missing perhaps."""
+        """Whether the content matches this version, possibly without a part of its last write."""
         if found == self.content:
             return True
         if self.write is None:
@@ -47,7 +47,7 @@ class Version:
         return any(over(before, at, data[:cut]) == found for cut in edges)
 
 
-NOTHING = Version(b"", 0)  # in the place of a version that is never looked at again
+NOTHING = Version(b"", 0)  # replaces a version that is no longer needed
 
 
 @dataclass(slots=True)
@@ -70,7 +70,7 @@ class State:
 
 
 class Model:
-    """`durable`: operations on names and closed files are so when they return; `pages`: see above."""
+    """With `durable`, name operations and closes are durable on return. For `pages`, see above."""
 
     def __init__(self, *, durable=False, pages=False):
         self.durable, self.pages = durable, pages
@@ -82,11 +82,11 @@ class Model:
 
     @property
     def names(self):
-        """What there is now: path -> number of a file, or None for a directory."""
+        """The current names: path -> number of a file, or None for a directory."""
         return self.states[-1].names
 
     def content(self, path):
-        """What a file contains now."""
+        """The current content of a file."""
         return self.files[self.names[path]].content
 
     def _step(self, what, names=None, **floors):
@@ -96,7 +96,7 @@ class Model:
             State(last.names if names is None else names, last.floors | floors, what)
         )
 
-    # -- what is about to be done
+    # announcing operations
 
     def make(self, path, directory=False):
         """A file or directory is created."""
@@ -121,7 +121,7 @@ class Model:
         self._step(f"rename {path} {new}", left | moved)
 
     def write(self, number, at, data):
-        """Something is written to a file."""
+        """Data is written to a file."""
         file = self.files[number]
         before = file.content
         after = over(before, at, data) if data else before
@@ -130,7 +130,7 @@ class Model:
         file.versions.append(Version(after, len(self.states) - 1, partly))
 
     def truncate(self, number, size):
-        """A file is cut: at once, whether or not what was written before is committed."""
+        """A file is truncated at once, whether or not earlier writes are committed."""
         file = self.files[number]
         first = len(file.versions)
         state = len(self.states)
@@ -141,13 +141,13 @@ class Model:
         self._step(f"truncate {number} to {size}", **{f"f{number}": first})
 
     def flush(self, number):
-        """A file is closed, or synced: what was written before goes with it."""
+        """A file is closed or synced, which flushes its earlier writes."""
         file = self.files[number]
         newest = len(file.versions)
         file.versions.append(Version(file.content, len(self.states) - 1))  # all of its last write
         self._step(f"flush {number}", **{f"f{number}": newest})
 
-    # -- what was done
+    # acknowledging operations
 
     def ack(self, *, synced=False):
         """The operation has returned; `synced`: it was an fsync, of the file that was flushed."""
@@ -170,10 +170,12 @@ class Model:
             state.names = state.floors = {}
         self._forgotten = self.floor
 
-    # -- what is there
+    # checking states
 
     def differs_now(self, found):
-        """Why `found`, path -> content or None, is not what there is now; "" if it is."""
+        """Describe how `found` (path -> content or None) differs from the current state, or return
+        "".
+        """
         if wrong := differing_names(self.names, found):
             return wrong
         for path, content in found.items():
@@ -182,7 +184,7 @@ class Model:
         return ""
 
     def differs_after_crash(self, found):
-        """Why `found` cannot be what a crash has left; "" if it can."""
+        """Describe why a crash cannot have left `found`, or return "" if it can."""
         reasons = []
         for at in range(len(self.states) - 1, self.floor - 1, -1):
             why = self._differs_from(at, found)
@@ -226,7 +228,7 @@ class Model:
         return True
 
     def rebase(self, found):
-        """From now on `found` is what there is, durably."""
+        """Adopt `found` as the durable state."""
         self.files, names = {}, {}
         for path, content in found.items():
             names[path] = None
@@ -242,7 +244,7 @@ def allowed(versions, found):
 
 
 def difference(found, wanted):
-    """Two contents compared, for people."""
+    """A readable comparison of two contents."""
     if found == wanted:
         return "equal"
     same = 0
@@ -269,13 +271,13 @@ def differing_names(names, found):
 
 
 class Journal:
-    """What a database's journal may look like: files that grow at the end, synced record by record."""
+    """A model of a database's journal: append-only files that are synced after each record."""
 
     def __init__(self, *, pages=False):
         self.pages = pages
         self.written = {}  # name -> bytes
         self.synced = {}  # name -> how many of them are durable
-        self.removed = {}  # what is removed, and perhaps not durably
+        self.removed = {}  # files whose removal may not be durable yet
 
     def write(self, name, data):
         """A record is appended; the file is made if it is not there."""
@@ -292,14 +294,14 @@ class Journal:
         del self.synced[name]
 
     def differs_now(self, found):
-        """As of `Model`."""
+        """See `Model.rebase`."""
         if wrong := differing_names(dict.fromkeys(self.written, 0), found):
             return wrong
         wrong = [f"{p}: {difference(c, self.written[p])}" for p, c in found.items()]
         return next((w for w in wrong if not w.endswith("equal")), "")
 
     def differs_after_crash(self, found):
-        """As of `Model`."""
+        """See `Model.rebase`."""
         for name, size in self.synced.items():
             content = found.get(name, b"")
             if content[:size] != self.written[name][:size]:
@@ -313,7 +315,7 @@ class Journal:
         return ""
 
     def rebase(self, found):
-        """As of `Model`."""
+        """See `Model.rebase`."""
         self.written = {name: bytearray(content) for name, content in found.items()}
         self.synced = {name: len(content) for name, content in found.items()}
         self.removed = {}

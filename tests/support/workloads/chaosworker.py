@@ -1,8 +1,8 @@
-"""The workers of the chaos harness: processes that use a mount, and know what has to be there.
+"""The workers of the chaos harness: processes that use a mount and check its contents.
 
-A worker does one operation after the other below a directory of its own and says each to its model
-(`chaosmodel`) first.  An error is a violation, unless the harness has killed the mount.  Then the worker
-waits for the new mount and looks at all there is.  The module is long because it is a list of operations.
+A worker runs one operation at a time in its own directory, and first announces each to its model
+(`chaosmodel`). An error is a violation unless the harness has killed the mount. In that case, the
+worker waits for the new mount and checks all its files.
 """
 
 import contextlib
@@ -18,10 +18,10 @@ from pathlib import Path
 from tests.support.workloads.chaosmodel import Journal, Model, difference, differing_names
 
 SIZES = (0, 1, 10, 100, 4000, 4096, 5000, 17_000, 20_000, 70_000, 300_000)
-LARGE = 5_000_000  # now and then
+LARGE = 5_000_000  # bytes of an occasional large write
 SEGMENT = 4 << 20
 MOST_FILES, MOST_HANDLES = 25, 3
-RUN, PAUSE, DEAD, STOP = range(4)  # what a mount's workers shall do
+RUN, PAUSE, DEAD, STOP = range(4)  # commands for the workers of a mount
 DEATH = {errno.ENOTCONN, errno.ECONNABORTED, errno.EIO, errno.EINTR}  # errors of a killed mount
 LOCK_ROUNDS = 4096
 WEIGHTS = {
@@ -49,7 +49,7 @@ class Shared:
 
 
 class Died(Exception):
-    """The mount is gone, and was meant to be."""
+    """The harness has killed the mount."""
 
 
 class Worker:
@@ -98,7 +98,7 @@ class Worker:
             self.violation(f"at the end: {wrong}")
 
     def attempt(self, name, work):
-        """One operation; whatever goes wrong is explained by a death of the mount, or reported."""
+        """Run one operation, and report any error that a killed mount does not explain."""
         self.last = [*self.last[-30:], name]
         try:
             work()
@@ -143,7 +143,7 @@ class Worker:
         self.dirty.clear()
 
     def forget_handles(self):
-        """Close what is open, whatever the answer."""
+        """Close all open files, ignoring errors."""
         for fd in self.handles.values():
             with contextlib.suppress(OSError):
                 os.close(fd)
@@ -151,7 +151,7 @@ class Worker:
         self.dirty.clear()
 
     def wait_mount(self):
-        """The mount goes and comes; after a clean unmount everything is as it was."""
+        """Wait through a remount. After a clean unmount, all files must be unchanged."""
         self.close_all()
         again = self.wait_again()
         if again is None:
@@ -169,7 +169,7 @@ class Worker:
         return self.shared.killed[self.mount] == generation
 
     def wait_again(self):
-        """Until the mount is there again; returns its generation, or None at the end."""
+        """Wait until the mount is back. Returns its generation, or None at the end of the run."""
         shared, m = self.shared, self.mount
         shared.idle[self.number] = self.generation + 1
         while shared.generation[m] <= self.generation or shared.order[m] != RUN:
@@ -182,7 +182,7 @@ class Worker:
         return None if ended else self.generation
 
     def after_death(self):
-        """The mount was killed: what was synced is there, of the rest a prefix."""
+        """After a kill, check that all synced changes and a prefix of the others are present."""
         self.forget_handles()
         if self.wait_again() is None:
             return
@@ -197,7 +197,7 @@ class Worker:
             self.violation(f"after a death of the mount: {wrong}")
 
     def look_at_all_if_alive(self):
-        """All there is; None if the mount died again, and then that is looked at first."""
+        """Read all files. Returns None if the mount died again; that death is then checked first."""
         try:
             if not self.call("exists", os.path.lexists, self.root):
                 self.call("mkdir", os.mkdir, self.root)
@@ -207,7 +207,7 @@ class Worker:
             return None
 
     def resynchronise(self):
-        """Go on from what there is after something was wrong."""
+        """Continue from the actual state after a violation."""
         self.forget_handles()
         try:
             self.model.rebase(self.look_at_all())
@@ -268,7 +268,7 @@ class Worker:
     def chance(self, p):
         return self.random.random() < p
 
-    # -- operations: each says to the model what it does before it does it
+    # operations, each announced to the model first
 
     def write(self, number, fd, at, data):
         view = memoryview(data)
@@ -515,7 +515,7 @@ class Worker:
     # -- between mounts
 
     def do_publish(self):
-        """A new version of one of two files of this worker that others look at."""
+        """Publish a new version of one of this worker's two files that other workers read."""
         slot = 2 * self.number + self.random.randrange(2)
         shared = self.shared
         version = shared.begun[slot] = shared.begun[slot] + 1
@@ -538,7 +538,7 @@ class Worker:
         shared.acked[slot] = version
 
     def do_look(self):
-        """A file of anybody: at least the version that was published before the open."""
+        """Read any worker's file, which must have at least the version published before the open."""
         slot = self.random.randrange(len(self.shared.acked))
         least = self.shared.acked[slot]
         path = self.where / "shared" / f"s{slot}"
@@ -558,7 +558,7 @@ class Worker:
         assert set(found[8:]) <= {version % 256}, f"shared/s{slot} is torn, version {version}"
 
     def do_lock(self):
-        """Of all that create a name exclusively one succeeds."""
+        """Create a name exclusively. Only one worker may succeed."""
         at = self.lock_round = max(self.lock_round, self.first_free_lock())
         if at >= LOCK_ROUNDS:
             return

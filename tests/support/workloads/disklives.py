@@ -1,7 +1,7 @@
-"""Short lives of everything that logs, for tests of disks that fail in between.
+"""Short runs of each component that has a log, for tests in which the disk fails between runs.
 
-`life(env, acknowledged, midway)` checks what it finds, adds to a list what it was told is durable,
-and calls `midway` after the first such thing.
+`life(env, acknowledged, midway)` checks the recovered data, appends each write that was
+acknowledged as durable to a list, and calls `midway` after the first of them.
 """
 
 from random import Random
@@ -32,7 +32,7 @@ async def store_life(env, acknowledged, midway=nothing):
 
 
 async def journal_life(env, acknowledged, midway=nothing):
-    """Votes in one journal after the other; what a start finds is told to whoever asks."""
+    """Votes in successive journals. Votes recovered at a start count as acknowledged."""
     log, states = await JournalLog.open(env.disk, segment_bytes=20_000)
     for volume in acknowledged:
         assert volume in states, "a vote is forgotten"
@@ -50,7 +50,7 @@ async def journal_life(env, acknowledged, midway=nothing):
 
 
 async def chunk_life(env, acknowledged, midway=nothing):
-    """Chunks of which each process puts the last ones again, as a client does that saw an error."""
+    """Chunks. Each run puts the latest ones again, as a client does after an error."""
     options = ChunkStoreOptions(segment_size=40_000, reserve=0, hint_every=20_000)
     store = await SegmentStore.open(env, options)
     for suspect, _ in store.recovery.suspects:

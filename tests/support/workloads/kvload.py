@@ -1,4 +1,4 @@
-"""A load on a cluster's registers that knows what must be there at the end, whatever happened.
+"""A key-value workload that checks at the end that no acknowledged write was lost.
 
 Clients run in a thread of the test's process, each over its own connection, and log what was acknowledged.  There
 are three kinds of keys:
@@ -46,13 +46,13 @@ class Write:
 
 @dataclass
 class Phase:
-    """What happened between two moments: longest silence and slowest operation, in seconds."""
+    """Statistics of one phase: the longest gap and the slowest operation, in seconds."""
 
     name: str
     began: float
     ended: float = 0.0
     acks: int = 0
-    longest_gap: float = 0.0  # without any acknowledgement of anybody
+    longest_gap: float = 0.0  # without an acknowledgement to any client
     slowest: Counter = field(default_factory=Counter)  # operation -> seconds
     errors: Counter = field(default_factory=Counter)
 
@@ -76,7 +76,7 @@ class CountingKV(KV):
 
 
 class Load:
-    """Start it, do harm to the cluster, `stop` it and `check`.
+    """Start the workload, inject faults, and then call `stop` and `check`.
 
     `netns` is the name of a network namespace that the clients live in.  With `fresh` reads must know
     every acknowledged write; without (weak levels) only the end is checked.
@@ -97,11 +97,11 @@ class Load:
         self.timeout = timeout
         self.keys = keys
         self.carts = {}  # key -> acknowledged elements, in order
-        self.tried = {}  # key -> elements that somebody tried to add
+        self.tried = {}  # key -> elements that a client tried to add
         self.own = {}  # key -> writes, in order
         self.cold = {}  # key -> value: written once, never touched
         self.violations = []
-        self.words = Counter()  # what the errors said
+        self.words = Counter()  # error messages
         self.excused = 0
         self.phases = []
         self._number = 0
@@ -121,7 +121,7 @@ class Load:
         return self
 
     def stop(self):
-        """End the clients; raises what went wrong with them."""
+        """Stop the clients, and raise their errors."""
         if self._thread is not None:
             self._stop.set()
             self._thread.join(60)
@@ -139,7 +139,7 @@ class Load:
         if kind is None:
             self.stop()
             return
-        with contextlib.suppress(Exception):  # the test failed already: that is what counts
+        with contextlib.suppress(Exception):  # keep the test's original failure
             self.stop()
 
     def enter(self, name):
@@ -159,7 +159,7 @@ class Load:
             print(f"  load {self.prefix.decode()}: {phase}")
 
     def wait_for_acks(self, count=20, timeout=30):
-        """Until this many more operations were acknowledged; returns the seconds it took."""
+        """Wait for this many more acknowledgements. Returns the elapsed seconds."""
         began = time.monotonic()
         start = sum(p.acks for p in self.phases)
         while sum(p.acks for p in self.phases) < start + count:
@@ -170,7 +170,7 @@ class Load:
         return time.monotonic() - began
 
     def preload(self, count, pad=PAD):
-        """Write keys that nobody touches again."""
+        """Write keys that are never changed again."""
         first = len(self.cold)
         values = {
             b"%scold-%d" % (self.prefix, i): b"v%d" % i + pad for i in range(first, first + count)
@@ -306,10 +306,10 @@ class Load:
             k: v for k, v in self.options.items() if k in ("level", "n", "r", "w", "pw", "eventual")
         }
 
-    # -------------------------------------------------------------------------------------- judging
+    # checking
 
     def _judge(self, key, values, what):
-        """What a key of a single client may hold, after its last write ended."""
+        """Check the values of a single client's key after its last write has ended."""
         writes = self.own[key]
         last = max((i for i, w in enumerate(writes) if w.acked), default=-1)
         by_value = {w.value: i for i, w in enumerate(writes) if w.value is not None}
@@ -318,7 +318,7 @@ class Load:
             if i is None:
                 self.violations.append(f"{what} of {key!r}: {value[:20]!r} was never written to it")
             elif i < last:
-                stale = not self.fresh  # what its coordinator, or its context, had seen was old
+                stale = not self.fresh  # the coordinator or the context had seen an old value
                 if writes[i].acked and not stale:
                     self.violations.append(
                         f"{what} of {key!r}: {value[:20]!r} is back, {last - i} writes after it"
@@ -413,7 +413,7 @@ def elements(values):
 
 
 async def many(work, calls, limit=16):
-    """Call `work(*args)` for all, some at once."""
+    """Call `work(*args)` for each item, with limited concurrency."""
     waiting = list(reversed(calls))
 
     async def worker():

@@ -6,7 +6,7 @@ import time
 
 
 class Writer(threading.Thread):
-    """Makes a synced file after the other; what went wrong is in `errors`."""
+    """Writes and syncs one file after another, and collects failures in `errors`."""
 
     def __init__(self, where):
         super().__init__()
