@@ -3,7 +3,7 @@
     .venv/bin/python tests/bench/distance.py [--delay MS] [--seconds N] [--against CHECKOUT]         needs root
 
 Three machines in network namespaces of their own; what one sends to another arrives `--delay` later.  A mount on
-the third one appends 100 bytes and syncs them, again and again, to a volume whose first home is on the first one.
+the third one appends 100 bytes and syncs them, again and again, to a volume whose first replica is on the first one.
 Then the others are killed, one after the other.  --against: another version does the same on machines of its own; they
 take turns, a second each.
 """
@@ -46,7 +46,7 @@ class Cluster(NetCluster):
                 == "node1"
             ):
                 return f"v{i}"
-        raise AssertionError("no volume has its first home there")
+        raise AssertionError("no volume has its first replica there")
 
 
 class Side:

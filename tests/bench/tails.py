@@ -94,7 +94,7 @@ def run(tree, writers, seconds):
         first, *_, last = json.loads(replicas.stdout)["homes"]
         measure(where, "one writer", 1, seconds)
         measure(where, f"{writers} writers", writers, seconds)
-        for what, node in (("a voter", last), ("the home", first)):
+        for what, node in (("a voter", last), ("the leader", first)):
             name = f"{writers} writers, {what} is killed"
             measure(where, name, writers, seconds, lambda node=node: cluster.kill(node))
             cluster.up(node)

@@ -33,13 +33,13 @@ BY_JOURNAL = [["send", "receive"], ["receive", "send", "sync", "synced", "receiv
 BY_INTENT = [["send", "send", "receive", "receive"], KEEPER, KEEPER]
 STEPS = (
     "`write` is called, until the mount sends",
-    "the home wakes up and has the commit",
+    "the leader wakes up and has the commit",
     "it checks it, and sends the entry",
     "a voter, or the later of two witnesses, wakes up and has it",
     "it writes it to its log",
     "its `fdatasync`, beside that of the other",
     "it sends its answer",
-    "the home has the answer",
+    "the leader has the answer",
     "it sends the verdict",
     "the mount wakes up and has it",
     "`fdatasync` returns",

@@ -67,10 +67,10 @@ class Action:
         return True
 
     def perform(self, rig, model):
-        """Do it for real, and compare the answers with the model as it is before the step."""
+        """Run the step on the real system, and compare the results with the model before the step."""
 
     def update(self, model):
-        """Do it to the model."""
+        """Apply the step to the model."""
 
     def verify(self, rig, model):
         """Compare the system with the model as it is after the step."""

@@ -100,7 +100,7 @@ class Contest:
 
     def disturb(self, stops):
         """Inject faults in sequence. A mount's fault may overlap with a node's."""
-        free = dict.fromkeys([*range(len(self.mounts)), "home"], 0.0)
+        free = dict.fromkeys([*range(len(self.mounts)), "node"], 0.0)
         undo = []  # (when, function, arguments)
         while time.monotonic() < self.end or undo:
             now = time.monotonic()
@@ -112,9 +112,9 @@ class Contest:
                 length = self.random.choice(stops)
                 kill = self.random.random() < 0.4
                 free[victim] = (
-                    now + length * (not kill or victim == "home") + self.random.choice((1, 4, 10))
+                    now + length * (not kill or victim == "node") + self.random.choice((1, 4, 10))
                 )
-                if victim == "home":
+                if victim == "node":
                     node = self.random.choice(self.cluster.nodes)
                     self.note(node, "killed" if kill else "stopped", length)
                     self.cluster.kill(

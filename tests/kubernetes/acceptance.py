@@ -90,7 +90,7 @@ class TestThreeNodes:
         claim.verify(3)
         session.dfs("health")
 
-    def test_upgrade_under_pgbench(self, session):
+    def test_pgbench_keeps_running_during_an_upgrade(self, session):
         session.cluster.load(images.dfs("dfs:two"))
         database = Database(session)
         with database.under_load():
@@ -99,7 +99,7 @@ class TestThreeNodes:
         database.move()
         database.verify()
 
-    def test_csi_conformance(self, session):
+    def test_the_csi_conformance_suite_passes(self, session):
         require("csi-sanity")
         report = session.run(
             f"{' '.join(session.cluster.node(1).enter())} csi-sanity --ginkgo.no-color --ginkgo.seed=1"
@@ -111,7 +111,7 @@ class TestThreeNodes:
 
 
 @pytest.mark.parametrize("tool", ["helm", "kustomize"])
-def test_upgrade_of_the_last_release_with_one_drain(start, tmp_path, tool):
+def test_the_last_release_is_upgraded_with_one_drain(start, tmp_path, tool):
     session = start(nodes=3)
     generated = install_release(session, images.checkout(RELEASE, tmp_path / "old"), tool)
     database = Database(session)

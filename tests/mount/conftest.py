@@ -16,7 +16,7 @@ _numbers = itertools.count()
 
 
 def pytest_collection_modifyitems(items):
-    """On pyfuse3, deselect the tests that are marked for the kernel transport only."""
+    """On pyfuse3, skip the tests that are marked for the kernel transport only."""
     if transport.default_transport() == transport.KERNEL:
         return
     for item in items:

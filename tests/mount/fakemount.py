@@ -157,7 +157,7 @@ async def obey(line, leader, mounted, other):
         return str((await resolve(other, names[0])).size)
     elif command == "break":
         leader.chunks.broken = True
-    elif command == "mend":
+    elif command == "repair":
         leader.chunks.broken = False
     elif command == "split":
         mounted.rpc.down = {1, 2, 3}

@@ -299,7 +299,7 @@ def test_a_write_error_comes_at_fsync_and_the_data_can_still_be_saved(mount):
         m.other("break")
         f.write(b"x" * 50_000)
         raises(errno.EIO, os.fsync, f.fileno())
-        m.other("mend")
+        m.other("repair")
         os.fsync(f.fileno())
     assert (m.path / "f").read_bytes() == b"x" * 50_000
 
@@ -317,7 +317,7 @@ def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
     raises(errno.EIO, os.write, fds["write"], b"not taken")
     raises(errno.EIO, os.fsync, fds["fsync"])
     raises(errno.EIO, os.close, fds["close"])
-    m.other("mend")
+    m.other("repair")
     fds["close"] = os.open(m.path / "close", os.O_RDWR)
     for how, fd in fds.items():
         os.fsync(fd)
@@ -333,7 +333,7 @@ def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
         f.write(b"x" * 50_000)
         call("syncfs", f.fileno())
         raises(errno.EIO, os.fsync, f.fileno())
-        m.other("mend")
+        m.other("repair")
         os.fsync(f.fileno())
     manual = (HERE.parents[1] / "docs" / "mounting.md").read_text()
     assert any(line.startswith("| `sync`, `syncfs` |") for line in manual.splitlines())

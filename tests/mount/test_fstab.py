@@ -93,11 +93,11 @@ def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, 
     assert source == "v:/sub"
     assert {"ro", "noexec", "nosuid", "nodev"} <= set(options.split(","))
 
-    machine.run("sh", "-c", f"echo told > {whole}/sub/file")
-    assert machine.run("cat", part / "file") == "told"
+    machine.run("sh", "-c", f"echo text > {whole}/sub/file")
+    assert machine.run("cat", part / "file") == "text"
     machine.run("umount", part)
     machine.run("umount", whole)
-    assert cluster.dfs("cat", "v:/sub/file").stdout == "told\n"
+    assert cluster.dfs("cat", "v:/sub/file").stdout == "text\n"
     for pid in (cluster.dir / "run").glob("mount*.pid"):
         # Everything is committed; init only has to reap the process.
         wait_gone(int(pid.read_text()), 1)

@@ -113,11 +113,11 @@ def test_the_group_of_a_mount_gets_the_permissions_of_the_owner(inside):
         os.mkdir("private", 0o700)
     assert owner("new") == (ALICE, TEAM)
     with user(BOB, TEAM):
-        assert Path("new").write_bytes(b"his") == 3
+        assert Path("new").write_bytes(b"abc") == 3
         with pytest.raises(PermissionError):
             os.listdir("private")
     with user(BOB), pytest.raises(PermissionError):
-        Path("theirs").write_bytes(b"his")
+        Path("theirs").write_bytes(b"abc")
 
     os.chmod("theirs", 0o600)  # an explicit chmod is honoured
     os.chown("dump", ALICE, 12)

@@ -262,7 +262,7 @@ side, path, rounds = sys.argv[1:]
 os.chdir(path)
 print(flush=True)
 def git(*args, again=0, **kw):
-    for _ in range(again + 1):  # whoever finds a lock file is told, and tries again
+    for _ in range(again + 1):  # git fails if it finds a lock file, so retry
         done = subprocess.run(["git", *args], capture_output=True, text=True, check=False, **kw)
         if not done.returncode:
             return done.stdout.strip()

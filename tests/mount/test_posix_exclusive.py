@@ -232,7 +232,7 @@ def serves(pid, where):
 KEEPER = """
 import os, sys
 fd = os.open(sys.argv[1], os.O_RDWR)
-def told(fn, *args):
+def errno_of(fn, *args):
     try:
         fn(*args)
     except OSError as e:
@@ -240,7 +240,7 @@ def told(fn, *args):
     return 0
 for line in sys.stdin:
     work = {"write": lambda: os.pwrite(fd, b"lost" * 1000, 0), "fsync": lambda: os.fsync(fd)}
-    print(told(work[line.strip()]), flush=True)
+    print(errno_of(work[line.strip()]), flush=True)
 """
 
 

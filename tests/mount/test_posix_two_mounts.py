@@ -127,11 +127,11 @@ def test_permissions_are_checked_when_another_mount_creates_the_file_concurrentl
         fd = os.open(where / f"f{n}", os.O_CREAT | os.O_RDWR, 0o600)
         own = os.fstat(fd).st_uid == os.geteuid()
         os.close(fd)
-        return "own" if own else "somebody else's"
+        return "own" if own else "foreign"
 
     results = race(pair, opens, uids=(0, ALICE))
     # Root may open what Alice made; Alice may not open what root made.
-    assert set(results) <= {("own", "EACCES"), ("somebody else's", "own")}, results
+    assert set(results) <= {("own", "EACCES"), ("foreign", "own")}, results
 
 
 @pytest.mark.full

@@ -55,7 +55,7 @@ def reads(name):
 
 def writes(name):
     with open(name, "r+b") as file:
-        return file.write(b"his")
+        return file.write(b"abc")
 
 
 def opens(name, flags):
@@ -218,7 +218,7 @@ def test_access_control_lists_apply_to_the_squashed_root(mount):
         assert outcome(os.setxattr, "other", "trusted.x", b"x") == "EPERM"
         assert outcome(os.getxattr, "other", "trusted.x") == "ENODATA"
         assert outcome(os.removexattr, "other", "user.x") is None
-        make("own", 0o600, b"his")
+        make("own", 0o600, b"abc")
         os.setxattr("own", acl.ACCESS, LIST)
         assert os.stat("own").st_uid == NOBODY
 

@@ -9,7 +9,7 @@ from tests.combined.features.files import SIZES, Unlink, any_path, existing_path
 from tests.combined.features.mounts import any_mount, writable_mount
 from tests.combined.model import Handle
 
-MOST = 8
+MAX_HANDLES = 8
 OFFSETS = (0, 10, 4090, 66_000, 200_000)
 FLAGS = {"read": os.O_RDONLY, "write": os.O_RDWR, "append": os.O_RDWR | os.O_APPEND}
 WRITABLE = ("write", "tmpfile", "mapped")
@@ -210,4 +210,4 @@ class Fsync(Action):
 
 @rule
 def few_handles(before, after, step):
-    return len(after.handles) <= MOST
+    return len(after.handles) <= MAX_HANDLES

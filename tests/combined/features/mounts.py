@@ -6,7 +6,7 @@ from tests.combined.actions import MOUNT_OPTIONS, Action, Pick, cleanup, rule
 from tests.combined.features.volumes import any_volume
 from tests.combined.model import Mount
 
-MOST = 3
+MAX_MOUNTS = 3
 
 
 def any_mount(model, step):
@@ -30,7 +30,9 @@ class MountVolume(Action):
 
     def allowed(self, model):
         others = model.mounts_of(model.volumes[self.volume])
-        return not others and "--read-only" not in self.options and len(model.mounts) < MOST - 1
+        return (
+            not others and "--read-only" not in self.options and len(model.mounts) < MAX_MOUNTS - 1
+        )
 
     def perform(self, rig, model):
         rig.visibility.sync(model.volumes[self.volume])
@@ -60,7 +62,7 @@ class Unmount(Action):
 
 @rule
 def few_mounts(before, after, step):
-    return len(after.mounts) <= MOST
+    return len(after.mounts) <= MAX_MOUNTS
 
 
 @cleanup

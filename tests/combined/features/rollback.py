@@ -5,7 +5,7 @@ import os
 from tests.combined.actions import Action, Pick
 from tests.combined.compare import eventually, expect_tree
 from tests.combined.features.files import volume_for_commands
-from tests.combined.features.snapshots import MOST, any_snapshot, keep
+from tests.combined.features.snapshots import MAX_SNAPSHOTS, any_snapshot, keep
 
 
 def can_be_replaced(model, volume):
@@ -42,7 +42,7 @@ class Rollback(Action):
 
     def allowed(self, model):
         volume = model.volumes[self.volume]
-        return len(volume.snapshots) <= MOST and can_be_replaced(model, volume)
+        return len(volume.snapshots) <= MAX_SNAPSHOTS and can_be_replaced(model, volume)
 
     def perform(self, rig, model):
         volume = model.volumes[self.volume]

@@ -8,7 +8,7 @@ from tests.combined.features.handles import add_handle
 from tests.combined.features.volumes import any_volume
 from tests.combined.model import Snapshot
 
-MOST = 5  # for each volume
+MAX_SNAPSHOTS = 5  # for each volume
 
 
 def any_snapshot(model, step):
@@ -25,7 +25,7 @@ class CreateSnapshot(Action):
     sync = Pick([False, True])
 
     def allowed(self, model):
-        return len(model.volumes[self.volume].snapshots) < MOST
+        return len(model.volumes[self.volume].snapshots) < MAX_SNAPSHOTS
 
     def perform(self, rig, model):
         if not self.sync:

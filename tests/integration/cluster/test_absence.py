@@ -44,7 +44,7 @@ def test_other_nodes_take_over_from_a_dead_node_until_it_returns(tmp_path):
         wait_until(  # for both roles, because one failure may be detected later
             lambda: all(4 not in row for table in c.map().tables for row in table),
             CHANGE_TIMEOUT,
-            "node4 is home of nothing",
+            "node4 holds no replicas",
         )
         wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its copies again")
         wait_until(
@@ -57,7 +57,7 @@ def test_other_nodes_take_over_from_a_dead_node_until_it_returns(tmp_path):
         c.up("node4")
         wait_until(lambda: c.map().tables == before.tables, CHANGE_TIMEOUT, "the node is in again")
         wait_until(lambda: c.map().transition is None, CHANGE_TIMEOUT, "the change ends")
-        wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its copies at its old homes")
+        wait_until(whole, CHANGE_TIMEOUT, "every chunk has all its replicas on its old nodes")
         assert not shown("NODE_OUT")
     finally:
         c.destroy()

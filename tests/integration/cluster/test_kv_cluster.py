@@ -138,7 +138,7 @@ def test_weak_writes_on_both_sides_of_a_partition_can_be_resolved(net):
     assert "2 siblings; resolve: dfs kv put" in shown.stderr
     context = shown.stderr.split("--context ")[1].split()[0]
     net.dfs("kv", "put", key, "both", "--context", context)
-    wait_until(lambda: siblings() == ["both"], 20, "all homes have what was resolved")
+    wait_until(lambda: siblings() == ["both"], 20, "all replicas have the resolved value")
     load.check()
     other.check()
 
@@ -147,14 +147,14 @@ def test_weak_writes_on_both_sides_of_a_partition_can_be_resolved(net):
 def test_a_one_way_partition_loses_no_acknowledged_write(net):
     with Load(net, prefix="deaf-", netns=net.netns("node1")) as load:
         load.wait_for_acks(30)
-        load.enter("node4 hears nobody")
+        load.enter("node4 receives nothing")
         for peer in ("node1", "node2", "node3", "node5"):
             net.deafen("node4", peer)
         load.wait_for_acks(100)
         time.sleep(4)
         net.heal()
         load.enter("healed")
-        load.enter("node1 hears not node2")
+        load.enter("node1 receives nothing from node2")
         net.deafen("node1", "node2")
         load.wait_for_acks(100)
         time.sleep(2)

@@ -61,7 +61,7 @@ def missing(cluster):
     names = [node.name for node in current.nodes]
     output = [f"{name} is silent" for name in names if name not in found]
     if phase := current.phase(METADATA):
-        output.append(f"the homes of epoch {current.epoch} are in phase {phase} of a change")
+        output.append(f"the replicas of epoch {current.epoch} are in phase {phase} of a change")
     for name, status in found.items():
         if waiting := status["sync"]["waiting_partitions"]:
             errors = [
@@ -94,7 +94,7 @@ def converged(cluster, load):
     wait_until(
         equal,
         CONVERGENCE_TIMEOUT,
-        f"equal homes; {len(cluster.differing(keys))} of {len(keys)} differ",
+        f"equal replicas; {len(cluster.differing(keys))} of {len(keys)} differ",
     )
     return time.monotonic() - began
 
@@ -120,7 +120,7 @@ def test_each_node_in_turn_is_killed_and_returns(five):
             five.up(victim)
             load.wait_for_acks(20)
     load.check(level="quorum")
-    print(f"  homes are equal after {converged(five, load):.1f} s")
+    print(f"  replicas are equal after {converged(five, load):.1f} s")
     load.check()
 
 
@@ -140,7 +140,7 @@ def test_a_paused_node_resumes_without_losing_data(five):
         time.sleep(1)
         load.wait_for_acks(50)
     load.check(level="quorum")
-    print(f"  homes are equal after {converged(five, load):.1f} s")
+    print(f"  replicas are equal after {converged(five, load):.1f} s")
     load.check()
 
 
@@ -169,7 +169,7 @@ def test_one_live_seed_suffices_and_having_none_is_reported(five, tmp_path):
     seeds(json.dumps(file | {"seeds": dead}))
     began = time.monotonic()
     output = small.refused("kv", "get", "by-one-seed")
-    print(f"  all seeds dead: told after {time.monotonic() - began:.1f} s")
+    print(f"  all seeds dead: reported after {time.monotonic() - began:.1f} s")
     assert "no node of the cluster" in output
     assert all(seed in output for seed in dead)
     assert "dfs cluster up" in output
@@ -244,7 +244,7 @@ def test_a_full_disk_refuses_and_recovers(five):
     words = {text for text in load.words if "full" in text}
     assert not words, words  # clients saw no error, because other nodes took the writes
     load.check(level="quorum")
-    print(f"  homes are equal after {converged(five, load):.1f} s")
+    print(f"  replicas are equal after {converged(five, load):.1f} s")
     load.check()
 
 
@@ -358,7 +358,7 @@ def test_flipped_bits_in_tables_are_found_and_repaired(five):
         assert f"table {table.name} is quarantined" in errors
     load.check()
     filler.check()
-    print(f"  homes are equal after {converged(five, filler):.1f} s")
+    print(f"  replicas are equal after {converged(five, filler):.1f} s")
 
 
 # --------------------------------------------------------------------------- copies of a directory

@@ -202,7 +202,7 @@ def test_a_user_can_do_only_what_was_granted(machines):
 
     before = refusals()
     assert alice("ls", "v:/").stdout == "a file with a name\n"
-    alice("get", "v:/a file with a name", laptop.dir.parent / "his")
+    alice("get", "v:/a file with a name", laptop.dir.parent / "downloaded")
     assert refusals() == before, "permitted operations must not be logged as refused"
     (laptop.dir.parent / "new").write_bytes(random.Random(2).randbytes(100_000))
     assert "read-only grant" in message("put", laptop.dir.parent / "new", "v:/new")

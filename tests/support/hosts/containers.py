@@ -30,7 +30,7 @@ import fcntl, socket, struct
 s = socket.socket()
 flags = 0x1 | 0x40  # up and running
 fcntl.ioctl(s, 0x8914, struct.pack("16sh14x", b"lo", flags))
-# SIOCSIFADDR: all of 192.0.2.0/24, which is nobody's (RFC 5737), leads back here
+# SIOCSIFADDR: all of 192.0.2.0/24, which is reserved (RFC 5737), leads back here
 address = socket.inet_aton("192.0.2.254")
 fcntl.ioctl(s, 0x8916, struct.pack("16sHH4s8x", b"lo:dfs", socket.AF_INET, 0, address))
 PY

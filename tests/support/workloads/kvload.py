@@ -164,8 +164,8 @@ class Load:
         start = sum(p.acks for p in self.phases)
         while sum(p.acks for p in self.phases) < start + count:
             if time.monotonic() > began + timeout or self._failure:
-                said = "; ".join(f"{n} times {text}" for text, n in self.words.most_common(5))
-                raise AssertionError(f"no {count} acknowledgements in {timeout} s: {said}")
+                messages = "; ".join(f"{n} times {text}" for text, n in self.words.most_common(5))
+                raise AssertionError(f"no {count} acknowledgements in {timeout} s: {messages}")
             time.sleep(0.02)
         return time.monotonic() - began
 
