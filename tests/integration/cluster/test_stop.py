@@ -9,6 +9,7 @@ import time
 import pytest
 
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
 
 DIRECTORIES = {"metadata": "metadata", "chunkserver": "chunks"}
 UP = "INFO dfs.daemon: node node1"
@@ -33,11 +34,14 @@ class Daemon:
             )
 
     def wait_for(self, text, timeout=30):
-        end = time.monotonic() + timeout
-        while text not in self.log.read_text():
-            assert self.process.poll() is None, self.log.read_text()
-            assert time.monotonic() < end, f"{text!r} is not in\n{self.log.read_text()}"
-            time.sleep(0.001)
+        log = self.log.read_text
+
+        def is_logged():
+            found = text in log()
+            assert found or self.process.poll() is None, log()
+            return found
+
+        wait_until(is_logged, timeout, lambda: f"{text!r} is not in\n{log()}", interval=0.001)
 
     def stop(self):
         """Send SIGTERM. The daemon must exit successfully and log nothing alarming."""

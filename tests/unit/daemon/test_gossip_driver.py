@@ -1,8 +1,10 @@
 """The membership shell: over real sockets, and in the simulator's network."""
 
 import contextlib
+import math
 import random
 import socket
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -17,6 +19,7 @@ from dfs.gossip.swim import Swim
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.waiting import wait_until_async
 
 PATIENCE = 60.0  # real seconds; a healthy run needs about one, a loaded machine may need many
 
@@ -71,9 +74,7 @@ def gossip_of(endpoint, number, get_map, boot=1, role=METADATA, clock=None, **mo
     )
 
 
-async def until(condition):
-    while not condition():  # noqa: ASYNC110 - other processes would not set an event either
-        await trio.sleep(0.02)
+until = partial(wait_until_async, timeout=math.inf, interval=0.02)
 
 
 def free_port():

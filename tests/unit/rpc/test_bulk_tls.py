@@ -4,6 +4,7 @@ import random
 import threading
 import time
 from contextlib import asynccontextmanager
+from functools import partial
 from zlib import crc32
 
 import pytest
@@ -18,6 +19,7 @@ from dfs.rpc.bulk_tls import INLINE, BulkTlsChannel
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.tls import TlsChannel
 from dfs.system.poller import current_poller
+from tests.support.waiting import wait_until_async
 from tests.unit.rpc.support import ID, serving
 
 pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("elsewhere")]
@@ -86,10 +88,7 @@ def watch(monkeypatch):
         assert not thread.is_alive()
 
 
-async def until(condition):
-    with trio.fail_after(PATIENCE):
-        while not condition():  # noqa: ASYNC110 - threads and sockets set no event
-            await trio.sleep(0.002)
+until = partial(wait_until_async, timeout=PATIENCE, interval=0.002)
 
 
 class Peer:
