@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.contest.judge import MOST, Call, Fault, Judge
+from tests.contest.judge import MAX_CONTENTS, Call, Fault, Judge
 from tests.contest.program import SLOT, packed
 
 
@@ -36,7 +36,7 @@ def test_each_write_of_a_killed_mount_may_be_lost_or_kept():
 
 @pytest.mark.full
 def test_contents_are_followed_while_they_are_few():
-    judge = judged(MOST, b"x?")
+    judge = judged(MAX_CONTENTS, b"x?")
     assert judge.unfollowed == 1
     assert judge.wrong == []
 
