@@ -24,8 +24,9 @@ from random import Random
 from dfs.client.opening import registry
 from dfs.mountservice.client import MountRequest
 from dfs.system.cgroup import MemoryCgroup
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 

@@ -48,7 +48,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 from dfs.client.opening import open_volume
 from dfs.errors import DfsError
-from tests.support.clusters.localcluster import LocalCluster, end_in_order, wait_until
+from tests.support.clusters.localcluster import LocalCluster, end_in_order
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 PHASES = ("tree", "walk", "forget", "again", "failover", "remove", "flat")

@@ -28,8 +28,8 @@ import boto3
 from botocore.config import Config
 from systems import REPLICAS, ComparedSystem, Dfs, isolate, shell, succeeds
 
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.s3gateway import REGION, add_user
+from tests.support.waiting import wait_until
 
 HOST, BUCKET, CONNECTIONS = "127.0.0.1", "bench", 8
 OBJECTS = {"1 KiB": (1 << 10, 1000), "64 KiB": (64 << 10, 500), "16 MiB": (16 << 20, 8)}

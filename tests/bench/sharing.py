@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from workload import TICK, drop_caches, put
 
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 SECONDS = 8  # for which a workload runs, at scale 1
 BLOCK = 4096

@@ -16,7 +16,8 @@ from collections import Counter
 
 from overload import counters
 
-from tests.support.clusters.localcluster import LocalCluster, wait_gone, wait_until
+from tests.support.clusters.localcluster import LocalCluster, wait_gone
+from tests.support.waiting import wait_until
 
 ADDRESS = "192.0.2.1"
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000

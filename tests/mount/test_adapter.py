@@ -21,7 +21,7 @@ from tests.mount.differential import call, raises, user
 from tests.mount.fakeprocess import FakeMount
 from tests.mount.fuse_device import OPEN_DEVICE
 from tests.mount.kernelcaches import drop_caches
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 HERE = Path(__file__).parent

@@ -12,7 +12,7 @@ from collections import Counter
 import pytest
 
 from dfs.system.mountinfo import mounts_at
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

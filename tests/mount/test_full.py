@@ -13,8 +13,8 @@ import time
 import pytest
 
 from tests.mount.differential import content, errno_of
-from tests.support.clusters.localcluster import wait_until
 from tests.support.clusters.smalldisks import SmallDisks
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("slow, and about disks of servers")]
 MIB = 1 << 20

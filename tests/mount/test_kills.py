@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 KILLS = Path(__file__).resolve().parents[1] / "bench" / "kills.py"

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.mount.kernelcaches import caches_kept
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 NAME_ONLY = pytest.mark.kernel_transport("pyfuse3 cannot list names without attributes")

@@ -11,7 +11,8 @@ from dfs.admin.mount_outcome import open_outcomes
 from dfs.admin.mounts import servers_of
 from dfs.admin.unmount import unmount
 from dfs.errors import DfsError
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

@@ -12,7 +12,7 @@ from dfs.client.registry import open_volume_by_name
 from dfs.client.session.session import open_session
 from dfs.volume.items import REG
 from tests.mount.differential import create
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -36,7 +36,7 @@ from tests.mount.differential import (
     user,
 )
 from tests.mount.kernelcaches import drop_caches
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

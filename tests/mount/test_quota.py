@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.mount.differential import content, create, errno_of
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 MIB = 1 << 20

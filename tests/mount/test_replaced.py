@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 SECONDS = 3.0

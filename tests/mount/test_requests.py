@@ -10,7 +10,8 @@ import urllib.request
 import pytest
 
 from tests.mount.kernelcaches import caches_kept
-from tests.support.clusters.localcluster import free_ports, wait_until
+from tests.support.clusters.localcluster import free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("is about our own transport")]
 REQUEST = re.compile(r'^dfs_fuse_requests_total\{kind="(\w+)"\} (\S+)', re.MULTILINE)

@@ -15,8 +15,9 @@ import pytest
 from dfs.admin.mounts import servers_of
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.plugins.tiers import tiered
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 

@@ -11,7 +11,8 @@ import pytest
 from dfs.fuse.kernel.mounting import unmount
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.mount,

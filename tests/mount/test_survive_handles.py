@@ -11,7 +11,7 @@ import pytest
 
 from dfs.system.mountinfo import mounts_at
 from tests.mount.survivingmount import Mount
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.kernel_transport("always speaks the protocol itself")]
 

@@ -13,7 +13,8 @@ import pytest
 
 from dfs.admin.mount_users import copies, users
 from dfs.system.mountinfo import mounts_at
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 HOLD = "import sys; {}; print('holds', flush=True); input()"

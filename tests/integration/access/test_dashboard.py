@@ -18,8 +18,9 @@ from dfs.client.opening import open_volume
 from dfs.dashboard import files
 from dfs.dashboard.app import MAX_REQUESTS
 from dfs.dashboard.urls import volume_url
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.dashboardserver import TIMEOUT, DashboardServer, marked
+from tests.support.waiting import wait_until
 
 ODD = b'/docs/caf\xe9 "100%41"\r\n.txt'
 LARGE = random.Random(1).randbytes((3 << 20) + 5)

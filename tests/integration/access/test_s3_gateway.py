@@ -20,8 +20,8 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from dfs.s3.operations.table import OPERATIONS
 from tests.support.clusters.geoclusters import GEO_TIMEOUT, linked
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.s3gateway import GatewayProcess, add_user, refused
+from tests.support.waiting import wait_until
 
 MIB = 1 << 20
 full = pytest.mark.full

@@ -11,8 +11,8 @@ import pytest
 from dfs.cli.runner import run
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
-from tests.support.clusters.localcluster import wait_until
 from tests.support.hosts.terminal import on_terminal
+from tests.support.waiting import wait_until
 from tests.support.workloads.randomtrees import differences, mutate
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]

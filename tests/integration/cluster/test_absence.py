@@ -5,7 +5,8 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
 
 CHANGE_TIMEOUT = 60  # seconds allowed for a membership change
 

@@ -5,7 +5,8 @@ import socket
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
+from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

@@ -6,8 +6,8 @@ import re
 import pytest
 from manual.pages import blocks
 
-from tests.support.clusters.localcluster import wait_until
 from tests.support.hosts.machines import REPO, Machines
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount]
 

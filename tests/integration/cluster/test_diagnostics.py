@@ -16,8 +16,9 @@ from dfs.client.volume import File
 from dfs.diagnostics import benchmark, local_checks
 from dfs.errors import NoQuorum
 from dfs.system.mountinfo import mounts
-from tests.support.clusters.localcluster import LocalCluster, wait_gone, wait_until
+from tests.support.clusters.localcluster import LocalCluster, wait_gone
 from tests.support.hosts.terminal import on_terminal
+from tests.support.waiting import wait_until
 
 TINY = "--size", "5MiB", "--files", "5"
 

@@ -10,8 +10,9 @@ from dfs.admin import disk_hosts
 from dfs.cli.runner import run
 from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.dashboardserver import DashboardServer, marked
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 

@@ -14,13 +14,8 @@ import time
 
 import pytest
 
-from tests.support.clusters.localcluster import (
-    ROLES,
-    LocalCluster,
-    free_ports,
-    wait_gone,
-    wait_until,
-)
+from tests.support.clusters.localcluster import ROLES, LocalCluster, free_ports, wait_gone
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.realtime
 

@@ -16,8 +16,8 @@ from dfs.base.hashing import digest
 from dfs.client.connect import ClusterRef, connect
 from dfs.errors import DfsError
 from tests.integration.cluster.corruption import flip_a_byte
-from tests.support.clusters.localcluster import wait_until
 from tests.support.plugins.tiers import tiered
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -9,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
+from tests.support.clusters.localcluster import LocalCluster, free_ports
 from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.mount]
 

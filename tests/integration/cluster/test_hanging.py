@@ -8,7 +8,7 @@ import time
 import pytest
 
 import dfs.blocking
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 MAX_STEP_SECONDS = (

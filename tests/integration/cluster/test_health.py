@@ -17,9 +17,10 @@ from threading import Event
 
 import pytest
 
-from tests.support.clusters.localcluster import ROLES, wait_until
+from tests.support.clusters.localcluster import ROLES
 from tests.support.clusters.netcluster import NetCluster, entered, run
 from tests.support.services.dashboardserver import DashboardServer
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from tests.support.clusters.localcluster import wait_until
 from tests.support.clusters.netcluster import NetCluster
+from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load
 
 pytestmark = pytest.mark.mount

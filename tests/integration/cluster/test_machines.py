@@ -14,8 +14,9 @@ import sys
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.netcluster import Network, within
+from tests.support.waiting import wait_until
 from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = pytest.mark.mount

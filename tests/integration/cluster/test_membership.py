@@ -16,7 +16,8 @@ import time
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
 from tests.support.workloads.kvload import Load
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]

@@ -5,7 +5,8 @@ import json
 import pytest
 
 import dfs.blocking
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tests.support.clusters.geoclusters import GEO_TIMEOUT
-from tests.support.clusters.localcluster import free_ports, wait_until
+from tests.support.clusters.localcluster import free_ports
 from tests.support.services.dashboardserver import DashboardServer
 from tests.support.services.prometheusfiles import (
     MONITORING,
@@ -18,6 +18,7 @@ from tests.support.services.prometheusfiles import (
     needs_prometheus,
     panel_queries,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.full, pytest.mark.mount, needs_prometheus]
 

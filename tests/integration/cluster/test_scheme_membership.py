@@ -6,8 +6,9 @@ from random import Random
 import pytest
 
 from dfs.cluster.map import CHUNK
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.waiting import wait_until
 
 WAIT = 300  # seconds
 

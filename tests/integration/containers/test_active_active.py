@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.clusters.localcluster import free_ports, wait_gone, wait_until
+from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.waiting import wait_until
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "deploy/k8s/example/active-active"
 PASSWORD = "secret"

@@ -17,9 +17,9 @@ import pytest
 import yaml
 
 from dfs.admin.local import ClusterDir
-from tests.support.clusters.localcluster import wait_until
 from tests.support.hosts.containers import REPO, UID, Machine, image_environment
 from tests.support.hosts.dockerengine import PLUGINS, Engine
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.mount, pytest.mark.slow]
 

@@ -16,9 +16,9 @@ import pytest
 
 from dfs.csi.messages import SERVICES
 from dfs.csi.node import ZONE
-from tests.support.clusters.localcluster import wait_until
 from tests.support.hosts.namespaces import forgets
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

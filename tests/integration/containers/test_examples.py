@@ -15,10 +15,10 @@ import pytest
 import yaml
 
 from dfs.csi.identity import NAME
-from tests.support.clusters.localcluster import wait_until
 from tests.support.hosts.containers import REPO
 from tests.support.services.csidriver import GIB, Pod, mode, running
 from tests.support.services.postgresserver import AS_POSTGRES, BIN, Postgres, directory
+from tests.support.waiting import wait_until
 
 K8S = REPO / "deploy/k8s"
 ACCESS = {

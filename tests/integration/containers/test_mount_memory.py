@@ -13,8 +13,8 @@ from dfs.admin.memory_ledger import MemoryLedger, cache_budget
 from dfs.admin.mounts import servers_of
 from dfs.mountservice.client import MountRequest
 from dfs.mountservice.memory import ledger_path
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 MIB = 1 << 20

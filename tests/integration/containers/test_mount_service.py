@@ -22,10 +22,11 @@ from dfs.errors import (
 )
 from dfs.mountservice.client import MountRequest
 from dfs.system.mountinfo import mounts, mounts_at
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import Engine
 from tests.support.hosts.namespaces import forgets
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

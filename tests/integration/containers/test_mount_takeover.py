@@ -20,8 +20,9 @@ from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant
 from dfs.system.mountinfo import mounts_at
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 TIMEOUT = 180  # seconds

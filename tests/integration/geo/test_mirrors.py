@@ -13,8 +13,8 @@ import pytest
 
 from dfs.client.geo.mirror import MAX_COMMIT
 from tests.support.clusters.geoclusters import GEO_TIMEOUT, contents, linked, scrape, wait_for_equal
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

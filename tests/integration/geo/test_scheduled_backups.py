@@ -16,9 +16,9 @@ from dfs.client.registry import open_volume_by_name
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.errors import AlreadyExists, ConfigError, Forbidden, Unreachable
 from tests.support.clusters.geoclusters import linked
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.objectstores import BUCKET, check_store_contract, minio
 from tests.support.services.s3gateway import REGION, GatewayProcess, add_user
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 KILLER = Path(__file__).parents[2] / "support/workloads/killedbackup.py"

@@ -15,7 +15,7 @@ from tests.support.clusters.geoclusters import (
     untagged,
     wait_for_equal,
 )
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

@@ -10,9 +10,10 @@ import subprocess
 import pytest
 
 from tests.support.clusters.geoclusters import GEO_TIMEOUT, LoopbackSite, linked, running, scrape
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.plugins.tiers import tiered
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 both_kinds = pytest.mark.parametrize("kind", tiered(["site", "mirror"], default=0, full=1))

@@ -4,8 +4,9 @@ import copy
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.services.s3gateway import GatewayProcess, add_user, refused
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
 

@@ -5,7 +5,6 @@ import time
 
 import pytest
 
-from tests.support.clusters.localcluster import wait_until
 from tests.support.clusters.meteredmount import (
     MeteredMount,
     acquire_write_leases,
@@ -13,6 +12,7 @@ from tests.support.clusters.meteredmount import (
     tree,
 )
 from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.waiting import wait_until
 from tests.support.workloads.syncedwriter import Writer
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]

@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from dfs.admin.mounts import servers_of
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.mixedversions import ROOT, Versions
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 

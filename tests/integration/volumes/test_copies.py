@@ -5,8 +5,9 @@ import os
 
 import pytest
 
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.plugins.tiers import tiered
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

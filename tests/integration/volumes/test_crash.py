@@ -17,7 +17,8 @@ import pytest
 
 from dfs.metadata.intents.ring import RING
 from tests.mount.differential import content, tree, umask
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 BIG = random.Random(1).randbytes(200_000)

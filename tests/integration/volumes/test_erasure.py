@@ -12,10 +12,11 @@ import trio
 
 from dfs.errors import AlreadyExists, InvalidArgument
 from dfs.mountservice import dockervolume
-from tests.support.clusters.localcluster import LocalCluster, free_ports, wait_until
+from tests.support.clusters.localcluster import LocalCluster, free_ports
 from tests.support.clusters.mixedversions import ROOT, Versions
 from tests.support.clusters.redundancy import stored_as
 from tests.support.services import csidriver
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.full
 

@@ -18,8 +18,9 @@ import time
 import pytest
 
 from dfs.admin.mounts import servers_of
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.services.postgresserver import BIN, Postgres, directory
+from tests.support.waiting import wait_until
 
 SCALE = int(os.environ.get("DFS_PG_SCALE", "1"))
 SECONDS = int(os.environ.get("DFS_PG_SECONDS", "4"))

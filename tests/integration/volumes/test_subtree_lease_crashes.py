@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from dfs.admin.mounts import servers_of
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.clusters.meteredmount import (
     MeteredMount,
     acquire_write_leases,
@@ -21,6 +21,7 @@ from tests.support.clusters.meteredmount import (
     tree,
     write_synced,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
 

@@ -14,8 +14,9 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 import dfs.blocking
-from tests.support.clusters.localcluster import LocalCluster, wait_until
+from tests.support.clusters.localcluster import LocalCluster
 from tests.support.clusters.netcluster import NetCluster
+from tests.support.waiting import wait_until
 
 GEO_TIMEOUT = 240  # seconds; generous, for overloaded machines
 _numbers = itertools.count()

@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 from dfs.client.session.lease_planner import READ_AFTER
 from dfs.client.session.write_lease import LEASE_SECONDS
-from tests.support.clusters.localcluster import free_ports, wait_until
+from tests.support.clusters.localcluster import free_ports
+from tests.support.waiting import wait_until
 
 LEASE_TIMEOUT = 90  # seconds; a contended directory is not requested for up to a minute
 PROMPT = LEASE_SECONDS - 2  # An operation that takes longer has waited for a lease to expire.

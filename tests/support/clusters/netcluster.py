@@ -14,13 +14,8 @@ import subprocess
 import sys
 import time
 
-from tests.support.clusters.localcluster import (
-    COPIES,
-    RECONNECT_PAUSE,
-    LocalCluster,
-    wait_gone,
-    wait_until,
-)
+from tests.support.clusters.localcluster import COPIES, RECONNECT_PAUSE, LocalCluster, wait_gone
+from tests.support.waiting import wait_until
 
 METADATA_PORT, CHUNK_PORT = 7400, 7401
 

@@ -9,8 +9,8 @@ import pytest
 
 from dfs.csi.messages import PACKAGE, SERVICES
 from dfs.csi.protocol import CLASSES
-from tests.support.clusters.localcluster import wait_until
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
 GIB = 1 << 30
 WRITER = {"mount": {}, "access_mode": {"mode": "SINGLE_NODE_WRITER"}}

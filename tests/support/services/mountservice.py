@@ -13,8 +13,9 @@ from dfs.admin.mounts import serving
 from dfs.errors import Unreachable
 from dfs.mountservice.client import MountService
 from dfs.mountservice.http_client import request_json
-from tests.support.clusters.localcluster import wait_gone, wait_until
+from tests.support.clusters.localcluster import wait_gone
 from tests.support.hosts.dockerengine import PLUGINS
+from tests.support.waiting import wait_until
 
 
 class Service:

@@ -11,7 +11,8 @@ import trio
 
 from dfs.client.backup.stores import StoreListing
 from dfs.errors import NotFound
-from tests.support.clusters.localcluster import free_ports, wait_until
+from tests.support.clusters.localcluster import free_ports
+from tests.support.waiting import wait_until
 
 BUCKET = "backups"
 

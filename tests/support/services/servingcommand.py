@@ -8,7 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.clusters.localcluster import wait_until
+from tests.support.waiting import wait_until
 
 TIMEOUT = 120  # seconds
 
