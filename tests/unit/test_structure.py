@@ -50,13 +50,7 @@ def test_class_names_are_unique():
 
 
 def test_imports_have_no_cycles():
-    # The nodes of two simulations name the class of their simulation in type annotations.
-    excepted = ("dfs.testing.kv.", "dfs.testing.journal.")
-    graph = {
-        name: set(imports(tree))
-        for name, tree in modules().items()
-        if not name.startswith(excepted)
-    }
+    graph = {name: set(imports(tree)) for name, tree in modules().items()}
     assert "dfs.errors" in graph["dfs.base.codec"]
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError, which lists the cycle
 

@@ -5,16 +5,15 @@
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any, Protocol
 
 from dfs.base.codec import pack, unpack
 from dfs.errors import Corrupt, DfsError, NotHome
 from dfs.metadata.journal.messages import ALARM, CHOSEN, OUTCOME, PERSIST, REPLY, RESET, SEND
 from dfs.metadata.journal.records import ENTRY, NO_BALLOT, Record, config_of, replay
+from dfs.metadata.journal.replica import PaxosReplica
 from dfs.volume import entries
-
-if TYPE_CHECKING:
-    from dfs.testing.journal.simulation import JournalSimulation
 
 
 class JournalViolation(Exception):
@@ -33,11 +32,30 @@ class Crashed(Exception):
     """The node crashed during a write."""
 
 
+class JournalEnvironment(Protocol):
+    """The part of `JournalSimulation` that nodes use."""
+
+    random: Random
+    mutant: str | None
+    replica_class: type[PaxosReplica]
+    now: float
+    patience: float
+    crash_at_write: float
+    new: tuple[int, ...]
+    net: list[tuple[int, int, int, Any]]
+    answered: list[list[int]]
+    history: list[dict[int, bytes]]
+
+    def check(self, journal: int, seq: int, payload: bytes) -> None: ...
+    def answer(self, node: "JournalSimNode", number: int, place: int) -> None: ...
+    def moved(self, item: Any, members: tuple[int, ...]) -> None: ...
+
+
 class JournalSimNode:
     """One replica with its durable records; effects go to `world`."""
 
     def __init__(
-        self, world: "JournalSimulation", journal: int, me: int, records: list[Record]
+        self, world: JournalEnvironment, journal: int, me: int, records: list[Record]
     ) -> None:
         self.world = world
         self.journal = journal

@@ -12,26 +12,19 @@ Each check raises `KvViolation`, whose text begins with the name of the invarian
     liveness    At the end, every quorum read succeeds.
 """
 
-from typing import TYPE_CHECKING
-
 from dfs.cluster.map import METADATA
 from dfs.metadata import digests
 from dfs.metadata.digests import REGISTERS, recompute
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.quorum import majority
 from dfs.metadata.sync.antientropy import members
-from dfs.testing.kv.clients import KvSimOperation
+from dfs.testing.kv.clients import KvSimOperation, KvWorld
 from dfs.testing.kv.network import LIMIT
 from dfs.testing.kv.oracle import Dot, KvViolation
-from dfs.testing.kv.process import KvRequestServer
-
-if TYPE_CHECKING:
-    from dfs.testing.kv.simulation import KvSimulation
+from dfs.testing.kv.protocols import KvProcess
 
 
-def check_copies(
-    world: "KvSimulation", process: KvRequestServer, operation: KvSimOperation
-) -> None:
+def check_copies(world: KvWorld, process: KvProcess, operation: KvSimOperation) -> None:
     """Check that an acknowledged write is durable on enough nodes of each replica set."""
     write = operation.write
     if write is None or write.counted:
@@ -55,9 +48,7 @@ def check_copies(
             )
 
 
-def _left(
-    world: "KvSimulation", process: KvRequestServer, row: bytes, dot: Dot, number: int
-) -> bool:
+def _left(world: KvWorld, process: KvProcess, row: bytes, dot: Dot, number: int) -> bool:
     """Whether a node discarded its copy because of a map that this coordinator lacks.
 
     A coordinator with an old map cannot tell that a node which acknowledged is no longer a replica.
@@ -71,7 +62,7 @@ def _left(
     return world.chain.at(epoch).last_change(METADATA, partition) > process.map.epoch
 
 
-def check_quorums(world: "KvSimulation", row: bytes) -> None:
+def check_quorums(world: KvWorld, row: bytes) -> None:
     """Check that no possible read quorum, of any recent epoch, misses a known write.
 
     This is stronger than waiting for a read that actually misses one.
@@ -95,7 +86,7 @@ def check_quorums(world: "KvSimulation", row: bytes) -> None:
                 raise KvViolation(f"dead: {row!r} is back at node {n}: writes {back:b}")
 
 
-def _serves(world: "KvSimulation", number: int, epoch: int, partition: int) -> bool:
+def _serves(world: KvWorld, number: int, epoch: int, partition: int) -> bool:
     """Whether a node would answer a read of that epoch, once it runs and is reached."""
     node = world.nodes.get(number)
     if node is None or node.restored:
@@ -119,7 +110,7 @@ def _serves(world: "KvSimulation", number: int, epoch: int, partition: int) -> b
     return there or not digests.rows_of(node.store, REGISTERS, partition)[0]
 
 
-def differing(world: "KvSimulation") -> str:
+def differing(world: KvWorld) -> str:
     """Describe why the replicas have not converged; return "" if they have."""
     m = world.chain.at(world.committed)
     for row in world.rows:
@@ -133,7 +124,7 @@ def differing(world: "KvSimulation") -> str:
     return ""
 
 
-def verify(world: "KvSimulation") -> None:
+def verify(world: KvWorld) -> None:
     """Run the final checks of values, digests, actors and reads on an idle cluster."""
     m = world.chain.at(world.committed)
     for row in world.rows:
@@ -165,7 +156,7 @@ def verify(world: "KvSimulation") -> None:
     _read_all(world)
 
 
-def _check_actors(world: "KvSimulation", partition: int, register: versions.Register) -> None:
+def _check_actors(world: KvWorld, partition: int, register: versions.Register) -> None:
     """Check that each actor is explained by a replica or by a node that renewed its ID."""
     renewed = world.renewals
     for node in world.nodes.values():
@@ -180,7 +171,7 @@ def _check_actors(world: "KvSimulation", partition: int, register: versions.Regi
         )
 
 
-def _check_merges(world: "KvSimulation", row: bytes) -> None:
+def _check_merges(world: KvWorld, row: bytes) -> None:
     """Check that past versions of a row merge to the same bytes in any order."""
     seen = world.oracle.seen_registers(row, 12)
     results = set()
@@ -195,7 +186,7 @@ def _check_merges(world: "KvSimulation", row: bytes) -> None:
         raise KvViolation(f"merge: the order in which copies of {row!r} meet matters")
 
 
-def _read_all(world: "KvSimulation") -> None:
+def _read_all(world: KvWorld) -> None:
     """Check that a quorum read of every row succeeds and misses nothing."""
     client = world.clients[0]
     wanted = len(world.rows)

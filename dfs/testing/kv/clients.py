@@ -1,7 +1,7 @@
 """The clients of the KV simulation, which read, write with a context, and retry."""
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import (
@@ -17,10 +17,9 @@ from dfs.errors import (
 )
 from dfs.metadata.kv import versions
 from dfs.metadata.kv.quorum import majority
+from dfs.testing.kv.node import KvSimNode, KvSimProcess
 from dfs.testing.kv.oracle import KvViolation, ReadFloor, RecordedWrite, Seen
-
-if TYPE_CHECKING:
-    from dfs.testing.kv.simulation import KvSimulation
+from dfs.testing.kv.protocols import KvEnvironment
 
 STRICT = (None, "quorum", "all", "each-zone")
 EXPECTED = (
@@ -74,10 +73,37 @@ class KvSimOperation:
         return found
 
 
+class KvWorld(KvEnvironment, Protocol):
+    """The part of `KvSimulation` that clients, faults and checks use."""
+
+    nodes: dict[int, KvSimNode]
+    clients: list["KvSimClient"]
+    operations: dict[Any, KvSimOperation]
+    writes: dict[bytes, RecordedWrite]
+    rows: list[bytes]
+    touched: tuple[int, ...]
+    laggards: list[int]
+    names: dict[int, set[bytes]]
+    handoffs: dict[int, int]
+    committed: int
+    renewals: int
+    ended: int
+    failed: int
+    crashes: int
+    restores: int
+
+    def carry_on(self, number: int) -> None: ...
+    def check_quorums(self, row: bytes) -> None: ...
+    def leaders(self) -> list[tuple[int, KvSimProcess]]: ...
+    def some_repair(self) -> None: ...
+    def jump(self, seconds: float) -> None: ...
+    def operator(self) -> None: ...
+
+
 class KvSimClient:
     """One client, which runs one operation at a time."""
 
-    def __init__(self, world: "KvSimulation", number: int) -> None:
+    def __init__(self, world: KvWorld, number: int) -> None:
         self.world = world
         self.number = number
         self.count = 0

@@ -1,17 +1,13 @@
 """The faults of the KV simulation: single events, and days of tombstone purging."""
 
-from typing import TYPE_CHECKING
-
 from dfs.cluster.map import METADATA
+from dfs.testing.kv.clients import KvWorld
 from dfs.testing.kv.network import LIMIT
 from dfs.testing.kv.node import KvSimNode
 from dfs.testing.kv.process import HOUR
 
-if TYPE_CHECKING:
-    from dfs.testing.kv.simulation import KvSimulation
 
-
-def fault(world: "KvSimulation", kind: str) -> None:
+def fault(world: KvWorld, kind: str) -> None:
     """Inject one fault at a random place; an unknown kind does nothing."""
     random = world.random
     numbers = list(world.nodes)
@@ -51,7 +47,7 @@ def fault(world: "KvSimulation", kind: str) -> None:
         world.jump(random.choice((600.0, 4 * HOUR, 30 * HOUR, 80 * HOUR)))
 
 
-def purge_cycle(world: "KvSimulation") -> None:
+def purge_cycle(world: KvWorld) -> None:
     """Let about 30 hours pass, in which tombstones may be purged."""
     random = world.random
     quiet = random.random() < 0.8
@@ -96,7 +92,7 @@ def purge_cycle(world: "KvSimulation") -> None:
     world.some_repair()
 
 
-def _delete_all(world: "KvSimulation") -> None:
+def _delete_all(world: KvWorld) -> None:
     world.scheduler.run(world.scheduler.now + 11.0, LIMIT)
     rows = list(world.rows)
     for _ in range(3):
@@ -106,7 +102,7 @@ def _delete_all(world: "KvSimulation") -> None:
         world.scheduler.run(world.scheduler.now + 2.0, LIMIT)
 
 
-def _restore(world: "KvSimulation", node: KvSimNode) -> None:
+def _restore(world: KvWorld, node: KvSimNode) -> None:
     """Back up a node's disk, or restore the backup if there is one."""
     if node.backup is None:
         if not node.store.dirty:

@@ -1,7 +1,7 @@
 """A node of the KV simulation: its disk, and its process with the background work."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.base.hashing import digest
 from dfs.cluster.joint_quorum import MetadataProgress, bitmap
@@ -14,11 +14,9 @@ from dfs.metadata.sync.antientropy import members
 from dfs.metadata.sync.pull import pull_partition
 from dfs.metadata.sync.rejoin import PullFirst
 from dfs.testing.kv.process import Callback, KvRequestServer
+from dfs.testing.kv.protocols import KvEnvironment
 from dfs.testing.kv.store import DictStore
 from dfs.testing.simulator import unsynced_start_mutant
-
-if TYPE_CHECKING:
-    from dfs.testing.kv.simulation import KvSimulation
 
 BASE_US = 1_700_000_000_000_000  # wall time at the start of a schedule
 
@@ -26,7 +24,7 @@ BASE_US = 1_700_000_000_000_000  # wall time at the start of a schedule
 class KvSimNode:
     """A data directory, and the process that runs on it, if any."""
 
-    def __init__(self, world: "KvSimulation", number: int, cluster_map: ClusterMap) -> None:
+    def __init__(self, world: KvEnvironment, number: int, cluster_map: ClusterMap) -> None:
         self.world = world
         self.number = number
         self.store = DictStore()

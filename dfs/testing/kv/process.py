@@ -8,7 +8,7 @@ and recovers after a crash.
 from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.cluster.map import ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, Unreachable
@@ -20,11 +20,9 @@ from dfs.metadata.kv.coordinator import ATTEMPT_TIMEOUT, DONE, OFFER, SEND
 from dfs.metadata.kv.quorum import QuorumOptions
 from dfs.metadata.sync import hints as hintfile
 from dfs.metadata.sync import steps
+from dfs.testing.kv.protocols import KvHost
 from dfs.testing.kv.store import Op
 from dfs.testing.kv.writer import KvSimWriter
-
-if TYPE_CHECKING:
-    from dfs.testing.kv.node import KvSimNode
 
 Callback = Callable[[Any], None]
 SUSPECTED = 5.0  # seconds for which a node that did not answer counts as down
@@ -36,7 +34,7 @@ LATE = ("sync.push", "hints.deliver")  # these check their own age, and may be h
 class _HintsNow:
     """The hint store with the current time filled in, because a replica has no clock."""
 
-    def __init__(self, node: "KvSimNode", hints: hintfile.HintStore) -> None:
+    def __init__(self, node: KvHost, hints: hintfile.HintStore) -> None:
         self.node = node
         self.hints = hints
 
@@ -50,7 +48,7 @@ class _HintsNow:
 class KvRequestServer:
     """The volatile state of a node and its request handling; `KvSimProcess` extends it."""
 
-    def __init__(self, node: "KvSimNode") -> None:
+    def __init__(self, node: KvHost) -> None:
         """Recover from the disk."""
         world = node.world
         self.node, self.world, self.number = node, world, node.number

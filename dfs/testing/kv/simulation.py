@@ -32,7 +32,7 @@ from dfs.testing.kv.mutants import Classes
 from dfs.testing.kv.network import LIMIT, KvSimNetwork, NetworkConditions, Scheduler
 from dfs.testing.kv.node import KvSimNode, KvSimProcess
 from dfs.testing.kv.oracle import KvOracle, KvViolation, RecordedWrite
-from dfs.testing.kv.process import KvRequestServer
+from dfs.testing.kv.protocols import KvProcess
 
 FORMATS = (versions.FORMAT, versions.FORMAT_RECEIPTS)
 ROUNDS = 60  # of repair without faults
@@ -192,7 +192,7 @@ class KvSimulation:
 
     # -------------------------------------------------------------------------------- operations
 
-    def minted(self, process: KvRequestServer, write: bytes, context: bytes, reply: Any) -> None:
+    def minted(self, process: KvProcess, write: bytes, context: bytes, reply: Any) -> None:
         """Check and record the dot that a replica minted for the request ID `write`."""
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
@@ -209,7 +209,7 @@ class KvSimulation:
         hlc = dict(self.oracle.decode(reply[0])[0])[actor]
         self.oracle.minted(found, actor, hlc, (process.number, process.node.batches))
 
-    def done(self, process: KvRequestServer, token: Any, result: Any, deadline: float) -> None:
+    def done(self, process: KvProcess, token: Any, result: Any, deadline: float) -> None:
         """Check a coordinator's result, and send it to the client."""
         operation = self.operations[token[0]]
         if self.scheduler.now > deadline + 0.1 and not process.late:
@@ -220,7 +220,7 @@ class KvSimulation:
             check_copies(self, process, operation)
         self.answer(process, token, result)
 
-    def answer(self, process: KvRequestServer, token: Any, result: Any) -> None:
+    def answer(self, process: KvProcess, token: Any, result: Any) -> None:
         """Send a result to the client; the message may be lost."""
         self.network.send(process.number, -1 - token[0][0], (token, result))
 

@@ -5,15 +5,13 @@ steps.
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dfs.errors import DfsError
 from dfs.metadata.kv import replica as registers
 from dfs.metadata.sync import hints as hintfile
+from dfs.testing.kv.protocols import KvProcess
 from dfs.testing.kv.store import Op
-
-if TYPE_CHECKING:
-    from dfs.testing.kv.process import KvRequestServer
 
 Callback = Callable[[Any], None]
 
@@ -21,7 +19,7 @@ Callback = Callable[[Any], None]
 class KvSimWriter:
     """Group commit of one process."""
 
-    def __init__(self, process: "KvRequestServer") -> None:
+    def __init__(self, process: KvProcess) -> None:
         self.process = process
         self.node, self.world = process.node, process.world
         self.queue: list[tuple[int, Any, Callback, bytes]] = []
