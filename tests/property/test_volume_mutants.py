@@ -8,26 +8,25 @@ from hypothesis import HealthCheck, Phase, given, seed, settings
 from dfs.volume import conflict_window, extents, node, overlay, tree, treeedit, view
 from dfs.volume import effects as fx
 from dfs.volume.localtxn import LocalTxn
-from tests.property import test_extents, test_tree, test_view
+from tests.property import extent_model, tree_model, view_model
 from tests.support.plugins.pinned import expect_violation
 
 CHECKERS = {
-    "canonical": (test_tree.test_incremental_equals_from_scratch, test_tree.HISTORIES),
-    "journal": (test_view.test_view_and_fold_follow_the_journal, test_view.JOURNALS),
-    "transaction": (test_view.test_transactions_see_their_own_effects, test_view.TRANSACTIONS),
-    "window": (test_view.test_changed_since_misses_no_write, test_view.WRITES),
-    "file": (test_extents.test_file_equals_a_bytearray, test_extents.OPERATIONS),
+    "canonical": (tree_model.check_canonical, tree_model.HISTORIES),
+    "journal": (view_model.check_journal, view_model.JOURNALS),
+    "transaction": (view_model.check_transaction, view_model.TRANSACTIONS),
+    "window": (view_model.check_changed_since, view_model.WRITES),
+    "file": (extent_model.check_file, extent_model.OPERATIONS),
 }
 
 
 def run(name, examples, number):
     """Run a checker's property on the examples of seed `number`, without shrinking."""
-    test, strategies = CHECKERS[name]
-    inner = test.hypothesis.inner_test
-    names = inspect.signature(inner).parameters
+    check, strategies = CHECKERS[name]
+    names = inspect.signature(check).parameters
 
     def again(**drawn):
-        inner(**drawn)
+        check(**drawn)
 
     again = given(**dict(zip(names, strategies, strict=True)))(again)
     again = settings(

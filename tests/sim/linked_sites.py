@@ -5,6 +5,7 @@ from random import Random
 
 from dfs.client.geo import control
 from dfs.testing.geo.site_cluster import make_sites
+from dfs.volume import extents, items
 from dfs.wire.geo_report import SITE
 
 
@@ -24,3 +25,10 @@ async def write(site, **files):
     async with site.mount() as volume:
         for name, data in files.items():
             await volume.write_bytes(name, data)
+
+
+async def chunks_of(site, path):
+    async with site.mount("ro") as volume:
+        group = items.group((await volume.stat(path)).ino, items.EXTENT)
+        rows = await volume.fs.session.read(lambda txn: txn.scan(group))
+        return [extent.chunk_id for extent in extents.decode(rows)]

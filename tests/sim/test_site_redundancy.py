@@ -11,9 +11,9 @@ from dfs.client.geo.merge.editor import merge_namespace
 from dfs.cluster.map import CHUNK
 from dfs.testing.geo import site_cluster
 from dfs.testing.geo.site_cluster import chunk_client, make_sites
-from dfs.volume import extents, items
+from dfs.volume import extents
 from dfs.wire.geo_report import SITE
-from tests.sim.linked_sites import linked, sent
+from tests.sim.linked_sites import chunks_of, linked, sent
 
 pytestmark = pytest.mark.full
 DATA, MORE = Random(1).randbytes(100_000), Random(2).randbytes(100_000)
@@ -34,13 +34,6 @@ async def append_with_one_copy(site, data):
     await convert(site, 1)  # Simulated mounts ignore the setting.
     site.start_worker()
     await sent(site)
-
-
-async def chunks_of(site, path):
-    async with site.mount("ro") as volume:
-        group = items.group((await volume.stat(path)).ino, items.EXTENT)
-        rows = await volume.fs.session.read(lambda txn: txn.scan(group))
-        return [extent.chunk_id for extent in extents.decode(rows)]
 
 
 @pytest.mark.parametrize(("copies", "offset"), [(0, 0), (2, 0), (0, 1)])
