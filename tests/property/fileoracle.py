@@ -1,9 +1,9 @@
-"""What files may contain while several operations on them are under way, and what a home holds.
+"""An oracle for the contents of files under concurrent operations, and after a client crash.
 
-Each operation takes effect at one moment between its call and its return.  A write does when the
-client takes it into its buffer, of which the test is told.  A truncation does at a moment that
-nobody knows: until it has returned, the file may be as it was or cut.  So a file's past is a list
-of versions, and a version is every content that it may have had then.
+Each operation takes effect at one moment between its call and its return.  A write takes effect
+when the client buffers it, which the test observes.  The moment of a truncation is unknown: until
+it returns, the file may have either length.  A file's history is therefore a list of versions,
+and each version is the set of contents that the file may have had at that time.
 """
 
 from itertools import pairwise
@@ -30,7 +30,7 @@ class Model:
         self.cut_at = 0  # index of the newest version that is there because of a truncation
         self.cutting: int | None = None  # size of the truncation under way
         self.gone = False  # it has neither names nor handles
-        self.owed = False  # something was lost that nobody was told
+        self.owed = False  # a loss has not been reported yet
         self.busy = 0  # changes of times under way
         self.mtime = 0
         self.times: tuple[int, int] | None = None  # (mtime that was set, version then)
@@ -65,14 +65,14 @@ class Model:
         self.cut_at = self.now
 
     def end_cut(self, done: bool | None) -> None:
-        """It was done, or not, or nobody knows."""
+        """Record that the operation succeeded, failed, or has an unknown outcome."""
         self.cutting = None
         left = [(c, False) for c, cut in self.states if done is None or cut == done]
         self._push(left)
         self.cut_at = self.now
 
     def rebase(self, content: bytes) -> None:
-        """What was not on stable storage is lost."""
+        """Record the loss of all data that was not on stable storage."""
         self._push([(content, False)])
         if self.cutting is not None:
             self._push([*self.states, (resized(content, self.cutting), True)])
@@ -81,21 +81,21 @@ class Model:
     # ------------------------------------------------------------------ checks
 
     def check_read(self, since: int, at: int, length: int, got: Buffer) -> None:
-        """What a read that began at version `since` returned now."""
+        """Check the result of a read that began at version `since`."""
         seen = {c[at : at + length] for v in self.versions[since:] for c in v}
         assert bytes(got) in seen, f"{len(seen)} contents possible: {describe(got, at, seen)}"
         left = [s for s in self.states if s[0][at : at + length] == bytes(got)]
         known = self.certain and (self.cutting is None or all(cut for _, cut in left))
         if since == self.now and known and len(left) < len(self.states):
-            self._push(left)  # later ones will not see what this one could not have
+            self._push(left)  # Later reads cannot see contents that this read has ruled out.
 
     def check_size(self, since: int, size: int) -> None:
-        """What getattr said."""
+        """Check the result of getattr."""
         seen = {len(c) for v in self.versions[since:] for c in v}
         assert size in seen, f"size {size}, not one of {sorted(seen)}"
 
     def check_disk(self, content: bytes | None, since: int) -> None:
-        """What a crash leaves now must not be older than version `since`."""
+        """The contents after a crash must not be older than version `since`."""
         if content is None:
             assert not since, "a file that was synced is not there"
             return
@@ -138,7 +138,7 @@ def describe(got: Buffer, at: int, wanted: "set[bytes] | list[bytes]") -> str:
 
 
 class Disk:
-    """What a crash of the client leaves: the home's journal, folded, and chunks that are durable."""
+    """The state after a client crash: the leader's applied journal and the durable chunks."""
 
     def __init__(self, home) -> None:
         self.home = home
@@ -159,7 +159,7 @@ class Disk:
             del self.items[key]
 
     def look(self) -> None:
-        """Take in what was committed since."""
+        """Apply the entries that were committed since the last call."""
         log = self.home.volumes[VOLUME].log
         for data in log[self.seq :]:
             fx.apply(self, fx.of_entry(entries.decode(data)))

@@ -84,7 +84,7 @@ class Pair:
         fs, oracle, name, other = self.fs, self.oracle, NAMES[b % 6], NAMES[d % 6]
         where = self.pick(a, DIR) if a % 4 else self.pick(a)
         if where.kind != DIR and not self.alive(where):
-            where = oracle.root  # nobody can know what a file's number that is gone stood for
+            where = oracle.root  # the inode number of a removed file no longer identifies it
         there = self.pick(c, DIR)
         anything = self.pick(c)
         file = self.pick(c, REG)
@@ -218,7 +218,7 @@ class Pair:
             elif node.kind == LNK:
                 assert await fs.readlink(self.ino(node)) == node.target
         self.fs = old
-        await fs.files.writeback.flush_all()  # what close left to the next commit
+        await fs.files.writeback.flush_all()  # close left these changes to the next commit
         stats = await fs.statfs()
         files = [n for n in self.nodes if id(n) in reached]
         assert stats.inodes == len(files)

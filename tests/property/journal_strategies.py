@@ -50,7 +50,7 @@ batch = st.lists(effect, max_size=8).map(tuple)
 
 
 def reference(state, wanted):
-    """What effects mean, written once more and in another way."""
+    """An independent implementation of the effects."""
     state = dict(state)
     for e in wanted:
         if e[0] == fx.PUT:

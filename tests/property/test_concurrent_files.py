@@ -1,8 +1,7 @@
-"""Several tasks use few files at once, on slow and failing storage: nothing is lost or made up.
+"""Concurrent tasks share a few files on slow and failing storage, and no data is lost or invented.
 
-Each seed is a program for some tasks, and the moods of the network and of the chunkservers.  The
-oracle (`tests.property.fileoracle`) knows what each read may see at most, what a crash may leave,
-and what must add up when all is quiet.
+A seed selects the tasks' programs and the faults of the network and the chunkservers.  The oracle
+(`tests.property.fileoracle`) checks each read, the state after a crash, and the final totals.
 """
 
 import contextlib
@@ -80,7 +79,7 @@ CHOICES = [name for name, weight in OPS.items() for _ in range(weight)]
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch):
-    """A few writes fill a window, and the budget of what is not committed."""
+    """Shrink the limits, so that a few writes fill a window and the uncommitted budget."""
     monkeypatch.setattr(writeback, "WINDOW", WINDOW)
     monkeypatch.setattr(writebuffer, "WINDOW", WINDOW)
     monkeypatch.setattr(writeback, "MAX_DIRTY", LIMIT)
@@ -116,7 +115,7 @@ class Moody(FakeChunks):
 
 
 class Witness(SyncPredictor):
-    """Tells when a write is accepted."""
+    """Reports the moment at which a write is accepted."""
 
     __slots__ = ("writing",)
 
@@ -155,7 +154,7 @@ class Crowd:
         self.witness = fs.files.predictor = fs.files.writeback._predictor = Witness()
         fs.session.on_fenced(self.fenced)
 
-    # ------------------------------------------------------------------ what may go wrong
+    # ------------------------------------------------------------------ expected failures
 
     def excuse(self, e, *more):
         """Raise an error that nothing explains."""
@@ -180,13 +179,13 @@ class Crowd:
         return sum(max(map(len, m.versions[-1])) for m in self.models if not m.gone)
 
     def check_limit(self):
-        """What is certainly there is not more than may be."""
+        """The data that certainly exists does not exceed the limit."""
         there = [m for m in self.models if m.names or m.handles]
         used = sum(min(map(len, m.versions[-1])) for m in there)
         assert not self.limited or used <= LIMIT, "more than the limit"
 
     def check_room(self, before, more):
-        """There was none, or a truncation is under way, which gives back what it frees at last."""
+        """Space had run out, or a running truncation has not released its space yet."""
         if all(m.cutting is None for m in self.models):
             assert max(before, self.total()) + more > LIMIT, "there is room"
 
@@ -235,7 +234,7 @@ class Crowd:
             self.home.fence(VOLUME, self.fs.session.sid)
 
     async def look_from_elsewhere(self):
-        """Other clients see what was synced, and take the delegation away."""
+        """Other clients see the synced data, and recall the write lease."""
         for seed in range(2, 6):
             await trio.sleep(self.rnd.choice([0.01, 0.1, 0.5]))
             mode = self.rnd.choice(["ro", "rw"])
@@ -282,7 +281,7 @@ class Crowd:
                     self.left(victim)
 
     def left(self, model):
-        """Nobody needs the file any more, perhaps."""
+        """The file may no longer be in use."""
         model.gone = not (model.names or model.handles or model.leaving)
 
     async def open(self, name):
@@ -338,7 +337,7 @@ class Crowd:
             await self.write(h, model, at=len(model.newest))
 
     async def rewrite(self, h, model):
-        """What is there already."""
+        """Overwrite a range with the bytes that it already has."""
         content = model.newest
         if content:
             at = self.rnd.randrange(len(content))
@@ -449,7 +448,7 @@ class Crowd:
         await self.fs.release(h.number)
         model.leaving -= 1
         self.left(model)
-        if not model.handles:  # nobody is left to be told
+        if not model.handles:  # no handle remains that could report the error
             model.owed = False
 
     async def crash(self, _h, model):
@@ -464,12 +463,12 @@ class Crowd:
         fs.rpc.lose_request = fs.rpc.lose_answer = 0.0
         for model in {h.model for h in self.handles}:
             for h in [h for h in self.handles if h.model is model]:
-                for _ in range(2):  # the first may tell what went wrong before
+                for _ in range(2):  # the first call may report an earlier error
                     await self.fsync(h, model)
         for h in list(self.handles):
             await self.close(h, h.model)
         lost = [FsError] if self.loses else []
-        with contextlib.suppress(*lost):  # of those who have closed
+        with contextlib.suppress(*lost):  # of the closed handles
             await fs.files.writeback.flush_all()
         with contextlib.suppress(*lost):
             await fs.session.commit_pending()
@@ -527,7 +526,7 @@ async def run(seed, mode):
 
 
 def run_noted(seed, mode):
-    """Run one program; what it raises says which it was."""
+    """Run one program; its exceptions identify the program."""
     try:
         run_seeded(run, seed, mode, seed=seed)
     except BaseException as e:
@@ -537,7 +536,7 @@ def run_noted(seed, mode):
 
 @pytest.mark.parametrize("first", tiered(range(0, 15, 5)))
 @pytest.mark.parametrize("mode", MODES)
-def test_what_is_read_and_what_is_kept_is_what_was_written(mode, first):
+def test_concurrent_reads_and_stored_data_match_the_writes(mode, first):
     for seed in range(first, first + 5):
         run_noted(seed, mode)
 
@@ -545,7 +544,7 @@ def test_what_is_read_and_what_is_kept_is_what_was_written(mode, first):
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1000, 2000, 100))
 @pytest.mark.parametrize("mode", MODES)
-def test_so_it_is_with_many_more_programs(first, mode):
+def test_concurrent_reads_and_stored_data_match_the_writes_for_many_seeds(first, mode):
     for seed in range(first, first + 100):
         run_noted(seed, mode)
 
@@ -554,7 +553,7 @@ def test_so_it_is_with_many_more_programs(first, mode):
 
 
 def forgets_later_writes(patch):
-    """What was written during a commit is forgotten with what was committed."""
+    """Data written during a commit is dropped together with the committed data."""
 
     def forget(self, committed):
         for segment in committed:
@@ -564,7 +563,7 @@ def forgets_later_writes(patch):
 
 
 def commits_what_is_left(patch):
-    """Of what was sent, only that is committed which was not written over meanwhile."""
+    """Uploaded data is committed only if it was not overwritten meanwhile."""
     real = FileCommitter._store_chunks
 
     async def store(self, ino, buffer):
@@ -587,7 +586,7 @@ def cuts_beside_commits(patch):
 
 
 def cuts_what_is_dirty_only(patch):
-    """While a truncation is under way, what is committed is shown as it was."""
+    """During a truncation, the committed data is shown untruncated."""
     patch(reader, "truncate_extents", lambda found, _size: found)
     patch(Files, "overlay", lambda _, attr: attr)
 
@@ -604,7 +603,7 @@ def does_not_wait_for_cuts(patch):
 
 
 def commits_what_was_dropped(patch):
-    """What was given up with the session is committed to the next one."""
+    """Data that was discarded with a session is committed in the next session."""
     real = FileCommitter._make_operation
 
     def publication(self, file, _buffer, *rest, **more):
@@ -614,7 +613,7 @@ def commits_what_was_dropped(patch):
 
 
 def spends_errors(patch):
-    """A close takes the error that a sync should tell."""
+    """A close consumes the error that a sync should report."""
     real = Files.close
 
     async def close(self, file):
@@ -625,12 +624,12 @@ def spends_errors(patch):
 
 
 def counts_twice(patch):
-    """What a commit added is used and held for a while."""
+    """The bytes of a commit briefly count as both used and reserved."""
     patch(Quota, "trim_reservations", lambda *_: None)
 
 
 def does_not_reserve(patch):
-    """What a truncation adds is not held while it is under way."""
+    """A running truncation does not reserve the bytes that it adds."""
 
     async def reserve(self, file, end):
         await trio.lowlevel.checkpoint()
@@ -665,7 +664,7 @@ def syncs_nothing(patch):
 
 
 def sets_times_back(patch):
-    """A mode or time that is set does not wait for what was written before."""
+    """Setting a mode or a time does not wait for earlier writes."""
 
     async def only_change(self, ino, change):
         return await self._session.transact(change)
@@ -692,7 +691,7 @@ MUTANTS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda m: m.__name__)
-def test_a_broken_client_is_found(monkeypatch, mutant):
+def test_client_mutants_are_caught(monkeypatch, mutant):
     mutant(monkeypatch.setattr)
     mode, seed, violation = MUTANTS[mutant]
     expect_violation(lambda s: run_seeded(run, s, mode, seed=s), seed, violation)

@@ -121,8 +121,8 @@ def test_clients_converge(seed, lossy):
     run_seeded(run, seed, lossy, seed=seed)
 
 
-def test_it_sees_clients_that_ignore_each_other(monkeypatch):
-    """A client that sends no reads, so that nobody notices conflicts."""
+def test_clients_that_ignore_conflicts_are_caught(monkeypatch):
+    """A client that sends no read set, so that conflicts go undetected."""
     real = Committer._request
 
     def request(self, number, txns, *rest):

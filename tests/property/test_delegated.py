@@ -1,9 +1,9 @@
-"""FileSystem under the delegation: as the oracle says, and after a loss a prefix of it.
+"""FileSystem under the write lease matches the oracle, or a prefix of it after a revocation.
 
-The operations are those of `test_filesystem`.  In between, another session looks (which recalls
-the delegation), messages are lost, checkpoints are made, and the journal is slow.  At the end the
-delegation may be revoked: then the volume is what it was after one of the operations, the last
-that was made durable or a later one.
+The operations are those of `test_filesystem`.  Between them, another session reads (which recalls
+the lease), messages are lost, checkpoints are made, and the journal is slow.  At the end the lease
+may be revoked.  The volume must then be in its state after the last durable operation, or after a
+later one.
 """
 
 import contextlib
@@ -40,7 +40,7 @@ histories = st.lists(op, max_size=60) | st.lists(op, min_size=25, max_size=60)
 
 @pytest.fixture(autouse=True)
 def quiet():
-    """Sessions say that they were lost, as they are meant to be."""
+    """Sessions report their loss, which these tests cause on purpose."""
     logging.disable(logging.WARNING)
     yield
     logging.disable(logging.NOTSET)
@@ -57,7 +57,7 @@ quick = settings(
 
 
 def same(inode, *more):
-    """What is compared of an inode, of the oracle's or of ours."""
+    """The fields of an inode that are compared between the oracle and dfs."""
     return (inode.kind, inode.mode, inode.uid, inode.gid, inode.nlink, inode.size, *more)
 
 
@@ -127,7 +127,7 @@ class Delegated(Pair):
             self.durable()
 
     def durable(self):
-        """What was done so far cannot be lost."""
+        """Mark all operations so far as durable."""
         self.floor = len(self.states) - 1
 
     async def use(self, what, a, b, c, d):
@@ -172,7 +172,7 @@ async def run(steps, bits, latency):
         for _, handle in pair.handles:
             await fs.release(handle)
         pair.handles.clear()
-        home.silent |= home.volumes[VOLUME].sessions.keys() - {fs.session.sid}  # who only looked
+        home.silent |= home.volumes[VOLUME].sessions.keys() - {fs.session.sid}  # it only read
         await trio.sleep(2 * INTERVAL)  # until nothing of them is waited for
         await pair.compare_all(fs)
         async with filesystem(home, seed=1, hash_bits=bits, delegate=True) as other:
@@ -217,7 +217,7 @@ latencies = st.sampled_from([0.0005, 0.02, 0.1])
 
 @quick
 @given(histories, st.sampled_from([63, 63, 2]), latencies)
-def test_does_what_the_oracle_does(steps, bits, latency):
+def test_lease_holder_matches_the_oracle(steps, bits, latency):
     run_seeded(run, steps, bits, latency)
 
 
@@ -258,7 +258,7 @@ VIOLATIONS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_the_oracle_sees_a_broken_holder(mutant):
+def test_lease_holder_mutants_are_caught(mutant):
     steps, how = MUTANTS[mutant]
     run_seeded(how, steps, 63, 0.1)
     with broken(mutant):  # the seed decides the order of the tasks

@@ -1,4 +1,4 @@
-"""The difference of two trees in parts, against the one that is made at once."""
+"""The paged diff of two trees equals the diff that is computed at once."""
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -16,7 +16,7 @@ SALT = b"s" * 16
 
 
 def in_parts(blobs, old, new, limit, after=b""):
-    """All changes, a part at a time, each from a cache that had nothing; and what was fetched."""
+    """Return all changes and the fetched nodes; each page starts with an empty cache."""
     cache, found, fetched = NodeCache(), [], set()
     while True:
         try:
@@ -35,7 +35,7 @@ def in_parts(blobs, old, new, limit, after=b""):
 
 @given(CONTENT, CONTENT, st.booleans(), TARGETS, st.integers(1, 40), KEYS)
 @settings(max_examples=300)
-def test_parts_are_the_whole_difference(one, other, related, target, limit, start):
+def test_paged_diff_equals_the_whole_diff(one, other, related, target, limit, start):
     if related:
         other = one | other
     old, blobs = tree.build(sorted(one.items()), SALT, target)
@@ -48,7 +48,7 @@ def test_parts_are_the_whole_difference(one, other, related, target, limit, star
     assert in_parts(blobs, old, new, limit, start)[0] == later
 
 
-def test_only_what_differs_is_read():
+def test_paged_diff_reads_only_differing_nodes():
     content = {b"%07d" % n: b"v" * 90 for n in range(50_000)}
     old, blobs = tree.build(sorted(content.items()), SALT)
     content[b"%07d" % 20_000] = b"changed"

@@ -51,7 +51,7 @@ def test_the_effects_of_an_entry_are_those_of_all_its_sessions():
 
 @given(st.lists(batch, max_size=6))
 @settings(max_examples=100)
-def test_overlay_view_and_fold_agree(journal):
+def test_overlay_view_and_checkpoint_agree(journal):
     state = {}
     overlay = Overlay(lambda key: None)
     view = View(NodeCache(), b"", 0, SALT)

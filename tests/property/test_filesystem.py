@@ -1,4 +1,4 @@
-"""FileSystem on the in-memory cluster does what the POSIX oracle does, errno included."""
+"""FileSystem on the in-memory cluster matches the POSIX oracle, including errno values."""
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -81,14 +81,14 @@ BEHIND = [
 ]
 
 
-# A list without a least size is short as a rule, five steps; what needs a history needs more.
+# Without a minimum size, lists have about five steps, which is too few for some bugs.
 histories = st.lists(op, max_size=40) | st.lists(op, min_size=15, max_size=40)
 
 
 @quick
 @example(BEHIND, 63)
 @given(histories, st.sampled_from([63, 63, 2]))
-def test_does_what_the_oracle_does(steps, bits):
+def test_file_system_matches_the_posix_oracle(steps, bits):
     run_seeded(run, steps, bits)
 
 
@@ -147,7 +147,7 @@ VIOLATIONS = {
 
 
 @pytest.mark.parametrize(("mutant", "steps"), MUTANTS, ids=lambda m: getattr(m, "__name__", ""))
-def test_the_oracle_sees_a_broken_file_system(monkeypatch, mutant, steps):
+def test_file_system_mutants_are_caught(monkeypatch, mutant, steps):
     run_seeded(run, steps, 63)
     mutant(monkeypatch)
     with violates(VIOLATIONS[mutant]):

@@ -1,4 +1,4 @@
-"""Whatever arrives, a connection answers with events or with one of its three errors."""
+"""For any input, a connection returns events or raises one of its three errors."""
 
 import itertools
 import tracemalloc
@@ -17,7 +17,7 @@ fast = settings(max_examples=150)
 
 
 def cut(raw, cuts):
-    """Pieces of `raw` with ends where `cuts` (fractions) say."""
+    """Split `raw` at the fractions in `cuts`."""
     ends = sorted({int(c * len(raw)) for c in cuts} | {0, len(raw)})
     return [raw[a:b] for a, b in itertools.pairwise(ends)]
 
@@ -129,7 +129,7 @@ def test_mutated_frames(data):
     except FAULTS:
         return
     for event, (kind, value) in zip(events, picks, strict=False):
-        # What got through the checksum is what was sent; only bulk data is not covered by it.
+        # Data that passed the checksum equals the sent data; only bulk data is not covered.
         assert event[0] == kind
         assert isinstance(event[5], DfsError) or event[5] == value
 
@@ -152,7 +152,7 @@ def test_memory_stays_within_the_limits(rest, max_meta, max_data):
         pass
 
 
-def test_a_liar_gets_no_memory():
+def test_a_false_frame_length_allocates_no_memory():
     tracemalloc.start()
     try:
         for lengths in (b"\xff" * 8, b"\x02\0\0\1" + b"\0" * 4, b"\0" * 4 + b"\x04\0\0\1"):

@@ -1,4 +1,4 @@
-"""The FUSE protocol against <linux/fuse.h>, whose structures stand here as ctypes lay them out."""
+"""The FUSE protocol is checked against ctypes definitions of the structures in <linux/fuse.h>."""
 
 import errno
 from ctypes import Structure, c_int32, c_int64, c_uint16, c_uint32, c_uint64, sizeof
@@ -62,7 +62,7 @@ SetattrIn = struct(
 NAME, TARGET = b"name", b"a/longer name"
 NAMES = NAME + b"\0", NAME + b"\0" + TARGET + b"\0"
 
-# opcode: (structure that the body begins with, what follows, the call that it is)
+# opcode: (first structure of the body, the rest of the body, the expected call)
 CALLS = {
     "LOOKUP": (None, NAMES[0], lambda b, c: ("lookup", 7, NAME, c)),
     "FORGET": (struct("forget", nlookup=u64), b"", lambda b, c: ("forget", [(7, b.nlookup)])),
@@ -219,7 +219,7 @@ def filled(kind, data):
 @pytest.mark.parametrize("opcode", CALLS)
 @settings(max_examples=20)
 @given(data=st.data())
-def test_a_request_is_the_call_that_it_stands_for(opcode, data):
+def test_each_request_is_decoded_into_its_call(opcode, data):
     kind, more, expected = CALLS[opcode]
     body = filled(kind, data) if kind else None
     operations = Operations()
@@ -247,7 +247,7 @@ def test_new_attributes(data):
             assert getattr(new, f"st_{name}") == getattr(body, name)
 
 
-def test_a_directory_is_opened_with_what_the_kernel_may_keep_of_it():
+def test_opendir_reply_carries_the_cache_flags():
     operations = Operations()
     for operations.listings, flags in (
         (ListingCache.NOTHING, 0),
@@ -257,7 +257,7 @@ def test_a_directory_is_opened_with_what_the_kernel_may_keep_of_it():
         assert call(operations, Opcode.OPENDIR) == bytes(u64(9)) + bytes(u32(flags)) + bytes(4)
 
 
-def test_a_name_that_is_absent_may_be_so_for_a_while():
+def test_negative_lookup_reply_carries_a_timeout():
     absent = EntryAttributes()
     absent.entry_timeout, absent.attr_timeout = 11.0, 0.0
     made = EntryOut.from_buffer_copy(replies.entry(absent))
@@ -276,7 +276,7 @@ def test_forgetting_many(forgotten):
 
 @pytest.mark.parametrize("kind", [replies.ReplyAttributes, EntryAttributes])
 @given(data=st.data())
-def test_attributes_are_what_the_kernel_reads(kind, data):
+def test_attribute_replies_match_the_kernel_layout(kind, data):
     entry = kind()
     numbers, times = {}, {}
     for name in ("ino", "size", "blocks"):
@@ -307,7 +307,7 @@ def test_attributes_are_what_the_kernel_reads(kind, data):
 @given(
     st.lists(st.tuples(st.binary(min_size=1, max_size=255), st.booleans())), st.integers(0, 4096)
 )
-def test_a_page_of_a_listing_has_what_fits(entries, room):
+def test_a_listing_page_holds_the_entries_that_fit(entries, room):
     page, taken = replies.DirectoryPage(room), 0
     for n, (name, is_bare) in enumerate(entries):
         if is_bare:
@@ -374,7 +374,7 @@ def test_birth_times():
     assert (answer.mtime.nsec, answer.attr_valid) == (5, 1)
 
 
-def test_extended_attributes_fit_or_not():
+def test_xattr_replies_respect_the_buffer_size():
     operations = Operations()
     operations.answers = {"getxattr": b"value", "listxattr": [b"a", b"bc"]}
     for opcode, more, value in (
@@ -397,7 +397,7 @@ def test_an_extended_attribute_is_made_or_replaced_as_asked():
 
 
 class Table:
-    """A table of locks that notes what it is asked."""
+    """A lock table that records its calls."""
 
     def __init__(self):
         self.asked = []
@@ -420,7 +420,7 @@ class Table:
 
 
 @given(data=st.data())
-def test_locks_are_asked_of_who_keeps_them(data):
+def test_lock_requests_reach_the_lock_table(data):
     body = filled(LockIn, data)
     operations, table = Operations(), Table()
     assert not RequestDecoder(operations).wanted() & (
@@ -469,7 +469,7 @@ InitOut = struct(
 
 
 @given(st.integers(34, 99), st.integers(0, 2**32 - 1), st.integers(0, 2**32 - 1))
-def test_both_sides_agree_to_what_both_can(minor, offered, wanted):
+def test_init_negotiates_the_common_capabilities(minor, offered, wanted):
     offer = bytes(InitIn(7, minor, 128 << 10, offered)) + bytes(48)
     agreement, answer = wire.negotiate(offer, InitFeature(wanted))
     out = InitOut.from_buffer_copy(answer)
@@ -479,12 +479,12 @@ def test_both_sides_agree_to_what_both_can(minor, offered, wanted):
 
 
 @pytest.mark.parametrize("version", [(7, 33), (6, 40), (8, 0)])
-def test_a_kernel_of_another_time_is_refused(version):
+def test_an_unsupported_kernel_protocol_version_is_refused(version):
     with pytest.raises(ConfigError, match=r"supports FUSE \d\.\d+.*--transport pyfuse3"):
         wire.negotiate(bytes(InitIn(*version, 0, 0)), InitFeature(0))
 
 
-def test_notices_are_what_the_kernel_wants(tmp_path):
+def test_notifications_match_the_kernel_layout(tmp_path):
     def told(fn, *args, **how):
         with (tmp_path / "device").open("wb") as f:
             fn(f.fileno(), *args, **how)

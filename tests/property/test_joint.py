@@ -13,7 +13,7 @@ TRACES = 300
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_few_traces(shape):
+def test_a_few_traces_keep_the_invariants(shape):
     for seed in range(TRACES, TRACES + 10):
         world = JointSimulation(Random(seed), shape)
         world.run()
@@ -70,7 +70,7 @@ SEEDS = {
 @pytest.mark.parametrize(
     ("name", "shape"), [(name, shape) for name, mutant in MUTANTS.items() for shape in mutant[3]]
 )
-def test_every_broken_rule_is_seen(name, shape):
+def test_every_mutant_is_caught(name, shape):
     _, world_class, rules, _, invariant = MUTANTS[name]
 
     def trial(seed):
@@ -82,7 +82,7 @@ def test_every_broken_rule_is_seen(name, shape):
 
 
 @pytest.mark.full
-def test_a_dead_member_of_a_blocks_nothing():
+def test_a_dead_member_of_the_old_set_blocks_nothing():
     died = 0
     for seed in range(TRACES):
         world = JointSimulation(Random(seed), "disjoint")
@@ -94,7 +94,7 @@ def test_a_dead_member_of_a_blocks_nothing():
     assert died == TRACES
 
 
-def test_a_majority_of_a_that_is_dead_blocks_the_transition():
+def test_a_dead_majority_of_the_old_set_blocks_the_transition():
     """The check of M4 can fail."""
     world = JointSimulation(Random(1), "disjoint", deaths=2)
     world.dead.update(world.old[:2])

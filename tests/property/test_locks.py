@@ -33,7 +33,7 @@ def reach(start, length):
 
 
 class Model:
-    """Locks as a dict (place, owner, byte) -> kind, and a list of those who wait."""
+    """Locks as a dict (place, owner, byte) -> kind, and a list of waiters."""
 
     def __init__(self):
         self.kinds = {}
@@ -92,7 +92,7 @@ def seen(table):
 
 
 def pieces_are_joined(table):
-    """As few locks as possible, in order, none over another of its owner."""
+    """The locks are merged and sorted, and those of one owner do not overlap."""
     for place in {place for place, _ in table.held()}:
         found = table.at(place)
         assert list(found) == sorted(found)
@@ -176,12 +176,12 @@ RING += [("wait", LockTarget(1, False), i, 1, (i + 1) % 4, 0) for i in range(4)]
 @settings(max_examples=150)
 @given(st.lists(calls, max_size=40))
 @example(RING)
-def test_it_does_what_the_model_does(calls):
+def test_lock_table_matches_the_model(calls):
     compare(LockTable(), calls)
 
 
 class Deaf(LockTable):
-    """Nobody who waits hears of an unlock."""
+    """An unlock wakes no waiter."""
 
     def _serve(self, place):
         pass
@@ -195,14 +195,14 @@ class Greedy(LockTable):
 
 
 class Patient(LockTable):
-    """Everybody may wait for everybody."""
+    """Deadlocks are not detected."""
 
     def _would_deadlock(self, place, want):
         return False
 
 
 class Hasty(LockTable):
-    """One look at those who wait is enough."""
+    """The waiters are scanned only once."""
 
     def _serve(self, place):
         for ticket, want in [*self._queues.get(place, {}).items()]:
@@ -221,7 +221,7 @@ VIOLATIONS = {
 
 
 @pytest.mark.parametrize("mutant", VIOLATIONS)
-def test_the_model_sees_a_broken_table(mutant):
+def test_lock_table_mutants_are_caught(mutant):
     def trial(seed):
         random = Random(seed)
         many = [
@@ -240,8 +240,8 @@ def test_the_model_sees_a_broken_table(mutant):
     expect_violation(trial, 0, VIOLATIONS[mutant])
 
 
-def test_what_a_session_has_is_replaced_in_one_step():
-    """Nobody gets in between although all of it was given up for a moment."""
+def test_the_locks_of_a_session_are_replaced_atomically():
+    """No waiter gets a lock during the replacement."""
     table, place = LockTable(), LockTarget(1, False)
     for start in (0, 10):
         table.take(place, RangeLock(start, start + 5, EXCLUSIVE, (1, 1)))
@@ -251,7 +251,7 @@ def test_what_a_session_has_is_replaced_in_one_step():
     assert [lock.owner for lock in table.at(place)] == [(1, 1), (2, 10)]
 
 
-def test_who_waits_is_served_in_order():
+def test_waiters_are_served_in_order():
     table, place = LockTable(), LockTarget(1, True)
     table.take(place, RangeLock(0, END, EXCLUSIVE, (1, 1)))
     kinds = (SHARED, EXCLUSIVE, SHARED)
@@ -263,7 +263,7 @@ def test_who_waits_is_served_in_order():
     assert not table
 
 
-def test_a_file_has_room_for_so_many_locks_only(monkeypatch):
+def test_the_number_of_locks_per_file_is_limited(monkeypatch):
     monkeypatch.setattr(locks, "MAX_LOCKS", 3)
     table, place = LockTable(), LockTarget(1, False)
     for i in range(3):
@@ -282,7 +282,7 @@ def flock_struct(kind, start, end):
 
 
 def kernel_kinds(probe):
-    """Which bytes are locked, and for whom, as the kernel says."""
+    """The locked bytes and their owners, according to the kernel."""
     found = {}
     for byte in range(BYTES):
         for kind in (fcntl.F_RDLCK, fcntl.F_WRLCK):
@@ -303,7 +303,7 @@ def kernel_kinds(probe):
         max_size=25,
     )
 )
-def test_ranges_are_those_of_the_kernel(tmp_path_factory, calls):
+def test_lock_ranges_match_the_kernel(tmp_path_factory, calls):
     """Locks of open files: the kernel has the same ranges for them as for processes."""
     path = tmp_path_factory.getbasetemp() / "locked"
     path.write_bytes(bytes(BYTES))

@@ -61,5 +61,5 @@ class Forgetful(PartitionDigests):
         return super().ops([c for c in changes if c[4] is not None])
 
 
-def test_a_forgetful_digest_is_seen():
+def test_a_digest_that_misses_changes_is_caught():
     assert not apply(Forgetful, [("apply", [(0, 1, b"x")]), ("apply", [(0, 1, None)])])

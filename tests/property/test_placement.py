@@ -48,7 +48,7 @@ def test_the_order_of_the_candidates_changes_nothing(nodes, random, count):
 
 @settings(max_examples=25)
 @given(clusters, st.integers(1, 5))
-def test_distinct_spread_and_never_weight_zero(nodes, count):
+def test_replicas_are_distinct_spread_and_never_on_zero_weight_nodes(nodes, count):
     live = [c for c in nodes if c.weight > 0]
     placer = Placer(nodes)
     for p in PROBES:
@@ -64,7 +64,7 @@ def test_distinct_spread_and_never_weight_zero(nodes, count):
 
 @settings(max_examples=15)
 @given(clusters, st.integers(1, 5))
-def test_the_table_has_what_each_partition_gets(nodes, count):
+def test_the_table_matches_the_placement_of_each_partition(nodes, count):
     placer = Placer(nodes)
     table = placer.table(count)
     assert len(table) == PARTITIONS
@@ -84,7 +84,7 @@ def test_a_longer_list_starts_with_the_shorter_one(nodes):
 
 @settings(max_examples=50)
 @given(st.lists(domains, min_size=1, max_size=30, unique_by=lambda c: c.node_id), st.data())
-def test_the_order_of_all_is_that_of_one_after_the_other(nodes, data):
+def test_the_full_ranking_equals_repeated_selection(nodes, data):
     placer = Placer(nodes)
     first = data.draw(st.lists(st.sampled_from(range(len(nodes))), max_size=4, unique=True))
     for p in PROBES[::8]:
@@ -98,7 +98,7 @@ def test_balance_of_twelve_equal_nodes():
     assert found.shared_zone == found.shared_rack == found.shared_host == 0
 
 
-def test_weights_are_shares():
+def test_shares_are_proportional_to_weights():
     nodes = [node(i, f"z{i % 4}", weight=2.0 if i < 8 else 1.0) for i in range(16)]
     found = balance(nodes, Placer(nodes).table(3))
     assert max(map(abs, found.deviation.values())) < 0.12
@@ -162,7 +162,7 @@ def worst(nodes, table):
 
 @settings(max_examples=100)
 @given(clusters, st.integers(1, 5))
-def test_achievable_shares_add_up_and_nobody_gets_more_than_its_turn(nodes, count):
+def test_achievable_shares_add_up_and_respect_the_limit_per_node(nodes, count):
     live = [c for c in nodes if c.weight > 0]
     if not live:
         return
@@ -176,7 +176,7 @@ def test_achievable_shares_add_up_and_nobody_gets_more_than_its_turn(nodes, coun
         assert all(share <= 1 + 1e-9 for share in zones.values())
 
 
-def test_achievable_shares_by_hand():
+def test_achievable_shares_match_worked_examples():
     assert achievable(uneven(), 2) == pytest.approx([10 / 14] + [2 / 14] * 9)
     # a zone of one node holds a copy of everything if there are as many zones as copies
     zones = [node(0, "a"), node(1, "b"), node(2, "b", weight=3.0), node(3, "c"), node(4, "c")]
@@ -192,7 +192,7 @@ def test_uneven_weights_are_calibrated():
     table, weights = calibrate(nodes, 2, [c.weight for c in nodes])
     assert worst(nodes, table) < 0.02
     assert (table, weights) == calibrate(nodes, 2, [c.weight for c in nodes])
-    # what was found stands: it is where the next change starts from
+    # The next change starts from the calibrated weights.
     assert calibrate(nodes, 2, weights) == (table, weights)
 
 

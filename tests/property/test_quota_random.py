@@ -19,7 +19,7 @@ STEPS = 120
 
 
 class Model:
-    """What the files are, and how much more there may be."""
+    """A model of the files and of the remaining quota."""
 
     def __init__(self):
         self.files = {}  # name -> content
@@ -98,7 +98,7 @@ async def test_a_quota_is_kept_exactly_and_no_commit_fails_for_it(seed, delegate
 
 
 class HoldsNothing(Quota):
-    """A mutant: what was accepted is not held."""
+    """A mutant that reserves no quota for accepted writes."""
 
     def _reserve(self, file, end, get):
         super()._reserve(file, end, get)
@@ -106,14 +106,14 @@ class HoldsNothing(Quota):
 
 
 class HoldsForEver(Quota):
-    """A mutant: what was committed is held on."""
+    """A mutant that keeps the reservation of committed writes."""
 
     def committed(self, file, size):
         pass
 
 
 class ForgetsCuts(Quota):
-    """A mutant: what was given up is held on."""
+    """A mutant that keeps the reservation of discarded writes."""
 
     def release(self, file):
         return 0

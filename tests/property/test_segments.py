@@ -31,7 +31,7 @@ OPTIONS = ChunkStoreOptions(
 
 
 class Model:
-    """A store, what must be in it, and its compaction at work."""
+    """A store, its expected contents, and its running compaction."""
 
     def __init__(self, seed, store_class=SegmentStore):
         self.rng = random.Random(seed)
@@ -134,7 +134,7 @@ class Model:
         self.same()
 
     async def unhinted(self, _):
-        """Segments say by themselves what their hints say."""
+        """A scan of the segments agrees with their hints."""
         self.stop()
         await self.ended.wait()
         await self.store.close()
@@ -157,7 +157,7 @@ class Model:
         self.same()
 
     def same(self):
-        """What is there after a start: all that is sure, nothing that was deleted."""
+        """After a start, all durable chunks exist and no deleted chunk does."""
         entries = {n: self.store.index.get(c) for n, (c, _) in enumerate(CHUNKS)}
         found = {n: e.stamp for n, e in entries.items() if e is not None}
         assert set(self.sure) <= set(found) <= set(self.held)
@@ -179,7 +179,7 @@ def play(seed, steps, store_class=SegmentStore):
     seed=st.integers(0, 1000),
 )
 def test_the_store_is_a_dict_that_survives_power_loss(steps, seed):
-    """What was synced is there; what was not is whole or absent; what was deleted stays away."""
+    """Synced chunks exist, unsynced ones are whole or absent, and deleted ones stay deleted."""
     play(seed, steps)
 
 
@@ -189,7 +189,7 @@ def walk(seed):
 
 
 @pytest.mark.full
-def test_it_is_one_for_long():
+def test_the_store_matches_a_dict_in_long_runs():
     assert sum(play(seed, walk(seed)).moved for seed in range(20))
 
 
@@ -197,7 +197,7 @@ CARELESS = ContextVar("careless", default=False)  # whether syncs are left out i
 
 
 def without_sync(method):
-    """A method that takes what it wrote for durable."""
+    """A mutant of a method that treats unsynced writes as durable."""
 
     async def changed(self, *args):
         token = CARELESS.set(True)
@@ -210,7 +210,7 @@ def without_sync(method):
 
 
 def only_chunks(again):
-    """Write again what lives, and no tombstones."""
+    """Rewrite the live chunks, but no tombstones."""
     return lambda write, ledger: again(write, ledger) if write.kind != TOMBSTONE else None
 
 

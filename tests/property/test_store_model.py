@@ -84,7 +84,8 @@ class Driver:
         self.wall = Wall()
         self.past = [{}]
         self.acked = 0  # index of the oldest state that a power loss may bring back
-        self.snapshots = []  # (snapshot, an iterator on it, what it should hold, what is to come)
+        # (snapshot, an iterator on it, its expected contents, the remaining items)
+        self.snapshots = []
 
     async def open(self):
         env = Env(self.wall, self.disk, None, SimProcesses(self.random), self.random)
@@ -176,7 +177,7 @@ class Driver:
                 # States that look the same now may differ when the clock goes back.
                 self.wall.latest = max(self.wall.latest, self.wall.now + GRACE)
                 del self.past[i + 1 :]
-                self.acked = i  # what was replayed is durable
+                self.acked = i  # replayed writes are durable
                 return
         raise AssertionError(f"{found} is no state since the last acknowledged one")
 
@@ -194,7 +195,7 @@ class Driver:
 
 @settings(max_examples=80)
 @given(STEPS, st.integers(0, 10**6))
-def test_store_is_a_dict_that_survives(steps, seed):
+def test_store_matches_a_dict_across_crashes(steps, seed):
     driver = Driver(seed)
     run_seeded(driver.run, steps, seed=seed)
 
@@ -307,5 +308,5 @@ def test_mutants_are_caught(name, monkeypatch):
 
 @pytest.mark.parametrize("seed", tiered(range(20), default=3))
 def test_random_steps(seed):
-    """What finds the mutants finds nothing in the code as it is."""
+    """The runs that catch the mutants pass on the real code."""
     play(seed)

@@ -1,8 +1,8 @@
-"""Clients that die with work that is not committed, and go on as other processes: nothing is lost.
+"""A client crashes with uncommitted work, and its successor process loses nothing.
 
-A client works on the fake home, alone and mostly under the delegation; what it acknowledges is in a
-handoff log.  It dies at any moment between two operations, or while it restores; answers of the home are
-lost, and the next one takes over.  What it finds must be what was acknowledged.
+One client works against the fake leader, mostly under the write lease, and records acknowledged
+operations in a handoff log.  It crashes between two operations or during recovery, and replies of
+the leader are lost.  The next process must find exactly the acknowledged state.
 """
 
 import errno
@@ -92,7 +92,7 @@ def slow(write, random):
 
 
 async def live(seed):
-    """What the clients of one schedule find that is not as it should be."""
+    """Return the violations that the clients of one schedule find."""
     random, home, model = Random(seed), new_home(), {}
     home.delegates = random.random() < 0.8
     file = os.memfd_create("handoff")
@@ -135,7 +135,7 @@ async def live(seed):
 
 
 @pytest.mark.parametrize("block", tiered(range(4)))
-async def test_what_was_acknowledged_is_there(block):
+async def test_acknowledged_writes_survive_client_crashes(block):
     for seed in range(block * 4, block * 4 + 4):
         assert await live(seed) is None, seed
 
@@ -176,7 +176,7 @@ SEEDS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_each_broken_rule_is_found(mutant, monkeypatch):
+def test_mutants_are_caught(mutant, monkeypatch):
     def trial(seed):
         found = run_seeded(live, seed, seed=seed)
         return [] if found is None else [found]

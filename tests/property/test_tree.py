@@ -1,4 +1,4 @@
-"""The prolly tree against a dict: canonical whatever the history, complete in what it asks for."""
+"""The prolly tree matches a dict, is independent of its history, and requests missing nodes."""
 
 from pathlib import Path
 
@@ -117,7 +117,7 @@ def test_round_trips_follow_the_height():
     assert rounds == height
 
 
-def test_encoding_and_cutting_are_those_on_disk():
+def test_node_encoding_and_boundaries_match_the_golden_file():
     """The golden file holds a root and all its nodes; a changed rule would orphan every volume."""
     lines = GOLDEN.read_text().split()
     root, blobs = lines[0], [bytes.fromhex(line) for line in lines[1:]]

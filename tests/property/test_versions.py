@@ -68,7 +68,7 @@ def test_merge_is_commutative_associative_idempotent(actions):
 
 
 @given(ACTIONS)
-def test_the_short_ways_of_merge_find_what_the_long_one_finds(actions):
+def test_merge_fast_paths_match_the_general_merge(actions):
     world = World()
     seen = [EMPTY]  # old states too: a copy that is sent late
     for write, a, b, delete in actions:
@@ -132,7 +132,7 @@ def test_join_is_the_least_upper_bound(actions):
 
 
 @given(st.binary(max_size=60))
-def test_no_bytes_make_decode_fail_otherwise_than_by_saying_so(data):
+def test_decoding_arbitrary_bytes_raises_only_the_expected_error(data):
     from dfs.errors import Corrupt
 
     for start in (b"", b"\x01"):

@@ -1,4 +1,4 @@
-"""Views, transactions and folding against a plain dict that interprets effects by the book."""
+"""Views, transactions and checkpoints are compared with a dict that applies the same effects."""
 
 import pytest
 from hypothesis import given, settings
@@ -32,7 +32,7 @@ from tests.property.view_model import (
 
 @given(*JOURNALS)
 @settings(max_examples=120)
-def test_view_and_fold_follow_the_journal(journal, data):
+def test_view_and_checkpoint_follow_the_journal(journal, data):
     check_journal(journal, data)
 
 
@@ -44,8 +44,8 @@ def test_transactions_see_their_own_effects(in_tree, in_overlay, own, data):
 
 @given(batch, st.lists(st.tuples(batch, st.booleans()), max_size=8), st.data())
 @settings(max_examples=200)
-def test_what_was_done_here_is_a_prefix_in_the_journal(in_tree, operations, data):
-    """Batches as entries lead everybody else to the same states, and the holder sees the last."""
+def test_local_operations_reach_the_journal_as_a_prefix(in_tree, operations, data):
+    """Other sessions reach the same states from the batches, and the holder sees the last state."""
     f = Fetching()
     f.view.reset(f.checkpoint(b"", in_tree), 1)
     state, covered = reference({}, in_tree), list(in_tree)

@@ -130,7 +130,7 @@ FRESH = "assert root == fresh"
 STATE = "dict(view.scan())) == state"
 RESULT = "assert result == state.get(what)"
 
-# The checker, what is replaced and by what, and then the seed and the assertion that fails.
+# Each row: checker, patched object, attribute, mutant, (seed, failing assertion).
 MUTANTS = [
     ("canonical", treeedit, "cutter", boundary_by_position, (1, FRESH)),
     ("canonical", treeedit, "_recut", whole_node_kept, (0, FRESH)),
@@ -185,7 +185,7 @@ def test_mutant_is_caught(monkeypatch, checker, where, name, mutant, pin):
 
 @pytest.mark.full
 @pytest.mark.parametrize("checker", CHECKERS)
-def test_no_mutant_passes(checker):
+def test_checkers_pass_without_a_mutant(checker):
     assert node.cutter is treeedit.cutter
     assert tree.apply is treeedit.apply
     run(checker, 20, 0)

@@ -41,7 +41,7 @@ class Eager(ConflictWindow):
 
 
 class Lazy(ConflictWindow):
-    """The mutant: does not look at what waits when it is asked."""
+    """A mutant whose queries ignore the entries that are not indexed yet."""
 
     def changed_since(self, base, keys, groups=()):
         entries, self._entries = self._entries, []
@@ -59,7 +59,7 @@ def asked(w, base):
 
 
 def truth(history, base):
-    """What `asked` has to answer: of all effects after `base`, by the definition."""
+    """The expected result of `asked`, computed from all effects after `base`."""
     keys, groups = set(), set()
     for seq, effects in history:
         if seq > base:
@@ -108,12 +108,12 @@ def test_no_answer_depends_on_when_entries_are_indexed(script, limit, waiting):
         assert lazy == eager
 
 
-def test_a_window_that_does_not_look_at_what_waits_is_found():
+def test_a_window_that_ignores_unindexed_entries_is_caught():
     script = [("record", 1, [(fx.PUT, KEYS[0], b"")]), ("look", 1, None)]
     assert any(lazy != eager for lazy, eager in run(Lazy, script, 1000, 1000))
 
 
-def test_what_waits_is_bounded():
+def test_unindexed_entries_are_bounded():
     w = ConflictWindow(0, 1 << 62)
     for seq in range(1, 5000):
         w.record(seq, [(fx.PUT, items.inode_key(seq), b"x" * 100)] * 3)

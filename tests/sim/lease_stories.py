@@ -382,7 +382,7 @@ async def sync_during_a_validated_commit():
             await holder.mknod(a, b"local", 0o644)
             with trio.move_on_after(0.5):
                 await holder.session.sync()
-            await mark(other)  # replays what the witnesses have
+            await mark(other)  # replays the witnesses' intents
             held_back.set()
 
         async def validated():

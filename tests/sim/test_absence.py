@@ -7,5 +7,5 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(3), full=2))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     assert scenario_absence.run(seed) == []

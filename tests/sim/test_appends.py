@@ -12,13 +12,13 @@ traced = functools.cache(scenario_appends.trace)
 
 
 @pytest.mark.parametrize("seed", tiered(SEEDS, full=1))
-def test_each_line_is_there_once(seed):
+def test_each_appended_line_appears_once(seed):
     assert traced(seed).violations == []
     assert traced(seed).synced
 
 
 @pytest.mark.slow
-def test_seeds_reach_what_they_are_for():
+def test_seeds_cover_the_intended_situations():
     assert sum(len(traced(seed).synced) for seed in SEEDS) > 100
     assert sum(traced(seed).lost for seed in SEEDS)
 

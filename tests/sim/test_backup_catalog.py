@@ -31,7 +31,7 @@ class Killed(BaseException):
 
 
 class ModelVolume:
-    """A `SnapshotSource` whose clock is random, and whose parts say what they are."""
+    """A `SnapshotSource` with a random clock and self-describing parts."""
 
     cluster_id = "cluster"
 

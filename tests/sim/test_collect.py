@@ -7,7 +7,7 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered([47, 31], full=1))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     history = scenario_collect.trace(seed)
     assert history.violations == []
     assert history.counts["deleted"] > 50
@@ -24,7 +24,7 @@ def test_stripes_are_collected_and_converted():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
-def test_more_runs_with_stripes(seed):
+def test_stripes_are_collected_for_many_seeds(seed):
     assert scenario_collect_stripes.run(seed) == []
 
 

@@ -16,16 +16,16 @@ def first_block():
     return [scenario_delegation.play(seed) for seed in range(BLOCK)]
 
 
-def test_no_schedule_goes_wrong():
+def test_invariants_hold_under_faults():
     assert [v for _, found in first_block() for v in found] == []
 
 
 @pytest.mark.full
-def test_no_further_schedule_goes_wrong():
+def test_invariants_hold_for_many_seeds():
     assert [v for seed in range(BLOCK, SEEDS) for v in scenario_delegation.run(seed)] == []
 
 
-def test_schedules_reach_what_they_are_for():
+def test_schedules_cover_the_intended_situations():
     worlds = [world for world, _ in first_block()]
     counts = {name: sum(world.counts[name] for world in worlds) for name in worlds[0].counts}
     assert counts["grants"] > 40
@@ -36,7 +36,7 @@ def test_schedules_reach_what_they_are_for():
     assert sum(world.ballots for world in worlds) > 80
 
 
-def test_a_seed_is_a_schedule():
+def test_the_same_seed_gives_the_same_schedule():
     first, second = (scenario_delegation.play(7)[0] for _ in range(2))
     assert first.ledger.log == second.ledger.log
     assert first.counts == second.counts

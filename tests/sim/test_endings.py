@@ -7,7 +7,7 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(2), full=1))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     history = scenario_endings.trace(seed)
     assert history.violations == []
     assert min(len(history.alive), history.forgotten, history.refused) > 0

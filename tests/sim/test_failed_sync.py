@@ -1,7 +1,7 @@
 """One sync fails, the process starts again, then the power fails: nothing acknowledged is lost.
 
-Every sync of a run has its turn to be the one that fails.  The next process finds in the kernel's
-cache what may not be on the disk, and builds on it.  `tests/mount/test_failed_sync.py` does the
+Each sync of a run is made to fail in turn.  The next process finds in the kernel's
+cache data that may not be on the disk, and builds on it.  `tests/mount/test_failed_sync.py` does the
 same on a real file system, once.
 """
 
@@ -20,7 +20,7 @@ from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
 from tests.support.workloads.disklives import LIVES, chunk_life, journal_life, store_life
 
-SEEDS = 3  # for each sync: what of it reaches the disk all the same, which pages are dropped
+SEEDS = 3  # for each sync; they vary which pages reach the disk and which are dropped
 
 
 async def outlive(life, fail, seed):

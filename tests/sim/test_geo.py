@@ -315,7 +315,7 @@ async def test_a_mirror_that_was_removed_at_its_source_can_be_added_again():
 
 @full
 @pytest.mark.parametrize("role", [SITE, MIRROR])
-async def test_what_a_forced_recovery_has_lost_is_not_deleted_elsewhere(role, monkeypatch):
+async def test_data_lost_in_a_forced_recovery_is_not_deleted_at_other_sites(role, monkeypatch):
     async with linked(role) as (a, b):
         await write(a, f=b"1")
         await sent(a, role)

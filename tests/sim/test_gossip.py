@@ -1,4 +1,4 @@
-"""Membership under faults, from seeds; and every broken rule is found."""
+"""Seeded simulations of membership under faults, and their mutants."""
 
 import pytest
 
@@ -28,7 +28,7 @@ ONLY_DIRECTED = {"nobuddy"}  # tests/unit/gossip/test_swim.py
 
 @pytest.mark.parametrize("act", sorted(ACTS))
 @pytest.mark.parametrize("seed", tiered(range(4), default=2))
-def test_an_act_leaves_no_violation(act, seed):
+def test_each_fault_script_keeps_the_invariants(act, seed):
     assert play(seed, acts=[act], size=(5, 7, 12, 20)[seed]).violations == []
 
 
@@ -45,12 +45,12 @@ def test_seeds(seed):
     assert run(seed) == []
 
 
-def test_whom_all_probe_last_is_missed_later():
+def test_the_failure_of_a_member_that_all_probe_last_is_detected_later():
     assert run(375489533532) == []
 
 
 @pytest.mark.full
-def test_a_seed_is_a_run():
+def test_the_same_seed_gives_the_same_run():
     first, second = play(5), play(5)
     assert first.sim.delivered == second.sim.delivered
     assert first.sim.now == second.sim.now
@@ -63,7 +63,7 @@ def test_all_mutants_are_accounted_for():
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", sorted(FOUND_BY))
-def test_a_broken_rule_is_found(mutant):
+def test_mutants_are_caught(mutant):
     act, pinned, violation = FOUND_BY[mutant]
 
     def trial(seed):
@@ -73,7 +73,7 @@ def test_a_broken_rule_is_found(mutant):
 
 
 @pytest.mark.slow
-def test_news_reaches_all_in_few_rounds():
+def test_updates_reach_all_members_in_few_rounds():
     """At 200 members a new boot is known everywhere within two seconds."""
     sim = GossipSimulation(1, strict=False)
     for number in range(200):
@@ -86,7 +86,7 @@ def test_news_reaches_all_in_few_rounds():
     assert boots == {2}
 
 
-def test_a_cluster_without_faults_is_never_suspicious():
+def test_no_member_is_suspected_without_faults():
     sim = GossipSimulation(2, strict=False)
     for number in range(30):
         sim.start(number, range(30))

@@ -7,7 +7,7 @@ from dfs.testing.maps import scenario_growth
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(2))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     assert scenario_growth.run(seed) == []
 
 

@@ -16,16 +16,16 @@ def first_block():
     return [scenario_home.play(seed) for seed in range(BLOCK)]
 
 
-def test_no_schedule_goes_wrong():
+def test_invariants_hold_under_faults():
     assert [v for _, found in first_block() for v in found] == []
 
 
 @pytest.mark.full
-def test_no_further_schedule_goes_wrong():
+def test_invariants_hold_for_many_seeds():
     assert [v for seed in range(BLOCK, SEEDS) for v in scenario_home.run(seed)] == []
 
 
-def test_schedules_reach_what_they_are_for():
+def test_schedules_cover_the_intended_situations():
     worlds = [world for world, _ in first_block()]
     ledgers = [world.ledger for world in worlds]
     assert sum(ledger.answers for ledger in ledgers) > 400
@@ -36,7 +36,7 @@ def test_schedules_reach_what_they_are_for():
     assert verdicts.count(True) > 400
 
 
-def test_a_seed_is_a_schedule():
+def test_the_same_seed_gives_the_same_schedule():
     first, second = (scenario_home.play(7)[0] for _ in range(2))
     assert first.ledger.log == second.ledger.log
     assert first.time == second.time

@@ -7,7 +7,7 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(4), default=2))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     world, found = scenario_homes.play(seed)
     assert found == []
     assert world.ledger.answers > 20

@@ -7,7 +7,7 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered([0, 1], full=1))
-def test_what_was_synced_is_in_every_later_state(seed):
+def test_synced_data_is_in_every_later_state(seed):
     world, found = scenario_intents.play(seed)
     assert found == []
     assert sum(volume.witnessed for volume in world.volumes) > 100

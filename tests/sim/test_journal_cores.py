@@ -48,7 +48,7 @@ def test_replicas_agree_under_faults_and_membership_changes():
     assert trims > 100
 
 
-def test_a_seed_is_a_schedule():
+def test_the_same_seed_gives_the_same_schedule():
     first, second = run_cores(7), run_cores(7)
     assert first.results == second.results
     assert first.history == second.history
@@ -56,7 +56,7 @@ def test_a_seed_is_a_schedule():
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", PINS)
-def test_a_broken_rule_is_found(mutant):
+def test_mutants_are_caught(mutant):
     expect_violation(lambda seed: run_cores(seed, mutant), *PINS[mutant])
 
 

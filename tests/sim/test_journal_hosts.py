@@ -34,7 +34,7 @@ def test_a_node_that_ends_after_the_last_fault_starts_again():
 
 
 @pytest.mark.full
-def test_a_seed_is_a_schedule():
+def test_the_same_seed_gives_the_same_schedule():
     first, second = play(3), play(3)
     assert first.results == second.results
     assert first.network.fingerprint == second.network.fingerprint
@@ -52,7 +52,7 @@ PINS = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", PINS)
-def test_a_broken_host_is_found(mutant):
+def test_host_mutants_are_caught(mutant):
     expect_violation(lambda seed: play(seed, mutant=mutant).violations, *PINS[mutant])
 
 

@@ -10,7 +10,7 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(60, 72), default=2))
-def test_no_schedule_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     assert run(seed) == []
 
 
@@ -33,7 +33,7 @@ def test_fresh_seeds():
 
 
 @pytest.mark.full
-def test_a_seed_is_a_schedule():
+def test_the_same_seed_gives_the_same_schedule():
     first, second = run_cores(5), run_cores(5)
     assert first.network.sent == second.network.sent
     assert first.oracle.rows.keys() == second.oracle.rows.keys()

@@ -1,4 +1,4 @@
-"""What random schedules of registers meet too seldom, step by step; and that a broken rule shows.
+"""Fixed KV schedules for situations that random schedules rarely reach, and their mutants.
 
 See `dfs.testing.kv.directed`.
 """
@@ -15,7 +15,7 @@ from tests.support.plugins.pinned import violates
 
 
 @pytest.mark.parametrize("schedule", dict.fromkeys(SCHEDULES.values()), ids=lambda f: f.__name__)
-def test_the_real_rules_hold(schedule):
+def test_directed_schedules_keep_the_invariants(schedule):
     schedule(None)
 
 
@@ -23,7 +23,7 @@ FORGETTING = (home_again, home_again_to_a_new_value)
 
 
 @pytest.mark.parametrize("schedule", FORGETTING)
-def test_former_homes_forget(schedule):
+def test_former_replicas_discard_their_data(schedule):
     schedule(None)
 
 
@@ -63,7 +63,7 @@ VIOLATED = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", SCHEDULES)
-def test_a_broken_rule_shows(mutant):
+def test_mutants_are_caught(mutant):
     assert mutant in MUTANTS
     (invariant,) = (name for name, mutants in VIOLATED.items() if mutant in mutants)
     with violates(f"KvViolation: {invariant}: "):

@@ -79,7 +79,7 @@ async def new_member_of_an_older_release():
 # ---------------------------------------------------------------------------- locks
 
 
-# ---------------------------------------------------------------------------- what spares leases
+# ---------------------------------------------------------------------------- lease retention
 
 
 async def background_work_and_small_copies():
@@ -114,7 +114,7 @@ async def background_work_and_small_copies():
         cached_name_beside_the_path_of_another_lease,
     ],
 )
-def test_the_story_ends_well(story):
+def test_each_hazard_schedule_keeps_the_invariants(story):
     run_seeded(story, seed=1)
 
 

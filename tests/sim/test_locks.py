@@ -1,4 +1,4 @@
-"""Whole clusters whose clients lock what they change: no owner ever meets another one."""
+"""Clients of whole clusters lock the data that they change, and the locks exclude each other."""
 
 import functools
 
@@ -14,13 +14,13 @@ traced = functools.cache(scenario_locks.trace)
 
 
 @pytest.mark.parametrize("seed", tiered(SEEDS))
-def test_no_owner_meets_another(seed):
+def test_locks_are_mutually_exclusive(seed):
     assert traced(seed).violations == []
     assert traced(seed).counts["exclusive"]
 
 
 @pytest.mark.full
-def test_seeds_reach_what_they_are_for():
+def test_seeds_cover_the_intended_situations():
     for what in ("exclusive", "shared", "refused", "local", "lost", "interrupted"):
         assert sum(traced(seed).counts[what] for seed in SEEDS), what
 

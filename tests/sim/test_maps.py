@@ -9,7 +9,7 @@ MISSED_CONFIG = 937201263482  # a member is away while both others are replaced
 
 
 @pytest.mark.parametrize("seed", tiered([MISSED_CONFIG, 0, 1], full=1))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     world, found = scenario_maps.play(seed)
     assert found == []
     assert world.changes == 3

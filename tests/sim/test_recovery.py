@@ -5,7 +5,7 @@ import pytest
 from dfs.testing.maps import scenario_recovery
 
 
-def test_no_run_goes_wrong():
+def test_invariants_hold_under_faults():
     assert scenario_recovery.run(0) == []
 
 

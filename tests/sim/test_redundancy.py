@@ -1,4 +1,4 @@
-"""Whole nodes are away for long, under load: others take over, in time and not without need."""
+"""Nodes stay down under load, and others replace them in time, but only when necessary."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from dfs.testing.maps import scenario_redundancy
 
 
 @pytest.mark.full
-def test_no_run_goes_wrong():
+def test_invariants_hold_under_faults():
     assert scenario_redundancy.run(3) == []
 
 

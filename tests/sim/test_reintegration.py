@@ -6,7 +6,7 @@ from dfs.testing.client import scenario_reintegration
 
 
 @pytest.mark.full
-def test_a_writer_returns_beside_a_rival():
+def test_a_returning_writer_keeps_its_files_beside_another_writer():
     traces = [scenario_reintegration.trace(seed) for seed in range(8)]
     assert [trace.violations for trace in traces] == [[]] * len(traces)
     assert {trace.subtree_lease for trace in traces} == {False, True}

@@ -54,7 +54,7 @@ class Writer:
 
 
 async def read_snapshots(store, random):
-    """What a snapshot shows does not change, however much is flushed and merged meanwhile."""
+    """A snapshot does not change during flushes and merges."""
     while True:
         with store.snapshot() as snapshot:
             then = dict(store.scan(b"", limit=10**6))

@@ -7,7 +7,7 @@ from dfs.testing.client import scenario_subtrees
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", [0, 1, 3])
-def test_clients_that_share_a_tree(seed):
+def test_clients_that_share_a_tree_keep_the_invariants(seed):
     found = scenario_subtrees.trace(seed)
     assert found.violations == []
     assert found.local

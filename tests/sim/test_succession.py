@@ -16,16 +16,16 @@ def first_block():
     return [scenario_succession.play(seed) for seed in range(BLOCK)]
 
 
-def test_no_schedule_goes_wrong():
+def test_invariants_hold_under_faults():
     assert [v for _, found in first_block() for v in found] == []
 
 
 @pytest.mark.full
-def test_no_further_schedule_goes_wrong():
+def test_invariants_hold_for_many_seeds():
     assert [v for seed in range(BLOCK, SEEDS) for v in scenario_succession.run(seed)] == []
 
 
-def test_schedules_reach_what_they_are_for():
+def test_schedules_cover_the_intended_situations():
     worlds = [world for world, _ in first_block()]
     counts = {name: sum(world.counts[name] for world in worlds) for name in worlds[0].counts}
     assert counts["succeeded"] > 70

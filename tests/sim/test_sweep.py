@@ -9,12 +9,12 @@ from tests.support.plugins.tiers import tiered
 
 
 @pytest.mark.parametrize("seed", tiered(range(20, 26), default=2))
-def test_no_run_goes_wrong(seed):
+def test_invariants_hold_under_faults(seed):
     assert scenario_sweep.run(seed) == []
 
 
 @pytest.mark.slow
-def test_no_run_goes_wrong_and_all_of_it_happens():
+def test_many_seeds_keep_the_invariants_and_cover_all_situations():
     runs = [scenario_sweep.play(seed) for seed in range(20)]
     assert [run.found for run in runs] == [[]] * len(runs)
     counts = sum((run.counts for run in runs), Counter())

@@ -1,4 +1,4 @@
-"""Nothing that was deleted comes back, whatever is late, down or moving; and that the tests see it."""
+"""Deleted values never return despite delays, failures and moves, and the mutants are caught."""
 
 from contextlib import suppress
 
@@ -50,7 +50,7 @@ def late_message(mutant, kind):
 
 
 @pytest.mark.parametrize("first", tiered(range(0, 60, 30)))
-def test_nothing_comes_back(first):
+def test_deleted_values_never_return(first):
     for seed in range(first, first + 30):
         try:
             play(seed)
@@ -58,12 +58,12 @@ def test_nothing_comes_back(first):
             raise AssertionError(f"seed {seed}: {e}") from e
 
 
-def test_a_late_hint():
+def test_a_late_hint_restores_no_deleted_value():
     assert late_message("", "hint") == ([], None)  # purged, and it stays so
     assert late_message("oldhint", "hint")[0] == [b"value"]
 
 
-def test_a_message_under_way():
+def test_a_message_in_flight_restores_no_deleted_value():
     values, kept = late_message("", "push")
     assert values == []
     assert kept is not None  # it is too early to purge

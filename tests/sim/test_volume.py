@@ -25,7 +25,7 @@ def test_soak(seed):
 
 
 @pytest.mark.slow
-def test_seeds_reach_what_they_are_for():
+def test_seeds_cover_the_intended_situations():
     histories = [traced(seed) for seed in SEEDS if seed % 2 == 0]
     assert sum(history.counts["delegated"] for history in histories) > 400
     assert sum(history.counts["lost"] for history in histories)

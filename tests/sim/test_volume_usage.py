@@ -30,7 +30,7 @@ def daemons(request, monkeypatch):
     return request.param
 
 
-async def test_usage_has_the_tree_the_journal_and_what_a_holder_has_synced(daemons):
+async def test_usage_includes_the_tree_the_journal_and_synced_intents(daemons):
     async with make_whole_cluster(Random(1)) as world:
         used, empty = await make_volume(world, "used"), await make_volume(world, "empty")
         operator, chosen = world.connect("operator"), leader(world, empty).journal.chosen

@@ -1,13 +1,12 @@
 """Erasure-coded chunks under power loss, lost disks and hosts, bit rot, moves and deletion.
 
 F1  An acknowledged stripe has k intact fragments after a power failure and the loss of any host.
-F2  After a fault, each fragment is intact at its home and nowhere else. A fault may take m servers.
-F3  When a transition may end, the new homes hold their fragments durably.
-F4  A transition ends, despite aborted writes, wrong parity and a dead old home.
-F5  A rebuilt fragment has the newest stamp of its siblings.
-F6  A fragment that the collector has deleted does not return.
-F7  Without a fault, no fragment is read; and a fragment that exists is moved without a rebuild.
-F8  A read returns the correct bytes, with any m servers down.
+F2  After a fault, each fragment is intact on its server and nowhere else. A fault may take m
+servers. F3  When a transition may end, the new servers hold their fragments durably. F4  A
+transition ends, despite aborted writes, wrong parity and a dead old server. F5  A rebuilt fragment
+has the newest stamp of its siblings. F6  A fragment that the collector has deleted does not return.
+F7  Without a fault, no fragment is read; and a fragment that exists is moved without a rebuild. F8
+A read returns the correct bytes, with any m servers down.
 """
 
 from collections.abc import Collection

@@ -130,7 +130,7 @@ class StripeCluster(ChunkCluster):
         return found
 
     async def misplaced(self, stripe_ids: Iterable[bytes]) -> list[bytes]:
-        """Return the fragments that are not intact at their home, or that are also elsewhere."""
+        """Return the fragments that are not intact on their server, or that are also elsewhere."""
         ids = [i for stripe_id in stripe_ids for i in stored_ids(stripe_id)]
         return [i for i in ids if await self.holders(i) != [self.home(i)]]
 

@@ -163,7 +163,7 @@ class RpcContract:
             nursery.cancel_scope.cancel()
 
     async def test_context(self) -> None:
-        """A handler learns who calls, the epoch, the priority and the time left."""
+        """A handler receives the caller, the epoch, the priority and the time left."""
         async with self.world() as world, trio.open_nursery() as nursery:
             to = await self.start(nursery, world)
             before = trio.current_time()

@@ -132,7 +132,7 @@ class JointSimulation:
         # One dead member of A leaves N - 1, which is too few where W = 1 or R = 1 requires all N.
         self.deaths = deaths if self.params.r > 1 and self.params.w > 1 else 0
         self.has_journal = rng.random() < 0.5
-        # what differs from trace to trace: who lags behind, and how many messages are lost
+        # Traces differ in which nodes lag behind, and in how many messages are lost.
         self.pace = {x: rng.choice((0.03, 1, 1)) for x in self.numbers}
         self.loss = rng.choice((0.0, 0.1, 0.4))
         self.chosen = 0  # version of the newest journal config that a majority has accepted

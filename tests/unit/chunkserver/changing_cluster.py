@@ -64,7 +64,7 @@ class KeptCluster(ChunkCluster):
         return list(blockers_of(self.map, CHUNK, reports, away=away).reasons)
 
     def misplaced(self, ids):
-        """Chunks that are not exactly at their homes."""
+        """The chunks that are not stored on exactly their replicas."""
         return [
             i
             for i in ids

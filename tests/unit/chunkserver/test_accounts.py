@@ -1,4 +1,4 @@
-"""How much users may have put that nothing names."""
+"""Limits on the unreferenced chunks that each user may store."""
 
 import pytest
 
@@ -50,7 +50,7 @@ class Server:
             self.put(user, user.credential + b"%d" % n)
 
 
-def test_a_user_takes_no_more_than_she_leaves_to_others():
+def test_a_user_takes_no_more_space_than_remains_for_others():
     server = Server(16 * MIN_LIMIT)
     assert server.fill(ALICE) == 8 * MIN_LIMIT
     assert server.fill(BOB) == 4 * MIN_LIMIT
@@ -59,7 +59,7 @@ def test_a_user_takes_no_more_than_she_leaves_to_others():
     server.put(Grants(b"c1"), b"c", MIN_LIMIT)  # the disk itself refuses where nothing is left
 
 
-def test_what_is_named_or_deleted_is_taken_off():
+def test_referenced_or_deleted_chunks_are_no_longer_charged():
     server = Server()
     server.fill(ALICE)
     _, found = server.accounts.page_for_gc(0, 100)
@@ -72,7 +72,7 @@ def test_what_is_named_or_deleted_is_taken_off():
     server.put(ALICE, b"more")
 
 
-def test_the_collector_gets_pages():
+def test_the_collector_reads_accounts_in_pages():
     server = Server()
     for n in range(5):
         server.put(ALICE, b"%d" % n)
@@ -84,20 +84,20 @@ def test_the_collector_gets_pages():
     assert server.accounts.page_for_gc(after, 3) == (after, [])
 
 
-def test_who_is_over_the_limit_renews_nothing():
+def test_a_user_over_the_limit_cannot_renew_chunks():
     server = Server()
     server.put(ALICE, b"early")
     server.put(ALICE, b"early")
     server.put(BOB, b"bobs")
     server.fill(ALICE)
     server.room = MIN_LIMIT // 2
-    for user in (ALICE, BOB):  # whoever asks
+    for user in (ALICE, BOB):  # for any caller
         with pytest.raises(DiskFull):
             server.put(user, b"early")
     server.put(ALICE, b"bobs")
 
 
-def test_garbage_that_somebody_keeps_alive_is_on_his_account():
+def test_renewed_garbage_is_charged_to_the_renewing_user():
     server = Server()
     server.held.add(b"old")
     server.put(ALICE, b"old")
@@ -120,7 +120,7 @@ def test_small_chunks_count_for_the_memory_that_they_take(monkeypatch):
         server.put(ALICE, b"one more", 1)
 
 
-def test_what_was_handed_over_counts_for_a_day():
+def test_chunks_that_were_handed_over_stay_charged_for_a_day():
     server = Server()
     server.put(ALICE, b"moved")
     server.put(ALICE, b"here")
@@ -130,7 +130,7 @@ def test_what_was_handed_over_counts_for_a_day():
     assert server.accounts.page_for_gc(0, 10)[1] == [(b"here", False)]
 
 
-def test_nobody_is_refused_while_nobody_collects():
+def test_limits_are_not_enforced_without_a_collector():
     server = Server()
     server.fill(ALICE)
     server.now += ENFORCE_FOR

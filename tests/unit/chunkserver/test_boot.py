@@ -79,7 +79,7 @@ async def test_a_restored_directory_takes_a_new_number_and_ends_the_other(kind, 
     await run_cluster(body)
 
 
-async def test_without_metadata_nodes_it_goes_on_and_tells_later():
+async def test_a_server_runs_without_metadata_nodes_and_reports_its_boot_later():
     async def body(cluster):
         for machine in cluster.machines.values():
             machine.crash()

@@ -1,4 +1,4 @@
-"""Space that deleted chunks leave behind, and what a start finds while and after it is given back."""
+"""Compaction frees the space of deleted chunks, and a restart at any point is safe."""
 
 import itertools
 import random
@@ -19,7 +19,7 @@ SMALL = ChunkStoreOptions(segment_size=100_000, reserve=0, least_dead=10_000)
 
 
 class Kit:
-    """A store, its compaction and what was put into it."""
+    """A store, its compaction and its expected contents."""
 
     def __init__(self, options=SMALL):
         self.rng = random.Random(3)
@@ -56,7 +56,7 @@ class Kit:
 
 @pytest.mark.full
 @pytest.mark.parametrize("size", [1000, 5000, 20_000, 64 << 10, 300_000])
-async def test_space_on_the_disk_follows_what_lives(size):
+async def test_disk_usage_follows_the_live_data(size):
     """Whatever is deleted, in whatever order, and with no new writes."""
     kit = Kit(ChunkStoreOptions(segment_size=2 << 20, reserve=0, least_dead=100_000))
     store = await kit.open()
@@ -99,7 +99,7 @@ async def test_a_disk_past_its_first_level_is_compacted_earlier():
     await kit.check([i for i in ids if i not in ids[::7]])
 
 
-async def test_a_segment_goes_with_stamps_and_tombstones_written_again():
+async def test_removing_a_segment_rewrites_its_stamps_and_tombstones():
     kit = Kit()
     store = await kit.open()
     first = [await kit.put() for _ in range(3)]  # segment 1
@@ -109,7 +109,7 @@ async def test_a_segment_goes_with_stamps_and_tombstones_written_again():
     second.append(await kit.put())
     kept = await kit.put()
     assert sorted(store._segments) == [1, 2, 3]
-    await store.delete(second, 99)  # 2 is idle, but what it says about 1 is needed
+    await store.delete(second, 99)  # segment 2 is idle, but its records about segment 1 are needed
     assert sorted(store._segments) == [1, 2, 3]
     assert await kit.worker.empty(2)
     for _ in range(2):
@@ -121,7 +121,7 @@ async def test_a_segment_goes_with_stamps_and_tombstones_written_again():
 
 
 @pytest.mark.parametrize("mutant", [False, True])
-async def test_a_dead_copy_is_answered_when_the_newer_one_dies(mutant, monkeypatch):
+async def test_an_old_copy_stays_deleted_when_the_newer_copy_is_deleted(mutant, monkeypatch):
     """A tombstone need not be kept for a chunk that is held again, until that dies as well."""
     if mutant:
         monkeypatch.setattr(SegmentLedger, "note_dead_put", lambda *_: None)
@@ -178,7 +178,7 @@ async def test_a_torn_copy_gives_way_to_the_older_one(torn, mutant, monkeypatch)
     await kit.check(ids)
 
 
-async def test_a_bad_copy_is_told_and_not_copied():
+async def test_a_corrupt_copy_is_reported_and_not_copied():
     kit = Kit()
     store = await kit.open()
     ids = [await kit.put() for _ in range(3)]
@@ -192,7 +192,7 @@ async def test_a_bad_copy_is_told_and_not_copied():
     assert store.has(ids[2])
 
 
-async def test_a_chunk_that_moves_is_held_all_the_time():
+async def test_a_chunk_stays_available_during_compaction():
     """A touch that waits for its sync meanwhile, and a read that meets the hole."""
     kit = Kit()
     store = await kit.open()
@@ -223,7 +223,7 @@ async def test_a_chunk_that_moves_is_held_all_the_time():
     assert number not in store._segments
 
 
-def test_the_emptiest_segment_is_next():
+def test_the_emptiest_segment_is_compacted_first():
     full, half, new = SegmentSpace(1, 100, 95), SegmentSpace(2, 100, 50), SegmentSpace(3, 9, 0)
     assert emptiest([full, half, new], MAX_DEAD_SHARE, 1) == half
     assert emptiest([full, half, new], MAX_DEAD_SHARE, 100) is None  # not worth it
@@ -234,7 +234,7 @@ def test_the_emptiest_segment_is_next():
     assert emptiest([], MAX_DEAD_SHARE, 0) is None
 
 
-async def test_segments_with_little_in_them_do_not_add_up():
+async def test_nearly_empty_segments_do_not_accumulate():
     kit = Kit(ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     kept = []
@@ -248,7 +248,7 @@ async def test_segments_with_little_in_them_do_not_add_up():
     assert store.statistics()["moved_bytes"] < 100_000
 
 
-def test_holes_are_whole_pages_between_what_is_needed():
+def test_holes_are_whole_pages_between_needed_records():
     def record(kind, at, end):
         return SegmentRecord(kind, at, bytes(32), end - at - records.RECORD_HEADER, 0, 0)
 
@@ -265,7 +265,7 @@ def test_holes_are_whole_pages_between_what_is_needed():
         assert records.holes(written, lambda _, f=flags: next(f)) == [Hole(*h) for h in holes]
 
 
-def test_parts_are_small_and_everything():
+def test_parts_are_bounded_and_cover_all_records():
     written = [SegmentRecord(TOMBSTONE, n, bytes(32), n % 5 << 20, n, n) for n in range(2500)]
     found = list(parts(b"".join(records.entry(*r) for r in written), PART))
     assert [r for part in found for r in part] == written

@@ -1,4 +1,4 @@
-"""Chunks that ask for more or fewer copies than the cluster keeps: they are where they belong."""
+"""Chunks with their own replication factor are stored on the right servers."""
 
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -46,7 +46,7 @@ def misplaced(cluster, ids):
 
 
 @pytest.mark.full
-async def test_each_is_at_its_homes_and_can_be_read():
+async def test_each_chunk_is_on_its_replicas_and_readable():
     async with some_of_each() as (cluster, client, ids):
         assert not misplaced(cluster, ids)
         assert all(n.status()["to_move"] == 0 for n in cluster.nodes.values())
@@ -55,7 +55,7 @@ async def test_each_is_at_its_homes_and_can_be_read():
 
 
 @pytest.mark.full
-async def test_a_server_that_was_away_gets_what_it_should_have_and_others_let_go():
+async def test_a_returning_server_gets_its_chunks_and_fallbacks_drop_them():
     async with some_of_each((1, 2, 4)) as (cluster, _, ids):
         cluster.crash(3)
         writer = cluster.client("late", copies=2)
@@ -86,7 +86,7 @@ def late(pull, slow):
 
 @pytest.mark.full
 @pytest.mark.parametrize("leaving", [[], [1]], ids=["drained", "removed"])
-async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
+async def test_a_drained_server_hands_over_its_single_copies(leaving):
     async with some_of_each((1, 2)) as (cluster, client, ids):
         only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         assert len(only) > 3
@@ -98,7 +98,7 @@ async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
             if not cluster.lacking():
                 break
             await trio.sleep(0.5)
-        cluster.crash(1)  # the moment others say that they have everything
+        cluster.crash(1)  # as soon as the others report that they are complete
         for chunk_id in only:
             assert bytes(await client.read(chunk_id, 0, 2000)) == ids[chunk_id]
         cluster.publish(cluster.map.finish_chunks())
@@ -107,7 +107,7 @@ async def test_who_is_emptied_gives_away_what_nobody_else_has(leaving):
 
 
 @pytest.mark.full
-async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_number():
+async def test_a_resent_chunk_keeps_its_id_after_the_replication_factor_changes():
     async with some_of_each((0,)) as (cluster, _, ids), trio.open_nursery() as nursery:
         writer = cluster.client("later", copies=2)
         await nursery.start(writer.run)
@@ -121,7 +121,7 @@ async def test_what_is_put_again_keeps_its_id_when_the_volume_asks_for_another_n
 
 
 @pytest.mark.full
-async def test_single_copies_that_no_change_would_save_are_told():
+async def test_single_copies_that_no_change_would_save_are_reported():
     async with some_of_each((0, 1)) as (cluster, _, ids):
         assert [n.status()["single"] for n in cluster.nodes.values()] == [0] * 5
         there = sum(copies_of(i) == 1 for i in cluster.nodes[2].store.index)
@@ -138,8 +138,8 @@ async def test_single_copies_that_no_change_would_save_are_told():
 
 @pytest.mark.full
 @pytest.mark.parametrize("leaving", [[], [1]], ids=["drained", "removed"])
-async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
-    """The new home may never come back, and while homes move nobody can take its place."""
+async def test_a_chunk_goes_to_a_remaining_server_if_its_new_replica_is_down(leaving):
+    """The new replica may never return, and it cannot be replaced during a transition."""
     async with some_of_each((1, 2)) as (cluster, client, ids):
         only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         nodes = (replace(n, chunk_weight=0.0 if n.number == 1 else 1.0) for n in cluster.map.nodes)
@@ -166,7 +166,7 @@ async def test_what_cannot_go_to_its_new_home_goes_to_one_that_stays(leaving):
 
 
 @pytest.mark.full
-async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies():
+async def test_a_drain_waits_for_a_restarting_server_with_single_copies():
     async with some_of_each((1, 2)) as (cluster, client, ids):
         only = [i for i in ids if replicas_of(cluster.map, i) == (1,)]
         seen = {}
@@ -177,7 +177,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
         cluster.publish(cluster.map.begin(nodes, leaving=[1]))
         seen[1] = "suspect"
         await trio.sleep(5)
-        assert cluster.lacking()  # nobody has asked it yet
+        assert cluster.lacking()  # it has not been queried yet
         cluster.crash(1)
         seen[1] = "dead"
         await trio.sleep(300)
@@ -192,7 +192,7 @@ async def test_who_is_emptied_and_restarts_is_waited_for_if_it_has_single_copies
 
 @pytest.mark.full
 @pytest.mark.parametrize("copies", [1, 2])
-async def test_who_dies_while_it_is_emptied_holds_nothing_up_for_ever(copies, monkeypatch):
+async def test_a_server_that_dies_during_a_drain_does_not_block_it_forever(copies, monkeypatch):
     monkeypatch.setattr(lost_nodes, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with some_of_each((0, copies)) as (cluster, _, _):
         for node in cluster.nodes.values():

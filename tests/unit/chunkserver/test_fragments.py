@@ -139,7 +139,7 @@ async def test_the_rate_counts_what_a_rebuild_reads():
 
 @pytest.mark.full
 @pytest.mark.parametrize("dead", [False, True])
-async def test_a_move_copies_a_fragment_unless_its_old_home_is_dead(dead):
+async def test_a_move_copies_a_fragment_unless_its_old_server_is_dead(dead):
     async with stripe_cluster(NARROW, 5) as cluster:
         ids = await plant_many(cluster)
         held = len(cluster.nodes[1].store.index)
@@ -179,7 +179,7 @@ def remove(cluster, number):
 
 
 @pytest.mark.full
-async def test_a_removal_skips_a_dead_new_home_only_when_the_other_homes_are_whole(monkeypatch):
+async def test_a_removal_skips_a_dead_new_server_only_when_the_others_are_complete(monkeypatch):
     async with stripe_cluster(Scheme(2, 1), 4) as cluster:
         await trio.sleep(5)
         stripe_id = await cluster.plant([0, 1])
@@ -268,7 +268,9 @@ async def check_removal(monkeypatch):
         (check_removal, "_could_supply", set(), "given up"),
     ],
 )
-async def test_a_rule_of_completeness_and_its_mutant(monkeypatch, check, rule, result, violation):
+async def test_each_completeness_rule_holds_and_its_mutant_is_caught(
+    monkeypatch, check, rule, result, violation
+):
     await check(monkeypatch)
     monkeypatch.setattr(StripePass, rule, lambda *_: result)
     with violates(violation):

@@ -1,4 +1,4 @@
-"""Chunks follow the map: new homes pull and know when they have everything, old ones let go."""
+"""Chunks follow the map: new replicas pull them and report completion, and old ones drop them."""
 
 from dataclasses import replace
 
@@ -19,7 +19,7 @@ from tests.unit.chunkserver.changing_cluster import kept_cluster, put_some, with
 
 
 @pytest.mark.full
-async def test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go():
+async def test_a_new_replica_reports_completion_and_old_replicas_drop_their_chunks():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         assert not cluster.misplaced(ids)
@@ -59,8 +59,8 @@ async def test_a_drained_server_empties_itself():
 
 
 @pytest.mark.full
-async def test_it_is_not_complete_before_the_old_homes_refuse_old_writes():
-    """Work of before goes on at nodes 1 to 3: only one old home of any partition is fenced."""
+async def test_a_move_is_incomplete_until_old_replicas_refuse_stale_writes():
+    """Old requests still run on nodes 1 to 3, so only one old replica per partition is fenced."""
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 10)
         new = cluster.weights(n5=1.0)
@@ -89,7 +89,7 @@ async def test_a_server_without_the_map_is_no_witness():
         await put_some(cluster, client, 10)
         new = cluster.weights(n5=1.0)
         for keeper in cluster.keepers.values():
-            keeper._rpc = None  # nobody can ask for the map
+            keeper._rpc = None  # the map cannot be fetched
         cluster.publish(new, {5})
         await trio.sleep(100)
         _, complete = cluster.nodes[5].catch_up.complete()
@@ -100,7 +100,7 @@ async def test_a_server_without_the_map_is_no_witness():
 
 
 @pytest.mark.full
-async def test_one_dead_old_home_blocks_nothing():
+async def test_one_dead_old_replica_blocks_nothing():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         cluster.crash(2)
@@ -112,10 +112,10 @@ async def test_one_dead_old_home_blocks_nothing():
 
 
 @pytest.mark.full
-async def test_clients_learn_the_map_from_those_who_refuse_them():
+async def test_clients_learn_the_map_from_refusals():
     async with kept_cluster() as (cluster, client):
         await put_some(cluster, client, 5)
-        cluster.publish(cluster.weights(n5=1.0, n1=0.0))  # the client is not told
+        cluster.publish(cluster.weights(n5=1.0, n1=0.0))  # the client keeps its old map
         assert client.get_map().epoch == 1
         start = trio.current_time()
         ids = await put_some(cluster, client, 30)
@@ -132,7 +132,7 @@ async def test_clients_learn_the_map_from_those_who_refuse_them():
 
 
 @pytest.mark.full
-async def test_a_reader_with_a_map_from_before_finds_what_moved_away():
+async def test_a_reader_with_an_old_map_finds_moved_chunks():
     async with kept_cluster(7, spare=3) as (cluster, client):
         ids = await put_some(cluster, client)
         reader = cluster.client("reader")
@@ -161,8 +161,8 @@ async def test_moves_keep_to_their_bandwidth():
 
 
 @pytest.mark.full
-async def test_a_copy_that_somebody_counts_meanwhile_stays():
-    """A put that renews the copy between the homes' answers and the drop: it is not dropped."""
+async def test_a_copy_that_is_renewed_during_the_handover_stays():
+    """A put renews the copy between the replicas' replies and the drop, so the copy stays."""
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client, 30)
         node = cluster.nodes[1]
@@ -213,7 +213,7 @@ async def test_a_nearly_full_server_takes_clients_chunks_but_no_moved_ones():
 
 @pytest.mark.full
 @pytest.mark.parametrize("why", ["silent", "full"])
-async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
+async def test_a_replica_that_refuses_chunks_delays_no_other(why):
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client, 150)
         cluster.publish(cluster.weights(n5=1.0, n1=0.0))
@@ -236,7 +236,7 @@ async def test_a_home_that_takes_nothing_keeps_no_other_waiting(why):
 
 
 @pytest.mark.full
-async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
+async def test_a_server_marked_out_keeps_its_chunks_and_receives_only_new_ones():
     async with kept_cluster(6) as (cluster, client):
         ids = await put_some(cluster, client)
         node, before = cluster.nodes[2], cluster.map.tables
@@ -262,7 +262,7 @@ async def test_who_is_out_keeps_everything_and_is_given_only_what_is_new():
 
 
 @pytest.mark.full
-async def test_what_has_the_fewest_live_copies_is_pulled_first():
+async def test_chunks_with_the_fewest_live_copies_are_pulled_first():
     async with kept_cluster(9) as (cluster, _client):
         node = cluster.nodes[4]
         node.catch_up.completeness.peer_status = lambda number: (
@@ -284,7 +284,7 @@ async def test_what_has_the_fewest_live_copies_is_pulled_first():
 
 
 @pytest.mark.full
-async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again():
+async def test_surviving_chunks_regain_all_copies_after_two_servers_die():
     async with kept_cluster(9) as (cluster, client):
         ids = await put_some(cluster, client, 150)
         single = [i for i in ids if {1, 2} <= set(cluster.map.replicas(CHUNK, partition_of(i)))]
@@ -292,7 +292,7 @@ async def test_two_servers_die_at_once_and_what_is_left_has_all_its_copies_again
         cluster.crash(1)
         cluster.crash(2)
         cluster.publish(with_out(cluster, 1, 2))
-        cluster.publish(cluster.map.finish_chunks())  # as the driver does while a home is away
+        cluster.publish(cluster.map.finish_chunks())  # as the driver does while a replica is down
         await trio.sleep(100)
         assert not cluster.misplaced(ids)
 
@@ -303,42 +303,42 @@ MUTANTS = [
         ReplicaCompleteness,
         "fence_counts",
         lambda *_: True,
-        test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
+        test_a_move_is_incomplete_until_old_replicas_refuse_stale_writes,
         "assert not any(has(complete, p)",
     ),
     (
         ReplicaCompleteness,
         "sources_needed",
         lambda _, m: m.params.n,
-        test_one_dead_old_home_blocks_nothing,
+        test_one_dead_old_replica_blocks_nothing,
         "assert not cluster.lacking()",
     ),
     (
         ReplicaCompleteness,
         "sources_needed",
         lambda _, m: m.params.n - m.params.w,
-        test_it_is_not_complete_before_the_old_homes_refuse_old_writes,
+        test_a_move_is_incomplete_until_old_replicas_refuse_stale_writes,
         "assert not any(has(complete, p)",
     ),
     (
         HandOver,
         "_leave_to_others",
         lambda *_: False,
-        test_a_new_home_gets_everything_and_says_so_and_the_old_ones_let_go,
+        test_a_new_replica_reports_completion_and_old_replicas_drop_their_chunks,
         "hand_over.foreign() == before",
     ),
     (
         ClusterMap,
         "out",
         lambda *_: (),
-        test_who_is_out_keeps_everything_and_is_given_only_what_is_new,
+        test_a_server_marked_out_keeps_its_chunks_and_receives_only_new_ones,
         "assert len(node.store.index) == held",
     ),
     (
         HandOver,
         "unchanged",
         lambda *_: True,
-        test_a_copy_that_somebody_counts_meanwhile_stays,
+        test_a_copy_that_is_renewed_during_the_handover_stays,
         "assert node.store.has(chunk_id)",
     ),
 ]
@@ -346,7 +346,7 @@ MUTANTS = [
 
 @pytest.mark.full
 @pytest.mark.parametrize(("cls", "name", "broken", "check", "violation"), MUTANTS)
-async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check, violation):
+async def test_mutants_are_caught(monkeypatch, cls, name, broken, check, violation):
     assert hasattr(cls, name)
     monkeypatch.setattr(cls, name, broken)
     with violates(violation):
@@ -354,7 +354,7 @@ async def test_the_tests_find_mutants(monkeypatch, cls, name, broken, check, vio
 
 
 @pytest.mark.full
-async def test_gossip_spreads_the_map_and_who_is_there():
+async def test_gossip_spreads_the_map_and_the_membership():
     async with kept_cluster(gossip=True) as (cluster, _client):
         await trio.sleep(20)
         gossip = cluster.nodes[1].presence.gossip
@@ -378,7 +378,7 @@ async def test_gossip_spreads_the_map_and_who_is_there():
 
 async def spoil(cluster, chunk_id, numbers):
     """Turn a bit of the copies at some servers, and let them notice."""
-    for number in numbers:  # all of them before any is mended from another
+    for number in numbers:  # all of them, before one is repaired from another
         entry = cluster.nodes[number].store.index.get(chunk_id)
         cluster.disks[number].flip("segments/00000001.seg", entry.offset + 70)
     for number in numbers:
@@ -388,13 +388,13 @@ async def spoil(cluster, chunk_id, numbers):
 
 
 def moving(cluster, ids, new):
-    """A chunk that gets new homes, and its old ones."""
+    """Return a chunk that gets new replicas, and its old replicas."""
     chunk_id = next(i for i in ids if new.old_replicas(CHUNK, partition_of(i)))
     return chunk_id, cluster.map.replicas(CHUNK, partition_of(chunk_id))
 
 
 @pytest.mark.full
-async def test_a_chunk_that_is_lost_everywhere_holds_no_change_up_and_is_told():
+async def test_a_lost_chunk_is_reported_and_blocks_no_map_change():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         new = cluster.weights(n5=1.0)
@@ -430,7 +430,7 @@ async def test_a_change_waits_for_a_copy_that_leaves_with_its_server():
 
 
 @pytest.mark.full
-async def test_a_server_that_left_and_stays_silent_does_not_hold_a_change_up_for_ever(monkeypatch):
+async def test_an_unresponsive_removed_server_does_not_block_a_change_forever(monkeypatch):
     monkeypatch.setattr(lost_nodes, "LOST_AFTER", 200.0)  # an hour of retries takes half a minute
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)

@@ -54,7 +54,7 @@ def encoded(data, **options):
 
 
 def data_for(cluster, home, *, size=3000):
-    """Random data whose chunk has `home` among its homes."""
+    """Random data whose chunk has a replica on the given server."""
     while True:
         data = cluster.random.randbytes(size)
         chunk_id, _ = encoded(data)
@@ -153,7 +153,7 @@ async def test_a_stale_epoch_is_refused():
         cluster.map = Changed()
         with pytest.raises(StaleEpoch) as caught:
             await call("chunk.put", chunk_id, False, 1, data=raw, epoch=1)
-        assert caught.value.details == (real.encode(),)  # the caller needs nobody else for it
+        assert caught.value.details == (real.encode(),)  # the caller needs no other server
         assert (await call("chunk.get", chunk_id, 0, -1, epoch=1))[1] == raw  # it cannot be wrong
         await call("chunk.put", chunk_id, False, 1, data=raw, epoch=2)
         await call("chunk.delete", (chunk_id,))
@@ -205,7 +205,7 @@ async def test_a_bad_copy_is_never_returned_and_heals():
         assert "corrupt chunk replica" in cluster.nodes[1].status()["errors"][0][0]
 
 
-async def test_scrub_finds_what_nobody_reads_and_goes_on_after_a_restart():
+async def test_scrub_finds_unread_damage_and_resumes_after_a_restart():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         ids = sorted([await client.put(cluster.random.randbytes(20_000)) for _ in range(10)])
@@ -225,7 +225,7 @@ async def test_scrub_finds_what_nobody_reads_and_goes_on_after_a_restart():
         assert await node.scrub.run_once() == 3
 
 
-async def test_a_chunk_that_nobody_has_is_told_as_lost():
+async def test_a_chunk_without_any_copy_is_reported_as_lost():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         chunk_id = await client.put(b"precious" * 1000, durable=True)
@@ -243,7 +243,7 @@ async def test_a_chunk_that_nobody_has_is_told_as_lost():
         assert cluster.nodes[1].status()["quarantined"] == 1
 
 
-async def test_a_mute_server_delays_repairs_once_and_not_for_each_chunk():
+async def test_an_unresponsive_server_delays_repairs_only_once():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         ids = [await client.put(cluster.random.randbytes(2000), durable=True) for _ in range(30)]
@@ -264,7 +264,7 @@ async def test_a_mute_server_delays_repairs_once_and_not_for_each_chunk():
         assert all(map(node.store.has, ids))
 
 
-async def test_whoever_asks_about_a_copy_waits_until_it_was_looked_at():
+async def test_a_query_about_a_suspect_copy_waits_for_its_verification():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         chunk_id = await client.put(b"precious" * 1000, durable=True)
@@ -293,7 +293,7 @@ async def test_whoever_asks_about_a_copy_waits_until_it_was_looked_at():
 
 
 @pytest.mark.full
-async def test_a_home_that_was_down_catches_up_and_the_fallback_hands_over():
+async def test_a_replica_that_was_down_catches_up_and_the_fallback_hands_over():
     async with chunk_cluster(4) as cluster:
         client = await connected(cluster)
         cluster.crash(1)
@@ -347,7 +347,7 @@ async def test_put_survives_servers_that_are_down_and_fails_loudly_without_w():
             await client.put(b"y" * 10_000)
 
 
-async def test_a_silent_server_delays_nobody_for_long():
+async def test_an_unresponsive_server_causes_only_a_short_delay():
     async with chunk_cluster(4) as cluster:
         client = await connected(cluster)
         for number in (1, 2):
@@ -408,7 +408,7 @@ async def test_memory_is_bounded_when_every_server_is_silent(monkeypatch):
             assert client.statistics()["in_flight"] <= 120_000
 
 
-async def test_sync_puts_again_what_a_server_had_that_left():
+async def test_sync_resends_the_chunks_of_a_server_that_left():
     async with chunk_cluster(4) as cluster:
         client = await connected(cluster)
         chunk_id = await client.put(b"data" * 1000)
@@ -420,7 +420,7 @@ async def test_sync_puts_again_what_a_server_had_that_left():
         assert len(held) >= 2
 
 
-async def test_sync_puts_again_what_a_restart_lost():
+async def test_sync_resends_chunks_lost_in_a_restart():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         chunk_id = await client.put(b"fleeting" * 1000)
@@ -452,7 +452,7 @@ async def test_many_kept_buffers_start_a_barrier(monkeypatch):
         assert client.statistics()["unsynced_bytes"] == 0
 
 
-async def test_full_servers_are_told_as_such():
+async def test_full_servers_are_reported_as_full():
     options = ChunkStoreOptions(reserve=0)
     async with chunk_cluster(3, options=options, capacity=200_000) as cluster:
         client = await connected(cluster)
@@ -463,7 +463,7 @@ async def test_full_servers_are_told_as_such():
 
         with pytest.raises(DiskFull, match=r"bytes free"):
             await fill()
-        cluster.crash(3)  # room on the others would do
+        cluster.crash(3)  # free space on the others would suffice
         with pytest.raises(DiskFull, match=r"bytes free"):
             await fill()
         cluster.crash(2)
@@ -549,7 +549,7 @@ async def test_reads_outside_a_chunk_are_refused():
                 await client.read(chunk_id, offset, length)
 
 
-async def test_the_own_host_is_read_first_and_a_slow_home_last():
+async def test_the_local_host_is_read_first_and_a_slow_replica_last():
     async with chunk_cluster(4) as cluster:
         chunk_id, data = data_for(cluster, 3)
         client = await connected(cluster)
@@ -564,7 +564,7 @@ async def test_the_own_host_is_read_first_and_a_slow_home_last():
         assert order[3] not in homes
 
 
-async def test_what_a_crash_tore_is_fetched_again_or_forgotten():
+async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten():
     """A record whose data is bad in front of good ones, newer than the last hint."""
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
@@ -588,7 +588,7 @@ async def test_what_a_crash_tore_is_fetched_again_or_forgotten():
         assert not node.repair.queue
 
 
-async def test_a_server_whose_disk_failed_reads_on_and_ends_once_a_restart_helps():
+async def test_a_server_with_a_failed_disk_serves_reads_and_exits_once_a_restart_helps():
     async with chunk_cluster(3) as cluster:
         client = await connected(cluster)
         chunk_id = await client.put(b"here" * 1000, durable=True)
@@ -611,7 +611,7 @@ async def test_a_server_whose_disk_failed_reads_on_and_ends_once_a_restart_helps
 
 
 async def spoilt(cluster, client):
-    """A chunk whose copy at node 1 was found bad, and the others of its homes."""
+    """A chunk whose copy on node 1 was found corrupt, and its other replicas."""
     _, data = data_for(cluster, 1)
     chunk_id = await client.put(data, durable=True)
     await trio.sleep(1)
@@ -619,13 +619,13 @@ async def spoilt(cluster, client):
     others = [n for n in cluster.map.replicas(CHUNK, partition_of(chunk_id)) if n != 1]
     cluster.disks[1].flip("segments/00000001.seg", node.store.index.get(chunk_id).offset + 70)
     for number in others:
-        cluster.network.isolate(f"n{number}")  # nobody mends it yet
+        cluster.network.isolate(f"n{number}")  # no repair runs yet
     await node.repair.verify(chunk_id)
     assert node.store.quarantine.ids == {chunk_id}
     return chunk_id, others
 
 
-async def test_a_bad_copy_of_garbage_is_mended_no_more_though_a_server_is_away():
+async def test_repair_of_a_garbage_chunk_stops_although_a_server_is_down():
     async with chunk_cluster() as cluster:
         client = await connected(cluster)
         chunk_id, _ = await spoilt(cluster, client)
@@ -640,8 +640,8 @@ async def test_a_bad_copy_of_garbage_is_mended_no_more_though_a_server_is_away()
         )
 
 
-async def test_the_collector_judges_what_is_to_be_repaired():
-    """Else what was deleted while this server was away would be called lost for ever."""
+async def test_the_collector_also_examines_chunks_that_await_repair():
+    """Otherwise, chunks deleted while this server was down would count as lost forever."""
     async with chunk_cluster() as cluster:
         client = await connected(cluster)
         chunk_id, others = await spoilt(cluster, client)

@@ -31,7 +31,7 @@ def environment(disk=None, seed=1):
 
 
 class Kit:
-    """A store and what was put into it."""
+    """A store and its expected contents."""
 
     def __init__(self, env, options=SMALL, pages=False):
         self.env = env
@@ -139,7 +139,7 @@ async def test_synced_chunks_survive_power_loss_and_others_are_whole_or_absent()
     assert torn
 
 
-async def test_a_torn_tail_is_cut_and_said(kit):
+async def test_a_torn_tail_is_truncated_and_reported(kit):
     store = await kit.open()
     first = await kit.put()
     await kit.store.sync()
@@ -154,7 +154,7 @@ async def test_a_torn_tail_is_cut_and_said(kit):
     assert not store.has(second)
 
 
-async def test_bad_data_at_the_end_is_cut_and_in_the_middle_is_a_suspect(kit):
+async def test_bad_data_is_truncated_at_the_end_and_suspect_in_the_middle(kit):
     store = await kit.open()
     a, b, c = [await kit.put() for _ in range(3)]
     places = {i: store.index.get(i).offset for i in (a, b, c)}
@@ -167,7 +167,7 @@ async def test_bad_data_at_the_end_is_cut_and_in_the_middle_is_a_suspect(kit):
     assert store._active.size == places[c] - records.RECORD_HEADER
 
 
-async def test_a_damaged_record_header_is_skipped_and_said(kit):
+async def test_a_damaged_record_header_is_skipped_and_reported(kit):
     store = await kit.open()
     a, b, c = [await kit.put() for _ in range(3)]
     kit.env.disk.flip(FIRST, store.index.get(b).offset - 20)
@@ -220,7 +220,7 @@ async def test_a_damaged_segment_header_is_read_by_its_hint_or_moved_away(kit):
     assert {i for i in ids if not store.has(i)} == in_first
 
 
-async def test_a_vanished_segment_is_told_and_its_chunks_are_suspects(kit):
+async def test_a_vanished_segment_is_reported_and_its_chunks_are_suspects(kit):
     store = await kit.open()
     ids = [await kit.put(30_000) for _ in range(8)]
     in_first = sorted(i for i in ids if store.index.get(i).segment == 1)
@@ -229,7 +229,7 @@ async def test_a_vanished_segment_is_told_and_its_chunks_are_suspects(kit):
     store = await kit.open()
     assert "is gone" in store.recovery.errors[0]
     assert [i for i, _ in store.recovery.missing] == in_first
-    await store.delete(in_first[:-1], 99)  # nobody waits for these any more
+    await store.delete(in_first[:-1], 99)  # these no longer have a waiter
     await kit.put(90_000)
     await kit.put(90_000)
     store = await kit.crash()
@@ -240,14 +240,14 @@ async def test_a_vanished_segment_is_told_and_its_chunks_are_suspects(kit):
     assert not kit.env.disk.exists("segments/00000001.hint")
 
 
-async def test_deletion_gives_space_back_and_stays():
+async def test_deletion_frees_space_and_is_durable():
     kit = Kit(environment(SimDisk(random.Random(1), capacity=10_000_000)))
     store = await kit.open()
     ids = [await kit.put(30_000) for _ in range(9)]
     now = kit.env.clock.time_ns()
     free = kit.env.disk.usage()[1]
     await store.delete(ids[:4], now)
-    assert kit.env.disk.usage()[1] > free + 4 * 20_000  # whole blocks of what was freed
+    assert kit.env.disk.usage()[1] > free + 4 * 20_000  # whole blocks of the freed space
     assert [store.has(i) for i in ids] == [False] * 4 + [True] * 5
     for restart in ("none", "clean", "crash"):
         if restart == "clean":
@@ -275,7 +275,7 @@ async def test_segments_are_unlinked_when_nothing_needs_them():
     assert list(store.index) == sorted(ids[6:])
 
 
-async def test_a_tombstone_outlives_what_it_kills():
+async def test_a_tombstone_outlives_the_record_that_it_deletes():
     kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
     old = [await kit.put(30_000) for _ in range(3)]  # segment 1
@@ -292,7 +292,7 @@ async def test_a_tombstone_outlives_what_it_kills():
     assert list(store.index) == sorted(rest)
 
 
-async def test_segments_go_whatever_the_stamps_of_their_tombstones():
+async def test_segments_are_removed_regardless_of_their_tombstone_stamps():
     """Stamps may be rounds, which are above every time of day; see `dfs.base.gc_epochs`."""
     kit = Kit(environment(), ChunkStoreOptions(segment_size=100_000, reserve=0))
     store = await kit.open()
@@ -390,7 +390,7 @@ async def test_a_failed_sync_stops_writes_and_not_reads(kit):
 
 @pytest.mark.parametrize("seed", [0, 1, 2, 3, 5])  # with others the cache has lost the chunk
 async def test_a_segment_is_not_sealed_by_a_sync_beside_one_that_failed(seed):
-    """The kernel tells one of them only, and a hint would have the next start trust its cache."""
+    """Only one sync gets the error, and a hint would make the next start trust its cache."""
     disk = SimDisk(random.Random(seed), sync_delay=0.01)
     kit = Kit(environment(disk))
     store = await kit.open()
@@ -469,7 +469,7 @@ async def test_concurrent_puts_syncs_and_deletes_agree_with_recovery(kit):
 
 
 @pytest.mark.realtime
-async def test_on_a_real_disk(tmp_path):
+async def test_the_store_works_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path)
     kit = Kit(
         environment(disk),
@@ -517,7 +517,7 @@ async def test_pages_and_bytes_in_one_segment(kit):
     ids.append(await kit.put(30_000))
     await store.sync()
     size = store._active.size
-    # Cut within the padding: nothing is missing, and nothing is said.
+    # A truncation within the padding loses nothing and is not reported.
     kit.env.disk.open(FIRST).truncate(size - 10)
     store = await kit.open()
     assert (store.recovery.notes, store.recovery.errors) == ([], [])

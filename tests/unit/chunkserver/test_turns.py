@@ -1,4 +1,4 @@
-"""What is judged about a chunk is judged when it is its turn, not before the wait for it."""
+"""Decisions about a chunk are made under the store's lock, not before waiting for it."""
 
 import random
 
@@ -17,7 +17,7 @@ from dfs.testing.simulator.disk import SimDisk
 
 
 class Busy:
-    """A store whose turn is taken until `go`; what is started meanwhile waits in that order."""
+    """A store that is locked until `go`; calls that start meanwhile queue in order."""
 
     def __init__(self):
         self.rng = random.Random(1)
@@ -33,7 +33,7 @@ class Busy:
         return chunk_id, buffers, sum(map(len, buffers)), 5000
 
     async def together(self, **calls):
-        """Start calls one after the other while somebody else has the turn; their answers."""
+        """Queue the calls in order while the store is locked, and return their results."""
         answers = {}
 
         async def run(name, call):
@@ -53,7 +53,7 @@ def busy():
     return Busy()
 
 
-async def test_a_delete_of_the_unwanted_spares_what_was_touched_while_it_waited(busy):
+async def test_a_queued_delete_spares_chunks_that_were_touched_meanwhile(busy):
     store = await busy.open()
     wanted, forgotten = busy.chunk(), busy.chunk()
     for chunk in (wanted, forgotten):
@@ -78,8 +78,8 @@ class JudgesEarly(SegmentStore):
 
 
 @pytest.mark.parametrize("store_class", [SegmentStore, JudgesEarly])
-async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, store_class):
-    """However it came to the stamp, and whoever got the turn first."""
+async def test_a_chunk_acknowledged_with_a_newer_stamp_is_not_deleted(busy, store_class):
+    """This holds for each way to get the stamp, and for each order of the calls."""
     store = await busy.open(store_class)
     old = [busy.chunk() for _ in range(6)]
     for chunk in old:
@@ -97,7 +97,7 @@ async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
     assert answers["delete"] == stayed
     assert answers["renew"]
     assert answers["touch"] == [store.has(ids[1])]
-    # The other way round: what comes after the deletion finds nothing to renew, and is told.
+    # In the opposite order, the call after the deletion reports that it found nothing to renew.
     again = [busy.chunk() for _ in range(4)]
     for chunk in again:
         await store.put(*chunk, 10)
@@ -114,7 +114,7 @@ async def test_what_is_acknowledged_with_a_newer_stamp_is_not_deleted(busy, stor
 
 
 async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
-    """Somebody counts on it: the copy that replaces the bad one may come from who missed it."""
+    """A client relies on the stamp, and the replacement may come from a server that missed it."""
     store = await busy.open()
     chunk, other = busy.chunk(), busy.chunk()
     for bad in (chunk, other):
@@ -129,7 +129,7 @@ async def test_a_stamp_outlives_the_copy_that_was_bad(busy):
     assert not await store.put(*other, 20, copy=True)
 
 
-async def test_a_drop_asks_about_each_copy_at_its_turn(busy):
+async def test_a_drop_checks_each_copy_under_the_lock(busy):
     store = await busy.open()
     counted, other = busy.chunk(), busy.chunk()
     for chunk in (counted, other):
@@ -149,7 +149,7 @@ async def test_a_copy_of_garbage_is_not_stored_after_the_verdict(busy):
     answers = await busy.together(
         delete=lambda: store.delete([copy[0], new[0]], 100),
         copy=lambda: store.put(*copy, 50, copy=True),
-        put=lambda: store.put(*new, 50),  # a client's own: somebody wants it again
+        put=lambda: store.put(*new, 50),  # a put by a client, which needs the chunk again
     )
     assert answers["copy"] is False
     assert [store.has(c[0]) for c in (copy, new)] == [False, True]
@@ -184,7 +184,7 @@ async def test_a_touch_does_not_vouch_for_a_put_that_its_sync_missed(busy, monke
     assert await store.touch([chunk[0]], 20) == [True]
 
 
-async def test_nobody_counts_on_a_chunk_whose_space_is_needed_to_delete_it(busy, monkeypatch):
+async def test_a_chunk_cannot_be_renewed_while_its_deletion_waits_for_space(busy, monkeypatch):
     store = await busy.open()
     chunk = busy.chunk()
     await store.put(*chunk, 10)

@@ -32,7 +32,7 @@ def admission(tmp_path, clock):
     return Admission(SimpleNamespace(disk=disk, clock=clock), lambda: MAP)
 
 
-async def test_an_invitation_works_once_and_until_it_ends(admission, clock):
+async def test_an_invitation_works_once_and_until_it_expires(admission, clock):
     node_id, (_, public) = MAP.nodes[1].node_id, new_key()
     token, late = admission.invite(node_id, 60), admission.invite(node_id, 60)
     clock.now += 59
@@ -56,7 +56,7 @@ async def test_only_nodes_that_hold_metadata_get_the_authority(admission):
     assert [bool(authority) for authority in given] == [True, True, True, False]
 
 
-async def test_nonsense_is_refused(admission, tmp_path, clock):
+async def test_invalid_requests_are_refused(admission, tmp_path, clock):
     with pytest.raises(InvalidArgument, match="no node with id 00"):
         admission.invite(bytes(16), 60)
     with pytest.raises(InvalidArgument, match="not a valid public key"):

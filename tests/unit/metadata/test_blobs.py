@@ -73,8 +73,8 @@ async def test_reads_that_need_no_repair_run_inline():
 
 
 @pytest.mark.parametrize(("batch", "pieces"), [(1000, True), (1 << 20, False)])
-async def test_many_blobs_are_put_between_the_turns_of_others(monkeypatch, batch, pieces):
-    """With pieces that are large enough there are no others: the measure can tell."""
+async def test_a_put_of_many_blobs_yields_to_other_tasks(monkeypatch, batch, pieces):
+    """With large pieces no other task runs, which shows that the measurement can fail."""
     monkeypatch.setattr(module, "BATCH", batch)
     blobs = BlobService(await Store.open(make_env()))
     values = [b"%03d" % n * 100 for n in range(40)]

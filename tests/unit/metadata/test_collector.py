@@ -1,4 +1,4 @@
-"""Who collects: one metadata node, also when nobody uses the system volume."""
+"""One metadata node collects garbage, even if no client uses the system volume."""
 
 from functools import partial
 from random import Random
@@ -12,13 +12,13 @@ from dfs.metadata.gc.report import GcReport
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 
 
-async def test_another_node_collects_after_the_one_that_did_has_died():
+async def test_another_node_collects_after_the_collector_dies():
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         rounds = []
 
         async def look():
-            """What the workers of all nodes do now and then; returns whose round it is."""
+            """Run the periodic check of every node, and return the nodes that would collect."""
             rounds.clear()
             for machine in world.machines:
                 if machine.up:
@@ -34,11 +34,11 @@ async def test_another_node_collects_after_the_one_that_did_has_died():
             return one
 
         async def see_each_other():
-            """Who starts and is the first in the map's order may take over, which others notice."""
+            """A starting node that is first in the map's order may take over, which the others notice."""
             for machine in world.machines:
                 await machine.services["metadata"].homes.ensure_leader(SYSTEM_VOLUME)
 
-        for _ in world.machines:  # whoever is the first in the map's order dies, too
+        for _ in world.machines:  # the first node in the map's order dies too
             before = await look()
             before.crash()
             await trio.sleep(5)
@@ -47,7 +47,7 @@ async def test_another_node_collects_after_the_one_that_did_has_died():
             await see_each_other()
 
 
-async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises_no_room():
+async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_space():
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector
@@ -70,7 +70,7 @@ async def test_rounds_that_find_nothing_are_told_and_a_paused_collector_promises
 
 
 @pytest.mark.full
-async def test_who_waits_for_room_has_the_next_round_begin_and_leaves_the_collector_a_rest():
+async def test_a_client_that_waits_for_space_starts_the_next_cycle_after_a_pause():
     async with make_whole_cluster(Random(3)) as world:
         await create_volume(world.connect("operator"), "v")
         collector = world.machines[0].services["metadata"].collector

@@ -268,7 +268,7 @@ def test_partitions_of_rows():
     assert BUCKETS == 256
 
 
-# -- why a sum: whoever chooses values makes an exclusive or say "equal" for different data
+# -- Digests use a sum, because chosen values can make the XOR of different data equal.
 
 
 class XorDigests(PartitionDigests):

@@ -1,4 +1,4 @@
-"""What a metadata node takes on a disk that fills up: never others' copies, always deletes."""
+"""A metadata node with a nearly full disk refuses background copies, but accepts deletes."""
 
 import pytest
 import trio
@@ -17,7 +17,7 @@ LIMITS = DiskLimits(near=85, backfill=90, full=95, floor=0)
 
 
 class Disk:
-    """A disk as full as a test says, in per cent."""
+    """A disk whose usage in per cent is set by the test."""
 
     def __init__(self, node):
         self.percent = 86.0  # a disk that is emptier is looked at seldom
@@ -77,7 +77,7 @@ async def test_pushes_are_refused_at_90_per_cent_and_deletes_in_them_are_taken()
         with pytest.raises(DiskFull):
             await call("hints.deliver", 1, ((live, value, now), (dead, tombstone, now)))
         assert two.store.get(live) is None
-        # its own exchange names the cause, and brings the rows once there is room
+        # Its own exchange reports the cause, and fetches the rows once there is space.
         await trio.sleep(60)
         await one.antientropy.run_once()
         assert "accepts no data from other nodes" in one.antientropy.last_error
@@ -89,7 +89,7 @@ async def test_pushes_are_refused_at_90_per_cent_and_deletes_in_them_are_taken()
 
 
 async def test_writes_of_coordinators_and_removals_go_on():
-    """They were admitted where they began; what frees space is never refused."""
+    """The coordinator has admitted these writes, and a removal is never refused."""
     async with trio.open_nursery() as nursery:
         _, one, two, disk, _ = await start(nursery)
         disk.percent = 97.0

@@ -1,4 +1,4 @@
-"""A metadata node whose disk failed a sync ends at once, and the next process of it goes on."""
+"""A metadata node exits at once after a failed sync, and its next process continues."""
 
 from random import Random
 
@@ -14,7 +14,7 @@ VOLUME = b"v" * 16
 
 
 @pytest.mark.parametrize("log", ["lsm/", "journals/"])
-async def test_it_ends_and_is_started_again(log):
+async def test_a_node_exits_after_a_failed_sync_and_restarts(log):
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
         c = MetadataCluster(1, network, nursery)

@@ -94,7 +94,7 @@ async def until(condition, within):
     """Seconds until `condition()`, looked at ten times a second."""
     start = trio.current_time()
     with trio.fail_after(within):
-        while not condition():  # noqa: ASYNC110 - nobody would set an event
+        while not condition():  # noqa: ASYNC110 - there is no event to wait for
             await trio.sleep(0.1)
     return trio.current_time() - start
 
@@ -102,7 +102,7 @@ async def until(condition, within):
 # -------------------------------------------------------------------------------------- liveness
 
 
-async def test_who_is_up_follows_the_gossip():
+async def test_node_liveness_follows_the_gossip():
     async with running() as world:
         watcher = world.members[1].presence
         assert [watcher.is_up(n) for n in (1, 2, 3)] == [True, True, True]
@@ -126,7 +126,7 @@ async def test_a_node_is_always_up_for_itself():
         assert alone.presence.is_up(2)
 
 
-async def test_chunkservers_of_a_number_say_nothing_about_metadata_nodes():
+async def test_a_chunkserver_does_not_affect_the_liveness_of_its_metadata_node():
     async with running() as world:
         watcher = world.members[1].presence
         await trio.sleep(DEAD)  # none of them runs
@@ -136,7 +136,7 @@ async def test_chunkservers_of_a_number_say_nothing_about_metadata_nodes():
         assert watcher.is_up(2)
 
 
-async def test_others_are_told_the_disk_and_the_load():
+async def test_disk_usage_and_load_are_announced():
     async with running() as world:
         world.members[2].free = 123
         await trio.sleep(30)
@@ -149,7 +149,7 @@ async def test_others_are_told_the_disk_and_the_load():
 # --------------------------------------------------------------------------------------- returns
 
 
-async def test_a_return_from_the_dead_is_told():
+async def test_the_return_of_a_dead_node_is_reported():
     async with running() as world:
         watcher = world.members[1]
         watcher.returned.clear()
@@ -164,8 +164,8 @@ async def test_a_return_from_the_dead_is_told():
         assert 3 not in again.returned, "not of itself"
 
 
-async def test_a_restart_that_nobody_missed_is_told():
-    """Who was away for a moment has missed what was sent to it all the same."""
+async def test_an_undetected_restart_is_reported():
+    """Even a node that was down only briefly has missed messages."""
     async with running() as world:
         watcher = world.members[1]
         watcher.returned.clear()
@@ -194,7 +194,7 @@ async def test_a_partition_that_heals_is_a_return():
         await until(lambda: {1, 2} <= set(world.members[3].returned), DEAD)
 
 
-async def test_a_chunkserver_is_no_metadata_node_that_returns():
+async def test_a_returning_chunkserver_is_not_reported_as_a_metadata_node():
     async with running() as world:
         watcher = world.members[1]
         watcher.returned.clear()
@@ -210,7 +210,7 @@ async def test_a_chunkserver_is_no_metadata_node_that_returns():
 # ------------------------------------------------------------------------------------------ maps
 
 
-async def test_a_newer_map_is_fetched_from_whoever_shows_it():
+async def test_a_newer_map_is_fetched_from_the_node_that_announces_it():
     async with running() as world:
         newer = world.map.successor(world.map.nodes)
         switched = {n: [] for n in (2, 3)}
@@ -266,7 +266,7 @@ async def test_another_map_of_the_same_epoch_stops_writes():
         assert world.members[1].keeper() == one
 
 
-async def test_it_no_longer_follows_the_keeper_when_it_has_ended():
+async def test_presence_unsubscribes_from_the_map_keeper_when_it_ends():
     async with running() as world:
         member = world.members[2]
         assert member.keeper._subscribers
@@ -299,7 +299,7 @@ async def twin_of(network, cluster_map, number, boot):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_later_life_of_the_node_ends_it():
+async def test_a_later_boot_of_the_node_stops_this_process():
     async with running() as world:
         first = world.members[3]
         async with twin_of(world.network, world.map, 3, boot=2):
@@ -315,7 +315,7 @@ async def test_a_later_life_of_the_node_ends_it():
             assert world.members[1].presence.is_up(3), "as the later one"
 
 
-async def test_an_earlier_life_of_the_node_ends_itself():
+async def test_a_process_with_an_earlier_boot_number_stops_itself():
     async with running() as world:
         first = world.members[3]
         first.crash()
@@ -333,7 +333,7 @@ async def test_an_earlier_life_of_the_node_ends_itself():
         assert second.error is None
 
 
-async def test_a_whole_node_stops_with_the_words_of_the_usurped():
+async def test_a_superseded_node_stops_with_an_explanation():
     async with SimNetwork(random.Random(1), SystemClock()) as network, trio.open_nursery() as n:
         cluster = MapCluster(1, network, n, nodes=3)
         await cluster.start()

@@ -17,7 +17,7 @@ SIZE = 100_000
 
 
 class Stand:
-    """A cluster, a volume and a collector that runs when it is told to."""
+    """A cluster, a volume and a collector that runs on request."""
 
     def __init__(self, world):
         self.world = world

@@ -1,4 +1,4 @@
-"""Users who put more than they name, beside others, on disks that are soon full."""
+"""Users store unreferenced chunks on nearly full disks that they share with other users."""
 
 import contextlib
 from random import Random
@@ -38,7 +38,7 @@ async def small_disks(monkeypatch):
 
 
 def chunks_of(stand, name):
-    """A client of her own making, who may write to some volume."""
+    """A custom client of a user who may write to some volume."""
     cluster = stand.world.connect(name)
     cluster.rpc.grants = Grants(name.encode(), volumes={b"v" * 16: ("v", True)}, user=name)
     return stand.world.chunk_client(
@@ -50,7 +50,7 @@ def chunks_of(stand, name):
 
 
 async def fill(stand, chunks, most=1000):
-    """Put what nobody will name until that is refused; the chunks."""
+    """Put unreferenced chunks until a put is refused, and return the chunks."""
     put = []
     with contextlib.suppress(DiskFull):
         while len(put) < most:
@@ -63,7 +63,7 @@ def room(stand):
 
 
 @pytest.mark.full
-async def test_chunks_that_nothing_names_leave_room_for_others(monkeypatch):
+async def test_unreferenced_chunks_leave_space_for_other_users(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         before = room(stand)
         eve, mallory = chunks_of(stand, "eve"), chunks_of(stand, "mallory")
@@ -79,7 +79,7 @@ async def test_chunks_that_nothing_names_leave_room_for_others(monkeypatch):
 
 
 @pytest.mark.full
-async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
+async def test_a_user_who_keeps_renewing_garbage_is_charged_for_it(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         eve = chunks_of(stand, "eve")
         mine = await fill(stand, eve, 12)
@@ -93,7 +93,7 @@ async def test_who_renews_garbage_for_ever_has_it_on_her_account(monkeypatch):
 
 
 @pytest.mark.full
-async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
+async def test_a_user_who_references_all_chunks_never_reaches_the_limit(monkeypatch):
     async with small_disks(monkeypatch) as stand:
         alice = stand.world.connect("alice")
         volume = (await open_volume_by_name(alice, "v")).volume_id
@@ -116,8 +116,8 @@ async def test_who_names_what_she_puts_never_meets_a_limit(monkeypatch):
             nursery.cancel_scope.cancel()
 
 
-async def test_what_is_on_accounts_and_whether_it_is_named():
-    """Pages are asked for until there is none; the last ones named are told with the last."""
+async def test_charged_chunks_are_listed_and_referenced_ones_are_reported():
+    """Pages are requested until one is empty; the last request reports the last references."""
     owed, told = [b"%d" % n * 32 for n in range(3)], []
     counts = RefCounts(":memory:")
     counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")

@@ -1,4 +1,4 @@
-"""Rounds of the collector over a whole simulated cluster."""
+"""Garbage collection cycles in a whole simulated cluster."""
 
 from functools import partial
 from itertools import combinations
@@ -61,7 +61,7 @@ async def test_space_of_deleted_files_comes_back_and_the_others_are_whole():
 
 
 @pytest.mark.full
-async def test_a_limit_on_deletions_holds_unless_somebody_wants_room():
+async def test_the_deletion_limit_applies_unless_a_client_needs_space():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         names = [b"f%d" % i for i in range(20)]
         for name in names:
@@ -80,7 +80,7 @@ async def test_a_limit_on_deletions_holds_unless_somebody_wants_room():
 
 
 @pytest.mark.full
-async def test_what_a_killed_put_left_is_spared_for_a_day_unless_room_is_needed(monkeypatch):
+async def test_chunks_of_a_killed_put_are_kept_for_a_day_unless_space_is_needed(monkeypatch):
     monkeypatch.setattr(round_module, "DAY", round_module.DAY // 100)
     async with standing() as stand:
         chunks = stand.world.chunk_client(
@@ -118,7 +118,7 @@ async def test_a_deleted_volume_leaves_nothing():
 
 
 @pytest.mark.full
-async def test_a_volume_whose_deletion_was_interrupted_is_whole_until_it_goes_on():
+async def test_a_volume_stays_intact_until_its_interrupted_deletion_resumes():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
             await stand.write(fs, b"a")
@@ -137,7 +137,7 @@ async def test_a_volume_whose_deletion_was_interrupted_is_whole_until_it_goes_on
 
 
 @pytest.mark.full
-async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills():
+async def test_history_keeps_deleted_data_and_expires_when_a_disk_fills():
     async with (
         standing(history="1s:1d") as stand,
         stand.world.filesystem(stand.world.connect("c"), "v") as fs,
@@ -156,7 +156,7 @@ async def test_history_keeps_what_was_deleted_and_gives_it_up_when_a_disk_fills(
 
 
 @pytest.mark.full
-async def test_an_upload_that_takes_many_rounds_is_committed_whole():
+async def test_an_upload_that_spans_many_cycles_is_committed_whole():
     async with standing() as stand:
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
             real = fs._chunks.sync
@@ -176,7 +176,7 @@ async def test_an_upload_that_takes_many_rounds_is_committed_whole():
 
 
 @pytest.mark.full
-async def test_a_client_that_slept_for_some_rounds_goes_on_with_the_newest_tree():
+async def test_a_client_that_slept_for_some_cycles_resumes_with_the_newest_tree():
     async with standing() as stand:
         names = [b"file %d" % i for i in range(400)]
         async with stand.world.filesystem(stand.world.connect("awake"), "v") as fs:
@@ -185,7 +185,7 @@ async def test_a_client_that_slept_for_some_rounds_goes_on_with_the_newest_tree(
             await stand.round(2)
             async with stand.world.filesystem(stand.world.connect("sleeper"), "v") as sleeper:
                 assert len(await listed(sleeper)) == len(names)
-                sleeper.session.nodes = NodeCache()  # it has forgotten what it knew
+                sleeper.session.nodes = NodeCache()  # it has lost its state
                 root = sleeper.session.view.root
                 stand.world.network.isolate("sleeper")
                 for name in names[::2]:
@@ -200,7 +200,7 @@ async def test_a_client_that_slept_for_some_rounds_goes_on_with_the_newest_tree(
 
 
 @pytest.mark.full
-async def test_a_node_that_was_away_is_judged_anew():
+async def test_a_node_that_was_down_is_examined_again():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         for name in (b"a", b"b"):
             await stand.write(fs, name)
@@ -217,7 +217,7 @@ async def test_a_node_that_was_away_is_judged_anew():
 
 
 @pytest.mark.full
-async def test_who_is_out_deletes_what_it_has_kept():
+async def test_a_node_marked_out_deletes_its_garbage():
     async with make_whole_cluster(Random(1), machines=4) as world:
         stand = Stand(world)
         await create_volume(world.connect("operator"), "v", {"history": "none"})
@@ -266,7 +266,7 @@ async def test_a_volume_without_a_majority_keeps_no_other_waiting():
 
 
 @pytest.mark.full
-async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
+async def test_clients_that_report_no_gc_cycle_block_collection(monkeypatch):
     async with standing() as stand:
         monkeypatch.setattr(entries, "REPORTS_LOCKS", b"")  # with which programs of today begin
         async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
@@ -281,7 +281,7 @@ async def test_programs_that_tell_no_rounds_hold_everything_up(monkeypatch):
 
 
 @pytest.mark.full
-async def test_files_that_were_open_when_their_program_was_killed_go_too(monkeypatch):
+async def test_open_orphans_of_a_killed_client_are_collected(monkeypatch):
     monkeypatch.setattr(service, "SESSION_TTL", 30.0)
     async with standing() as stand:
         async with trio.open_nursery() as nursery:
@@ -305,7 +305,7 @@ async def test_files_that_were_open_when_their_program_was_killed_go_too(monkeyp
 
 @pytest.mark.full
 @pytest.mark.parametrize("looked", [False, True])
-async def test_states_tell_who_wrote_though_they_have_gone(looked):
+async def test_restore_points_name_writers_whose_sessions_have_ended(looked):
     async with standing(history="1s:1d") as stand:
         info = await open_volume_by_name(stand.cluster, "v")
         await stand.round()
@@ -315,7 +315,7 @@ async def test_states_tell_who_wrote_though_they_have_gone(looked):
                 open_session(stand.cluster, info.volume_id, name="idle"),
             ):
                 await writer.transact(partial(make_file, info.params["salt"], name.encode()))
-        if looked:  # as `dfs log` does: what was written has a tree before the round
+        if looked:  # As `dfs log` does, build a tree of the writes before the cycle.
             await force_checkpoint(stand.cluster, info.volume_id)
         await stand.round()
         async with open_session(stand.cluster, SYSTEM_VOLUME, mode="ro") as system:
@@ -328,7 +328,7 @@ def make_file(salt, name, txn):
     Namespace(salt).create(txn, ROOT_INO, name, REG, 0o644, ino, Caller(), 1)
 
 
-def test_names_of_writers_pass_on_to_the_next_state():
+def test_names_of_writers_pass_on_to_the_next_restore_point():
     kept = [State(seq, seq, b"", made_by=(name,)) for seq, name in enumerate("abcab")]
     assert inherit_writers(kept, ()) == []
     assert inherit_writers(kept, {1, 2}) == [kept[3]._replace(made_by=("b", "c", "a"))]
@@ -336,7 +336,7 @@ def test_names_of_writers_pass_on_to_the_next_state():
 
 
 @pytest.mark.full
-async def test_what_only_history_keeps_can_be_had_back_but_no_snapshot():
+async def test_space_held_by_history_is_reclaimable_but_that_of_snapshots_is_not():
     async with (
         standing(history="1s:1d") as stand,
         stand.world.filesystem(stand.world.connect("c"), "v") as fs,

@@ -1,4 +1,4 @@
-"""Deleted volumes: the collector has their homes forget the journals."""
+"""The collector makes the replicas forget the journals of deleted volumes."""
 
 import contextlib
 from random import Random
@@ -36,7 +36,7 @@ async def delete(world, name, **options):
     await trio.sleep(1)
 
 
-async def test_homes_forget_what_is_deleted_and_nothing_else():
+async def test_replicas_forget_only_deleted_volumes():
     async with make_whole_cluster(Random(1)) as world:
         kept, gone = await make(world, "kept"), await make(world, "gone")
         assert await collect(world) == 0
@@ -51,7 +51,7 @@ async def test_homes_forget_what_is_deleted_and_nothing_else():
         assert [info.name for info in await list_volumes(world.connect("operator"))] == ["kept"]
 
 
-async def test_a_creation_that_comes_late_is_told_of_the_end():
+async def test_a_late_creation_learns_that_the_volume_was_deleted():
     async with make_whole_cluster(Random(1)) as world:
         info = await create_volume(world.connect("operator"), "v")
         await delete(world, "v")
@@ -63,7 +63,7 @@ async def test_a_creation_that_comes_late_is_told_of_the_end():
 
 
 async def test_a_volume_that_has_ended_is_kept_while_it_has_a_name():
-    """Whoever deletes it died in between, and somebody will go on."""
+    """The deleting client crashed halfway, and another client will finish the deletion."""
     async with make_whole_cluster(Random(1)) as world:
         volume = await make(world, "v")
         await world.connect("operator").rpc.call(
@@ -77,7 +77,7 @@ async def test_a_volume_that_has_ended_is_kept_while_it_has_a_name():
 
 @pytest.mark.full
 async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
-    """As one that was deleted by force while its homes were away."""
+    """An example is a volume that was deleted by force while its replicas were down."""
     async with make_whole_cluster(Random(1)) as world:
         info = await create_volume(world.connect("operator"), "v")
         async with open_registry(world.connect("operator")) as registry:
@@ -91,8 +91,8 @@ async def test_a_volume_without_a_name_that_has_not_ended_is_kept():
 
 @pytest.mark.full
 @pytest.mark.parametrize("alone", [False, True])
-async def test_who_was_away_forgets_when_it_is_back(alone):
-    """It asks the others for what it missed; if none of them answers, the collector tells it."""
+async def test_a_node_that_was_down_forgets_the_volume_on_its_return(alone):
+    """The node asks its peers for missed entries; if none replies, the collector notifies it."""
     async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
         away = world.machines[2]
@@ -109,7 +109,7 @@ async def test_who_was_away_forgets_when_it_is_back(alone):
         assert held(world) == [set()] * 3
 
 
-async def test_an_end_in_doubt_after_a_power_cut_is_decided():
+async def test_a_deletion_with_an_unknown_outcome_is_decided_after_a_power_cut():
     async with make_whole_cluster(Random(1)) as world:
         await make(world, "v")
         await delete(world, "v")

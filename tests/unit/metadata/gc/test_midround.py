@@ -1,4 +1,4 @@
-"""What clients do in the middle of a round, or before the first one."""
+"""Clients act during a GC cycle, or before the first one."""
 
 from functools import partial
 
@@ -123,7 +123,7 @@ async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collect
 
 
 @pytest.mark.full
-async def test_what_is_on_its_way_when_the_first_round_begins_is_spared():
+async def test_uploads_in_flight_at_the_start_of_the_first_cycle_are_spared():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         real = fs._chunks.sync
 

@@ -9,10 +9,10 @@ from tests.unit.metadata.gc.gc_cluster import standing
 @pytest.mark.full
 @pytest.mark.parametrize(("known", "survives"), [(GcCycle.KNOWN, True), (1 << 30, False)])
 @pytest.mark.parametrize("overtaken", [False, True])
-async def test_a_chunk_that_came_to_such_a_server_is_not_deleted(
+async def test_a_new_chunk_on_a_server_that_missed_cycles_is_not_deleted(
     monkeypatch, overtaken, known, survives
 ):
-    """`overtaken`: another collector told the server of a later round first."""
+    """With `overtaken`, another collector has already announced a later cycle to the server."""
     monkeypatch.setattr(GcCycle, "KNOWN", known)
     async with standing() as stand:
         await stand.round(2)

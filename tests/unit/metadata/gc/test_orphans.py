@@ -1,4 +1,4 @@
-"""Files without a name on volumes that nobody writes to."""
+"""Orphaned files on volumes without a writer."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from tests.unit.client.support import VOLUME, filesystem, new_home, write_file
 INFO = SimpleNamespace(volume_id=VOLUME)
 
 
-async def test_what_readers_have_open_is_left_to_them():
+async def test_orphans_that_readers_have_open_are_kept():
     home = new_home()
     async with filesystem(home, flush=False) as fs:
         inos = [await write_file(fs, 1, name, b"x") for name in (b"a", b"b")]

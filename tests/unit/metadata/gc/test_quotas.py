@@ -36,7 +36,7 @@ class Careless(Quota):
 
 @contextlib.asynccontextmanager
 async def mounted(stand, name, *, honest=True):
-    """The volume `v` as a user has it, who may write to it."""
+    """The volume `v`, opened by a user with write access."""
     cluster = stand.world.connect(name)
     volume = (await open_volume_by_name(cluster, "v")).volume_id
     grants = Grants(name.encode(), volumes={volume: ("v", True)}, user=name)
@@ -52,7 +52,7 @@ async def mounted(stand, name, *, honest=True):
 
 @contextlib.asynccontextmanager
 async def limited(monkeypatch, **limits):
-    """A stand whose volume has a quota, and homes that notice soon that it is exceeded."""
+    """A cluster whose volume has a quota, and whose leader soon notices an excess."""
     monkeypatch.setattr(quotas, "BYTES", 200 * KIB)
     monkeypatch.setattr(quotas, "INODES", 5)
     async with standing() as stand:
@@ -67,7 +67,7 @@ async def add(stand, fs, names, size=100 * KIB):
 
 
 @pytest.mark.full
-async def test_who_counts_nothing_is_found_out_and_can_only_delete(monkeypatch):
+async def test_a_client_that_reports_no_usage_is_detected_and_can_only_delete(monkeypatch):
     async with limited(monkeypatch) as stand, mounted(stand, "eve", honest=False) as eve:
         await add(stand, eve, range(11))
         assert await read_usage(eve.session) == (0, 1)
@@ -90,7 +90,7 @@ async def test_who_counts_nothing_is_found_out_and_can_only_delete(monkeypatch):
 
 
 @pytest.mark.full
-async def test_others_stop_at_the_quota_once_a_lie_is_replaced(monkeypatch):
+async def test_other_clients_stop_at_the_quota_once_false_usage_is_corrected(monkeypatch):
     async with limited(monkeypatch) as stand:
         async with mounted(stand, "eve", honest=False) as eve:
             await add(stand, eve, range(9))
@@ -106,7 +106,7 @@ async def test_others_stop_at_the_quota_once_a_lie_is_replaced(monkeypatch):
 
 
 @pytest.mark.full
-async def test_an_honest_user_never_meets_it(monkeypatch):
+async def test_an_honest_user_is_never_restricted(monkeypatch):
     async with limited(monkeypatch) as stand, mounted(stand, "alice") as alice:
         for n in range(30):
             await add(stand, alice, (n,))
@@ -114,9 +114,9 @@ async def test_an_honest_user_never_meets_it(monkeypatch):
                 await stand.remove(alice, b"%d" % (n - 8))
             if n % 5 == 0:
                 assert (await stand.round()).closed == []
-        assert alice.session.statistics()["batches"] > 30  # nobody took the delegation
+        assert alice.session.statistics()["batches"] > 30  # the write lease was not recalled
         async with stand.world.filesystem(stand.world.connect("operator"), "v") as fs:
-            await set_limits(fs.session, 100 * KIB)  # less than what is there
+            await set_limits(fs.session, 100 * KIB)  # less than the current usage
         attr = await alice.lookup(ROOT_INO, b"29")
         for n in range(6):
             fh = await alice.open(attr.ino, writable=True)
@@ -128,7 +128,7 @@ async def test_an_honest_user_never_meets_it(monkeypatch):
 
 
 @pytest.mark.full
-async def test_inodes_count_too(monkeypatch):
+async def test_the_inode_quota_is_enforced_too(monkeypatch):
     async with limited(monkeypatch, inodes=10) as stand, mounted(stand, "eve", honest=False) as eve:
         await add(stand, eve, range(12), 10)
         await stand.round()
@@ -148,7 +148,7 @@ async def test_inodes_count_too(monkeypatch):
 @pytest.mark.parametrize(
     ("length", "size", "copies"), [(500, 500, 0), (1 / KIB, 500, 0), (60, 60, 15)]
 )
-async def test_data_that_no_size_tells_of_is_found(monkeypatch, length, size, copies):
+async def test_data_beyond_the_file_sizes_is_counted(monkeypatch, length, size, copies):
     """Beyond the end of a file, a byte of each chunk, or more copies than there are to be."""
     length, size = round(length * KIB), size * KIB
     async with limited(monkeypatch) as stand, mounted(stand, "eve") as eve:
@@ -166,7 +166,7 @@ async def test_data_that_no_size_tells_of_is_found(monkeypatch, length, size, co
 
 
 @pytest.mark.full
-async def test_what_a_tree_holds_is_found_by_reading_what_is_new():
+async def test_tree_usage_is_computed_from_new_nodes_only():
     async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
         await add(stand, fs, range(300), 10)
         await add(stand, fs, range(300, 310))

@@ -14,7 +14,7 @@ def path(tmp_path):
     return str(tmp_path / "counts")
 
 
-def test_a_full_disk_is_named_and_what_was_counted_stays(path):
+def test_a_full_disk_is_reported_and_the_counts_are_kept(path):
     with opened(path) as counts:
         counts.ref_nodes({b"first": 1})
 
@@ -32,7 +32,7 @@ def test_a_full_disk_is_named_and_what_was_counted_stays(path):
 
 
 @pytest.mark.parametrize("at", [0, 4096])
-def test_a_damaged_file_makes_way_for_a_new_one(path, at):
+def test_a_damaged_file_is_replaced(path, at):
     with opened(path) as counts:
         counts.ref_nodes({os.urandom(16): 1 for _ in range(5000)})
     with open(path, "r+b") as file:
@@ -45,7 +45,7 @@ def test_a_damaged_file_makes_way_for_a_new_one(path, at):
         assert counts.totals()["nodes"] == 0
 
 
-async def test_errors_of_a_round_pass(path):
+async def test_errors_of_a_cycle_propagate(path):
     with pytest.raises(ExceptionGroup) as caught, opened(path):
         async with trio.open_nursery():
             raise NoQuorum("nobody is there")

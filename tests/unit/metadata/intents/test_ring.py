@@ -1,4 +1,4 @@
-"""The ring keeps what it has acknowledged, in bounded room, and knows damage from a torn write."""
+"""The ring keeps acknowledged intents in bounded space, and tells damage from torn writes."""
 
 import contextlib
 from pathlib import Path
@@ -53,7 +53,7 @@ async def three_frames(disk, size=SIZE):
         await await_reply(ring.append(A, intent(2)))
 
 
-async def test_the_format_is_what_it_was():
+async def test_the_ring_format_is_unchanged():
     disk = new_disk()
     await three_frames(disk, 16 * PAGE)
     golden = (DATA / "intents-1.bin").read_bytes()
@@ -66,7 +66,7 @@ async def test_the_format_is_what_it_was():
 
 
 @pytest.mark.realtime
-async def test_on_a_real_disk(tmp_path):
+async def test_the_ring_works_on_a_real_disk(tmp_path):
     disk = RealDisk(tmp_path)
     assert IntentRing.open(disk) is None
     await three_frames(disk)
@@ -76,7 +76,7 @@ async def test_on_a_real_disk(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(30))
-async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
+async def test_acknowledged_intents_survive_power_cuts_and_failed_syncs(seed):
     random, disk = Random(seed), new_disk(seed, quick=seed % 2 == 0)
     ring, acked, number = IntentRing.make(disk, SIZE, SALT), {A: set(), B: set()}, 0
 
@@ -111,7 +111,7 @@ async def test_what_was_acknowledged_outlives_power_cuts_and_failed_syncs(seed):
     assert disk.open(RING).size() == SIZE
 
 
-async def test_an_intent_that_nobody_takes_back_keeps_no_other_volume_waiting():
+async def test_an_intent_that_is_never_released_blocks_no_other_volume():
     disk = new_disk()
     async with running(IntentRing.make(disk, SIZE, SALT)) as ring:
         ring.append(B, intent(1))
@@ -122,7 +122,7 @@ async def test_an_intent_that_nobody_takes_back_keeps_no_other_volume_waiting():
     assert held(IntentRing.open(disk))[B] == [intent(1)]
 
 
-async def test_no_more_is_held_than_there_is_room_for():
+async def test_held_intents_never_exceed_the_capacity():
     async with running(IntentRing.make(new_disk(), SIZE, SALT)) as ring:
         ring.append(A, intent(1, SIZE // 5))
         with pytest.raises(Busy, match="no journal has"):
@@ -132,7 +132,7 @@ async def test_no_more_is_held_than_there_is_room_for():
         assert list(ring.intents) == [(B, 1)]
 
 
-async def test_on_a_slow_disk_those_that_came_meanwhile_share_a_frame():
+async def test_intents_that_arrive_during_a_slow_sync_share_a_frame():
     async with running(IntentRing.make(new_disk(quick=False), SIZE, SALT)) as ring:
         before = ring.frames
         for later in [ring.append(A, intent(number)) for number in range(1, 9)]:
@@ -140,7 +140,7 @@ async def test_on_a_slow_disk_those_that_came_meanwhile_share_a_frame():
         assert ring.frames == before + 2
 
 
-async def test_damage_counts_where_a_frame_is_needed_and_nowhere_else():
+async def test_damage_matters_only_in_frames_that_are_needed():
     disk = new_disk()
     await three_frames(disk)
     for page in (0, 1, 9):
@@ -173,7 +173,7 @@ async def test_the_last_frame_is_known_to_be_damaged_once_it_is_marked():
         (lambda disk: disk.flip(MADE, 8), "format"),
     ],
 )
-async def test_a_ring_that_was_lost_is_not_begun_anew(harm, said):
+async def test_a_lost_ring_is_not_recreated(harm, said):
     disk = new_disk()
     await three_frames(disk)
     harm(disk)
@@ -181,7 +181,7 @@ async def test_a_ring_that_was_lost_is_not_begun_anew(harm, said):
         IntentRing.open(disk)
 
 
-async def test_what_a_client_has_written_does_not_pass_for_a_frame():
+async def test_client_data_cannot_pose_as_a_frame():
     disk, at = new_disk(), 2 * PAGE + SIZE
     _, forged = frames.encode(b"not the real one", [(B, *intent(9))], at, 0, at, SIZE)
     _, head = frames.encode(SALT, [(A, *intent(1, 2 * PAGE))], PAGE, 0, PAGE, SIZE)
@@ -192,7 +192,7 @@ async def test_what_a_client_has_written_does_not_pass_for_a_frame():
     assert list(held(IntentRing.open(disk))) == [A]
 
 
-def test_a_disk_without_room_is_left_as_it_was():
+def test_a_full_disk_is_left_unchanged():
     disk = new_disk(capacity=SIZE // 2)
     with pytest.raises(DiskFull):
         IntentRing.make(disk, SIZE, SALT)

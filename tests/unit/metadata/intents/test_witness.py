@@ -1,4 +1,4 @@
-"""Schedules of holders, witnesses and homes that chance seldom finds; the rules are README.md's."""
+"""Fixed schedules of lease holders, witnesses and leaders that random search rarely finds."""
 
 import contextlib
 from functools import partial
@@ -29,7 +29,7 @@ KEY = items.xattr_key(ROOT_INO, b"user.count")
 
 
 class Stage:
-    """A holder whose witnesses have their permits, and somebody who can ask anything."""
+    """A lease holder whose witnesses have permits, and a client for arbitrary requests."""
 
     def __init__(self, world, fs):
         self.world, self.fs, self.session = world, fs, fs.session
@@ -107,7 +107,7 @@ async def test_many_syncs_make_one_entry():
 
 
 @pytest.mark.full
-async def test_what_nobody_syncs_waits_no_longer_for_it():
+async def test_witnesses_do_not_delay_unsynced_changes():
     async with stage() as s:
         seq = s.core.seq
         await s.sync()
@@ -116,7 +116,7 @@ async def test_what_nobody_syncs_waits_no_longer_for_it():
         assert s.core.seq == seq + 1
 
 
-async def test_a_holder_that_is_cut_off_is_replayed_and_keeps_its_session():
+async def test_a_partitioned_holder_is_replayed_and_keeps_its_session():
     async with stage() as s:
         before = s.journaled
         assert await s.sync()
@@ -130,7 +130,7 @@ async def test_a_holder_that_is_cut_off_is_replayed_and_keeps_its_session():
         assert await s.seen() == s.count
 
 
-async def test_a_session_that_is_lost_tells_of_no_loss_of_what_was_synced():
+async def test_a_lost_session_reports_no_loss_of_synced_data():
     async with stage() as s:
         told = []
         s.session.on_fenced(lambda _held, inos: told.append(inos))
@@ -143,7 +143,7 @@ async def test_a_session_that_is_lost_tells_of_no_loss_of_what_was_synced():
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])
-async def test_a_node_that_hangs_costs_a_moment_be_it_the_home(number):
+async def test_a_hung_node_causes_a_short_delay_even_if_it_is_the_leader(number):
     async with stage() as s:
         s.world.network.isolate(f"m{number}")
         began = trio.current_time()
@@ -151,13 +151,13 @@ async def test_a_node_that_hangs_costs_a_moment_be_it_the_home(number):
         assert trio.current_time() - began < 0.1
 
 
-async def test_witnesses_that_are_far_away_are_given_the_time():
+async def test_distant_witnesses_get_a_longer_timeout():
     async with stage() as s:
         s.world.network.delay = (0.04, 0.05)
         assert [await s.sync() for _ in range(12)][-5:] == [True] * 5
 
 
-async def test_a_witness_that_started_again_takes_nothing_until_the_home_agrees():
+async def test_a_restarted_witness_accepts_nothing_until_the_leader_permits_it():
     async with stage() as s:
         number, epoch = s.owner % 3 + 1, s.core.epoch
         generation, *_ = await s.ask(number, "intent.open", epoch)
@@ -185,7 +185,7 @@ async def test_a_permit_that_a_seal_has_overtaken_is_void(monkeypatch):
             await s.ask(1, "intent.open", s.core.epoch)
 
 
-async def test_a_home_that_was_deposed_gives_no_permit():
+async def test_a_deposed_leader_gives_no_permit():
     async with stage() as s:
         old, epoch, new = s.owner, s.core.epoch, s.owner % 3 + 1
         s.world.network.isolate("holder")
@@ -196,7 +196,7 @@ async def test_a_home_that_was_deposed_gives_no_permit():
             await s.ask(old, "intent.open", epoch)
 
 
-def test_a_generation_begins_after_an_entry_of_this_owner_and_never_twice():
+def test_a_generation_begins_after_an_entry_of_this_leader_and_never_twice():
     core, made = (
         SimpleNamespace(
             leases=SimpleNamespace(writers={7: 3, 8: 4}), seq=10, control_pending=False
@@ -248,7 +248,7 @@ async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journa
 
 
 @pytest.mark.full
-async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
+async def test_chunks_that_the_leader_would_refuse_are_not_logged_at_witnesses():
     async with stage() as s:
         assert await s.sync(oldest=s.world.clock.elapsed_ns())
         for number in (1, 2, 3):
@@ -262,7 +262,7 @@ async def test_chunks_that_a_home_would_refuse_are_not_named_to_witnesses():
 
 
 @pytest.mark.full
-async def test_no_sync_succeeds_behind_what_a_home_would_refuse():
+async def test_no_sync_succeeds_after_a_change_that_the_leader_would_refuse():
     async with stage() as s:
         await s.session.transact(lambda txn: txn.put(items.xattr_key(ROOT_INO, b"x"), b"junk"))
         with pytest.raises(FsError, match="session was lost"):
@@ -270,7 +270,7 @@ async def test_no_sync_succeeds_behind_what_a_home_would_refuse():
 
 
 @pytest.mark.full
-async def test_a_batch_that_lingers_for_witnesses_gets_no_larger_than_a_home_takes():
+async def test_a_delayed_batch_stays_within_the_size_limit_of_the_leader():
     def remove(first, txn):
         for ino in range(first, first + 100):
             group = items.group(ino, items.EXTENT)
@@ -285,14 +285,14 @@ async def test_a_batch_that_lingers_for_witnesses_gets_no_larger_than_a_home_tak
         assert s.session.generation == 1
 
 
-async def test_a_permit_tells_the_round_of_the_collector():
+async def test_a_permit_carries_the_gc_cycle():
     async with stage() as s:
         s.world.network.isolate("holder")
         await s.ask(s.owner, "vol.mark", 9)
         assert (await s.ask(1, "intent.open", s.core.epoch))[2] == 9
 
 
-async def test_a_state_that_is_kept_has_what_witnesses_hold():
+async def test_a_restore_point_includes_the_intents_at_witnesses():
     async with stage() as s:
         before = s.journaled
         assert await s.sync()
@@ -315,7 +315,7 @@ async def test_users_log_only_what_they_may_commit():
             await s.ask(1, "intent.log", 1, generation, 0, 1, 0, pack(()))
 
 
-async def test_nodes_with_little_room_make_no_ring():
+async def test_nodes_with_little_free_space_create_no_ring():
     async with stage(warm=False) as s:
         for machine in s.world.machines:
             machine.disks[METADATA].capacity = 2 << 20
@@ -326,7 +326,7 @@ async def test_nodes_with_little_room_make_no_ring():
         assert not any(machine.disks[METADATA].exists(RING) for machine in s.world.machines)
 
 
-async def test_what_a_deleted_volume_has_left_is_forgotten():
+async def test_intents_of_a_deleted_volume_are_discarded():
     async with stage() as s:
         assert await s.sync()
         assert (await open_volume_by_name(s.world.connect("other"), "v")).volume_id == s.volume
@@ -345,13 +345,13 @@ def intent(after, upto, epoch=1):
     return Intent(epoch, 5, after, upto, pack(effects_of(upto)))
 
 
-def test_a_replay_takes_what_follows_the_journal_without_a_gap():
+def test_a_replay_applies_the_intents_that_follow_the_journal_without_a_gap():
     found = [intent(9, 10), intent(2, 5), intent(5, 8), intent(1, 2), intent(8, 9, epoch=2)]
     assert [i.upto for i, _ in missing_intents([*found, *found], 1, 3, system=False)] == [5, 8]
 
 
 @pytest.mark.parametrize("bad", [b"\xc1", pack(5), pack([(PUT, b"no key", b"")])])
-def test_a_replay_does_without_what_no_home_would_take(bad, caplog):
+def test_a_replay_omits_intents_that_no_leader_would_accept(bad, caplog):
     def replayed(*found):
         return list(group_into_commits(missing_intents(found, 1, 0, system=False)))
 

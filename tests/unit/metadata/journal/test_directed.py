@@ -1,4 +1,4 @@
-"""Schedules that random search seldom finds: the replica stays right, a broken one goes wrong."""
+"""Rare Paxos schedules in which the real replica stays correct and a mutant fails."""
 
 import pytest
 
@@ -92,7 +92,7 @@ def takeover(mutant):
     late = b.take(ACK)
     assert late
     b.own(1)
-    b.go({1, 2})  # finds the entry of 0, chooses it, then is told of nothing by 0
+    b.go({1, 2})  # finds and chooses the entry of node 0, and then receives nothing from node 0
     b.net = []
     b.propose(1, operation(2))
     b.net = [m for m in b.net if m[0] == 0]
@@ -121,7 +121,7 @@ def atonce(mutant):
 
 
 def amnesia(mutant):
-    """Node 2 forgets that it accepted what 0 was told is chosen."""
+    """Node 2 forgets that it accepted an entry that node 0 considers chosen."""
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 2})
@@ -189,7 +189,7 @@ def forgetful(mutant):
 
 
 def confirm_round(mutant):
-    """A confirm that began before a takeover says nothing to who asks after it."""
+    """A confirm that began before a leader change is not valid for a later request."""
     b = Bench(3, (0, 1, 2), mutant)
     b.own(0)
     b.go({0, 1, 2})
@@ -239,7 +239,7 @@ def confirm_deposed(mutant):
         (disturbed_by_accepted, "undisturbed", "isinstance(b.results.get(waiting), NotHome)"),
     ],
 )
-def test_a_rule_holds_and_its_breach_is_seen(schedule, mutant, violation):
+def test_each_rule_holds_and_its_mutant_is_caught(schedule, mutant, violation):
     schedule(None)
     with violates(violation):
         schedule(mutant)
@@ -271,7 +271,7 @@ def test_proposals_wait_in_line():
     assert [b.results[t] for t in tickets] == [2, 3, 4, 5]
 
 
-def test_followers_learn_the_last_entry_when_the_owner_is_idle():
+def test_followers_learn_the_last_entry_when_the_leader_is_idle():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -287,7 +287,7 @@ def test_followers_learn_the_last_entry_when_the_owner_is_idle():
     assert b.replicas[0].due() is None, "an informed, idle journal needs no timer"
 
 
-def test_a_wait_ends_at_its_deadline_and_says_who_answered():
+def test_a_wait_ends_at_its_deadline_and_names_the_members_that_replied():
     b = Bench(3, (0, 1, 2))
     late = b.do(0, "acquire", until=1.0)
     b.run(0, b.replicas[0].tick(1.0))
@@ -308,7 +308,7 @@ def test_a_wait_ends_at_its_deadline_and_says_who_answered():
     assert "confirm ballot" in str(b.results[confirm])
 
 
-def test_an_entry_in_doubt_is_finished_by_its_owner_when_the_others_return():
+def test_the_leader_finishes_an_undecided_entry_when_the_others_return():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -327,7 +327,7 @@ def test_an_entry_in_doubt_is_finished_by_its_owner_when_the_others_return():
     assert b.results[after] == 3
 
 
-def test_a_lost_proposer_whose_entry_was_chosen_by_the_next_one_learns_it():
+def test_a_deposed_proposer_learns_that_its_successor_chose_its_entry():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -342,7 +342,7 @@ def test_a_lost_proposer_whose_entry_was_chosen_by_the_next_one_learns_it():
     assert not b.replicas[0].is_leader
 
 
-def test_who_is_no_member_names_the_members_and_tells_them():
+def test_a_non_member_names_the_members_and_notifies_them():
     b = Bench(4, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -389,7 +389,7 @@ def test_a_blank_replica_proposes_nothing_but_fills_itself():
     b.agree()
 
 
-def test_who_is_behind_a_trimmed_journal_gets_its_base():
+def test_a_replica_behind_a_trimmed_journal_gets_its_base():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1})
@@ -410,7 +410,7 @@ def test_who_is_behind_a_trimmed_journal_gets_its_base():
     assert again.configs[-1][2] == (0, 1, 2)
 
 
-def test_who_starts_again_while_it_is_cut_off_learns_the_last_entry_all_the_same():
+def test_a_replica_that_restarts_while_partitioned_learns_the_last_entry():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -420,7 +420,7 @@ def test_who_starts_again_while_it_is_cut_off_learns_the_last_entry_all_the_same
     b.net = [(1, 0, (ANNOUNCE, 2, owner.state.head))]
     b.go({0, 1, 2})
     assert b.replicas[1].state.chosen == 2
-    b.replicas[1] = b.make(1)  # nobody has a reason to tell it again
+    b.replicas[1] = b.make(1)  # no member has a reason to send it again
     assert b.replicas[1].state.chosen == 1
     asked, b.net = 0, []
     for step in range(1500):
@@ -436,7 +436,7 @@ def test_who_starts_again_while_it_is_cut_off_learns_the_last_entry_all_the_same
     assert b.replicas[1].due() is None
 
 
-def test_only_what_is_durable_is_said_to_be_known():
+def test_only_durable_entries_are_reported_as_known():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1})
@@ -450,7 +450,7 @@ def test_only_what_is_durable_is_said_to_be_known():
     assert (REPLY, 0, (LEARNED, 2)) in b.replicas[2].handle(0, (ANNOUNCE, 2, head), 0.0)
 
 
-def test_recovery_knows_what_was_promised_and_accepted():
+def test_recovery_restores_promises_and_accepted_entries():
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go({0, 1, 2})
@@ -477,7 +477,7 @@ def test_a_malformed_history_raises_the_alarm():
         b.go({0, 1})
 
 
-def test_who_owns_nothing_proposes_and_confirms_nothing():
+def test_a_follower_neither_proposes_nor_confirms():
     b = Bench(3, (0, 1, 2))
     assert isinstance(b.results[b.propose(0, operation(1))], NotHome)
     assert isinstance(b.results[b.do(0, "confirm")], NotHome)

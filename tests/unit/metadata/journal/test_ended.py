@@ -1,4 +1,4 @@
-"""Journals of volumes that have ended: what the log keeps, and what homes tell each other."""
+"""The journals of deleted volumes: their log records, and the messages between replicas."""
 
 import random
 
@@ -18,8 +18,8 @@ from tests.unit.metadata.journal.running_log import W, history, running
 # ----------------------------------------------------------------------------------------- the log
 
 
-def test_the_record_is_as_it_was():
-    """Golden: what is on disks has to be read for ever, and takes 36 bytes."""
+def test_the_deletion_record_format_is_unchanged():
+    """The stored record takes 36 bytes and must stay readable."""
     (record,) = encode(V, ENDED)
     body = "9600c4000090c400920000"  # (0, b"", 0, (), b"", (0, 0))
     assert record.hex() == f"f677087a0b00000003{V.hex()}{body}"
@@ -102,7 +102,7 @@ async def lives(seed, *, steps=150):
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(20))
-async def test_what_ended_is_known_for_ever_and_the_rest_goes(seed):
+async def test_a_deletion_is_remembered_forever_and_other_records_are_dropped(seed):
     disk = await lives(seed)
     async with trio.open_nursery() as nursery:
         log, states = await running(disk, segment_bytes=1500)
@@ -134,10 +134,10 @@ async def test_older_versions_would_miss_entries_of_journals_in_pieces(monkeypat
             await lives(seed)
 
 
-# --------------------------------------------------------------------------------------- the homes
+# --------------------------------------------------------------------------------------- replicas
 
 
-async def test_a_forgotten_journal_is_never_begun_anew():
+async def test_a_forgotten_journal_is_never_recreated():
     """Whatever comes late: a genesis, a message, a question; and after a power cut, too."""
     async with cluster() as c:
         for k in range(2):
@@ -159,7 +159,7 @@ async def test_a_forgotten_journal_is_never_begun_anew():
                 assert V in c.hosts[0].deleted
 
 
-async def test_who_missed_the_end_is_told_when_it_asks():
+async def test_a_replica_that_missed_the_deletion_learns_it_on_request():
     async with cluster() as c:
         journal = c.journal(2)
         c.hosts[0].forget(V)
@@ -178,7 +178,7 @@ async def test_who_missed_the_end_is_told_when_it_asks():
         assert c.hosts[2].statistics()["journals"] == 0
 
 
-async def test_nobody_votes_as_a_stranger_for_what_has_ended():
+async def test_a_non_member_does_not_vote_for_a_deleted_volume():
     """Two of three have forgotten it: the third can neither decide anything nor lose its way."""
     async with cluster() as c:
         await c.journal(2).acquire(5)
@@ -189,7 +189,7 @@ async def test_nobody_votes_as_a_stranger_for_what_has_ended():
 
 
 @pytest.mark.parametrize("volume", [SYSTEM_VOLUME, MAP_JOURNAL])
-async def test_the_cluster_itself_never_ends(volume):
+async def test_the_cluster_journal_cannot_be_deleted(volume):
     async with cluster() as c:
         with pytest.raises(InvalidArgument):
             await c.ends[1].call("tcp://n0:1", "jrnl.forget", ((V, volume),), timeout=5)

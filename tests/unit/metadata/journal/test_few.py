@@ -1,4 +1,4 @@
-"""An entry goes to a majority first; the other members are asked late, and told in time."""
+"""An entry goes to a majority first; the other members receive it after a bounded delay."""
 
 import pytest
 
@@ -16,7 +16,7 @@ ALL = {0, 1, 2}
 
 
 def asked(b):
-    """Who was sent the entry in flight."""
+    """The members to which the entry in flight was sent."""
     return sorted(to for to, _, message in b.net if message[0] == ACCEPT)
 
 
@@ -41,7 +41,7 @@ def tick(b, now):
 
 
 @pytest.mark.parametrize("quick", [1, 2])
-def test_the_quicker_one_is_asked_alone(quick):
+def test_only_the_faster_follower_is_asked(quick):
     b = settled(quick)
     for k in range(5):
         ticket = b.propose(0, operation(10 + k))
@@ -50,7 +50,7 @@ def test_the_quicker_one_is_asked_alone(quick):
         assert b.results[ticket] == PROBES + k + 2
 
 
-def test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place():
+def test_all_followers_are_asked_when_the_preferred_one_does_not_reply():
     b = settled(2)
     ticket = b.propose(0, operation(10))
     b.net = []
@@ -71,7 +71,7 @@ def test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place():
     assert asked(b) == [1]
 
 
-def test_who_is_not_asked_hears_of_everything_under_load():
+def test_a_skipped_follower_learns_every_entry_under_load():
     b = settled(2)
     lag = 0
     for k in range(100):
@@ -84,7 +84,7 @@ def test_who_is_not_asked_hears_of_everything_under_load():
     b.agree()
 
 
-def test_who_is_not_asked_hears_of_much_at_once():
+def test_a_skipped_follower_receives_a_large_backlog_at_once():
     b = settled(2)
     lag = 0
     for k in range(20):
@@ -95,14 +95,14 @@ def test_who_is_not_asked_hears_of_much_at_once():
     b.agree()
 
 
-def test_a_config_goes_to_all():
+def test_a_config_entry_goes_to_all_members():
     b = settled(2)
     version = b.replicas[0].state.configs[-1][1] + 1
     b.propose(0, entries.encode(entries.CONFIG, 1, version, (0, 1, 2)))
     assert asked(b) == [1, 2]
 
 
-def test_who_was_left_out_takes_part_in_what_follows():
+def test_a_skipped_follower_takes_part_in_later_entries():
     b = settled(2)
     for k in range(3):
         b.propose(0, operation(40 + k))
@@ -117,7 +117,7 @@ def test_who_was_left_out_takes_part_in_what_follows():
 
 
 @pytest.mark.full
-def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
+def test_schedules_that_ask_only_a_majority_keep_the_invariants(monkeypatch):
     monkeypatch.setattr(thrifty, "PROBES", 1)
     for seed in range(40):
         run_cores(seed)
@@ -130,40 +130,40 @@ def test_schedules_in_which_few_are_asked_go_right(monkeypatch):
             proposer,
             "HEDGE",
             1.0,
-            test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place,
+            test_all_followers_are_asked_when_the_preferred_one_does_not_reply,
             "assert asked(b) == [1, 2]",
         ),
         (
             thrifty,
             "FEED",
             1.0,
-            test_who_is_not_asked_hears_of_everything_under_load,
+            test_a_skipped_follower_learns_every_entry_under_load,
             "assert lag <= FEED / STEP + 1",
         ),
         (
             thrifty,
             "FEED_BYTES",
             1 << 40,
-            test_who_is_not_asked_hears_of_much_at_once,
+            test_a_skipped_follower_receives_a_large_backlog_at_once,
             "assert 1 <= lag <= 4",
         ),
         (
             thrifty,
             "PROBES",
             1 << 40,
-            lambda: test_the_quicker_one_is_asked_alone(1),
+            lambda: test_only_the_faster_follower_is_asked(1),
             "assert asked(b) == [quick]",
         ),
         (
             thrifty,
             "PROBES",
             1,
-            test_all_are_asked_when_it_does_not_answer_and_another_takes_its_place,
+            test_all_followers_are_asked_when_the_preferred_one_does_not_reply,
             "settled: assert asked(b) == [1, 2]",
         ),
     ],
 )
-def test_each_broken_bound_is_seen(module, name, value, check, monkeypatch, violation):
+def test_the_mutant_of_each_bound_is_caught(module, name, value, check, monkeypatch, violation):
     monkeypatch.setattr(module, name, value)
     with violates(violation):
         check()

@@ -24,7 +24,7 @@ from dfs.volume import entries
 from tests.unit.metadata.journal.host_cluster import FIRST, HOMES, V, cluster
 
 
-async def test_created_owned_written_read_everywhere():
+async def test_entries_of_a_new_journal_are_readable_on_all_replicas():
     async with cluster() as c:
         assert [h.volumes() for h in c.hosts] == [[V]] * 3
         journal = c.journal(1)
@@ -54,7 +54,7 @@ async def test_creation_is_idempotent_and_refuses_another_genesis():
         assert c.hosts[1].get(b"w" * 16) is None
 
 
-async def test_creation_needs_a_majority_and_names_who_failed():
+async def test_creation_needs_a_majority_and_names_the_failed_nodes():
     async with cluster(create=False) as c:
         c.stop(0)
         c.stop(2)
@@ -62,7 +62,7 @@ async def test_creation_needs_a_majority_and_names_who_failed():
             await c.hosts[1].create(V, FIRST, timeout=1)
 
 
-async def test_a_home_that_missed_the_creation_fills_itself():
+async def test_a_replica_that_missed_the_creation_catches_up():
     async with cluster(create=False) as c:
         c.stop(2)
         await c.hosts[0].create(V, FIRST, timeout=1)
@@ -84,14 +84,14 @@ async def test_a_home_that_missed_the_creation_fills_itself():
         assert await late.propose(b"mine", 5) == 53
 
 
-async def test_a_node_that_is_no_home_stays_without():
+async def test_a_node_that_is_not_a_replica_creates_no_journal():
     async with cluster(4) as c:
         await c.ends[0].call("tcp://n3:1", "jrnl", (V, 0, (8, 1, b"h" * 32)), timeout=1)
         assert c.hosts[3].get(V) is None
         assert c.hosts[3].statistics()["journals"] == 0
 
 
-async def test_a_lost_owner_is_told():
+async def test_a_deposed_leader_is_notified():
     async with cluster() as c:
         first, second = c.journal(0), c.journal(1)
         await first.acquire(5)
@@ -136,7 +136,7 @@ async def test_confirms_share_rounds():
         assert syncs == [d.syncs for d in c.disks], "a confirm syncs nothing"
 
 
-async def test_a_cancelled_proposal_leaves_the_line():
+async def test_a_cancelled_proposal_leaves_the_queue():
     async with cluster() as c:
         journal = c.journal(0)
         await journal.acquire(5)
@@ -194,7 +194,8 @@ async def test_a_full_disk_refuses_writes_and_answers_reads():
         journal = c.journal(0)
         await journal.acquire(5)
         c.disks[0].full = True
-        await journal.propose(b"a" * 3000, 5)  # the two others suffice; the own vote waits for room
+        # the two others suffice; the local vote waits for space
+        await journal.propose(b"a" * 3000, 5)
         await trio.sleep(0.1)
         await journal.confirm(5)
         with pytest.raises(DiskFull):
@@ -257,7 +258,7 @@ async def test_members_move_and_the_log_shrinks():
         assert c.hosts[0].statistics()["segments"] < segments
 
 
-async def test_status_tells_what_is_held_durably():
+async def test_status_reports_the_durable_entries():
     async with cluster() as c:
         journal = c.journal(0)
         await journal.acquire(5)
@@ -282,7 +283,7 @@ async def test_an_idle_journal_costs_nothing():
         assert c.hosts[0].statistics()["active"] == 0
 
 
-async def test_a_subscriber_may_act_on_what_it_hears():
+async def test_a_subscriber_may_use_the_journal_from_its_callback():
     """Effects made from inside a callback wait for those under way."""
     async with cluster() as c:
         journal = c.journal(0)
@@ -314,19 +315,19 @@ def counted(monkeypatch, log):
 
 @pytest.mark.full
 @pytest.mark.parametrize("told", [True, False])
-async def test_who_only_votes_is_left_alone_until_its_log_is_to_be_marked(monkeypatch, told):
-    if not told:  # the mutant: a task that rests is not told that there is something to mark
+async def test_the_task_of_a_follower_sleeps_until_its_log_needs_a_mark(monkeypatch, told):
+    if not told:  # the mutant does not wake the idle task when a mark is due
         never = property(lambda _: False, lambda *_: None)
         monkeypatch.setattr(JournalHost, "_resting", never, raising=False)
     async with cluster() as c:
         journal = c.journal(0)
         await journal.acquire(5)
-        await trio.sleep(60)  # all know everything, nobody has anything to do
+        await trio.sleep(60)  # all replicas are current and idle
         logs = [c.hosts[i].log for i in HOMES]
         assert all(log._marked == log._synced for log in logs) == told
         looks = [counted(monkeypatch, log) for log in logs]
         await trio.sleep(10)
-        assert not told or max(map(len, looks)) <= 10  # one a second, for what is far away
+        assert not told or max(map(len, looks)) <= 10  # one per second, for distant deadlines
         before = [log._synced for log in logs]
         began, count = trio.current_time(), 0
         while trio.current_time() < began + 2:
@@ -337,5 +338,5 @@ async def test_who_only_votes_is_left_alone_until_its_log_is_to_be_marked(monkey
         assert all(log._synced > at for log, at in zip(logs, before, strict=True))
         assert max(map(len, looks[1:])) < 60, "far fewer looks than votes"
         assert len(looks[0]) > 0.8 * lasted / 0.02, "the owner has timers to look at"
-        await trio.sleep(0.6)  # the others heard by then of what was chosen without them
+        await trio.sleep(0.6)  # by then the others have learned the entries chosen without them
         assert not told or all(log._marked == log._synced for log in logs)

@@ -45,7 +45,7 @@ def golden_segment():
     return data + mark(7, len(data), len(data)), records
 
 
-def test_the_format_is_the_one_on_disk():
+def test_the_log_format_is_unchanged():
     data, records = golden_segment()
     assert GOLDEN.read_bytes() == data, "the format changed: give it a new number"
     found, end = parse(GOLDEN.read_bytes(), 7, last=True)
@@ -56,7 +56,7 @@ def test_the_format_is_the_one_on_disk():
     )
 
 
-async def test_what_was_synced_is_recovered():
+async def test_synced_records_are_recovered():
     disk = SimDisk(random.Random(1))
     records = [*history(5), (PROMISED, (9, 2))]
     await written(disk, records)
@@ -120,8 +120,8 @@ def segment_name(disk):
 
 @pytest.mark.full
 @pytest.mark.parametrize("idle", [False, True])
-async def test_damage_that_is_no_torn_tail_stops_the_node(idle):
-    """Any flipped bit of what a later mark calls synced; the last record is the torn-tail case."""
+async def test_damage_other_than_a_torn_tail_stops_the_node(idle):
+    """Flip bits in data that a later mark declares synced; the last record counts as torn."""
     records = history(6)
     for byte in range(0, 700, 7):
         disk = SimDisk(random.Random(byte))
@@ -161,7 +161,7 @@ async def test_damage_in_a_sealed_segment_or_a_missing_one_stops_the_node():
             await running(disk)
 
 
-async def test_a_log_that_vanished_is_not_begun_anew():
+async def test_a_vanished_log_is_not_recreated():
     disk = SimDisk(random.Random(1))
     await written(disk, history(3))
     for name in disk.listdir("journals"):
@@ -210,7 +210,7 @@ async def test_recovery_without_the_marks_would_forget_promises():
         parse(data, 1, last=True)
 
 
-async def test_segments_go_when_nothing_in_them_is_needed():
+async def test_segments_without_needed_records_are_removed():
     rnd = random.Random(3)
     disk = SimDisk(rnd)
     async with trio.open_nursery() as nursery:
@@ -238,7 +238,7 @@ async def test_segments_go_when_nothing_in_them_is_needed():
     assert states[W].pending.payload == FIRST
 
 
-async def test_collection_does_not_undo_an_acceptance_on_its_way():
+async def test_collection_does_not_undo_an_acceptance_in_flight():
     disk = SimDisk(random.Random(3))
     async with trio.open_nursery() as nursery:
         log, _ = await running(disk, segment_bytes=300)
@@ -319,10 +319,10 @@ async def test_records_of_a_turn_are_durable_when_it_ends():
             for record in some:
                 log.when_durable(log.append(V, record), done.append, record[1])
             assert log.statistics()["batches"] == batches
-            turn.end()  # and nobody else had a turn
+            turn.end()  # and no other task has run
             assert done == [record[1] for record in records[: some[-1][1]]]
             assert log.statistics()["batches"] == batches + 1
-        # What arrives otherwise is for the task, and what comes in between waits for it.
+        # The task writes records that arrive outside a turn, and later records wait for it.
         log.append(V, records[8])
         turn.begin()
         log.when_durable(log.append(W, records[0]), done.append, "W")
@@ -336,7 +336,7 @@ async def test_records_of_a_turn_are_durable_when_it_ends():
     assert states[W].pending is not None
 
 
-async def test_a_turn_leaves_to_the_task_what_takes_long():
+async def test_a_turn_leaves_slow_work_to_the_task():
     disk = SimDisk(random.Random(3))
     async with trio.open_nursery() as nursery:
         log, turn = await in_turns(disk, nursery, segment_bytes=2000)
@@ -388,7 +388,7 @@ async def test_a_segment_made_just_before_a_crash_is_made_again():
         assert disk.listdir("journals") == ["000000000001.log"]
 
 
-async def test_reading_a_damaged_entry_says_where():
+async def test_reading_a_damaged_entry_reports_its_location():
     disk = SimDisk(random.Random(3))
     log = await written(disk, history(3))
     disk.flip(segment_name(disk), log._index[V].starts[1] + 90)
@@ -407,11 +407,11 @@ def test_replay_refuses_gaps_and_broken_chains():
         replay([*records[:3], tuple(bad), *records[4:]])
 
 
-# ------------------------------------------------------------------------------ room made ahead
+# ------------------------------------------------------------------------------ preallocation
 
 
 class GrownBy(SimDisk):
-    """Notes who made a file longer: appends of records, or the task that makes room."""
+    """Records whether an append or the preallocation task extended a file."""
 
     def __init__(self, rnd, **options):
         super().__init__(rnd, **options)
@@ -425,7 +425,7 @@ class GrownBy(SimDisk):
 
 
 class Watched(JournalLog):
-    """Tells its disk when it makes room, and checks the rule that nobody else grows it then."""
+    """Notifies its disk of preallocation, and checks that no append extends the file meanwhile."""
 
     def _extend(self, segment, size):
         self._disk.making = True
@@ -443,14 +443,14 @@ class Watched(JournalLog):
 
 
 class Impatient(Watched):
-    """The mutant: writes beyond the room while that is being made longer."""
+    """A mutant that writes beyond the preallocated space while it is being extended."""
 
     def _fits(self):
         return True
 
 
 class Deaf(Watched):
-    """The mutant: does not hear that a sync failed on the thread that makes room."""
+    """A mutant that ignores a failed sync in the preallocation thread."""
 
     @property
     def _failure(self):
@@ -469,7 +469,7 @@ async def with_room(nursery, disk, kind=Watched, **options):
 
 
 @pytest.mark.full
-async def test_room_is_made_ahead_of_the_records():
+async def test_space_is_preallocated_ahead_of_the_records():
     disk = GrownBy(random.Random(1), sync_delay=0.001)
     records = history(800)
     async with trio.open_nursery() as nursery:
@@ -485,7 +485,7 @@ async def test_room_is_made_ahead_of_the_records():
     disk.crash()
     _, states = await running(disk)
     assert states[V].chosen == 799
-    # It goes on after a restart, which cuts the room off.
+    # The log continues after a restart, which truncates the preallocated space.
     async with trio.open_nursery() as nursery:
         log = await with_room(nursery, disk, segment_bytes=40_000)
         await trio.sleep(1)
@@ -494,7 +494,7 @@ async def test_room_is_made_ahead_of_the_records():
 
 
 async def slow_room(kind):
-    """More is written than fits, while room is made; what is there after a restart."""
+    """Write more than fits during preallocation, and return the state after a restart."""
     disk = GrownBy(random.Random(2), sync_delay=0.05)
     records = history(120)
     done = []
@@ -511,16 +511,16 @@ async def slow_room(kind):
     return states[V].chosen if V in states else 0
 
 
-async def test_what_does_not_fit_waits_until_the_room_is_made():
+async def test_a_batch_that_does_not_fit_waits_for_preallocation():
     assert await slow_room(Watched) == 119
 
 
-async def test_a_batch_that_does_not_wait_for_the_room_is_lost():
+async def test_a_mutant_that_does_not_wait_for_preallocation_loses_a_batch():
     with contextlib.suppress(StoreFailed):  # the log may be found to be damaged
         assert await slow_room(Impatient) != 119
 
 
-async def test_a_full_disk_is_the_batch_s_error_that_needs_room():
+async def test_a_full_disk_fails_the_batch_that_needs_the_space():
     disk = SimDisk(random.Random(1), sync_delay=0.001)
     records = history(60)
     async with trio.open_nursery() as nursery:
@@ -553,13 +553,13 @@ async def test_a_full_disk_is_the_batch_s_error_that_needs_room():
 
 
 async def failed_room(kind, seed):
-    """The sync of a step of room fails; (what was acknowledged, what a restart then finds)."""
+    """Fail a preallocation sync; return the acknowledged and the recovered records."""
     disk = GrownBy(random.Random(seed), sync_delay=0.02)
     done = []
 
     class Failing(kind):
         def _extend(self, segment, size):
-            disk.fail_next("sync", "journals")  # drops what is written and not synced, of anybody
+            disk.fail_next("sync", "journals")  # drops all unsynced writes
             super()._extend(segment, size)
 
     async def until_it_fails():
@@ -579,13 +579,13 @@ async def failed_room(kind, seed):
     return len(done), states[V].chosen + 1 if V in states else 0
 
 
-async def test_a_failed_sync_of_the_room_ends_the_log_before_it_acknowledges():
+async def test_a_failed_preallocation_sync_ends_the_log_before_it_acknowledges():
     for seed in range(40):
         acknowledged, found = await failed_room(Watched, seed)
         assert 0 < acknowledged <= found, f"seed {seed}"
 
 
-async def test_who_does_not_hear_of_a_failed_sync_loses_what_it_acknowledged():
+async def test_a_mutant_that_ignores_a_failed_sync_loses_acknowledged_records():
     lost = 0
     for seed in range(40):
         try:

@@ -11,7 +11,7 @@ def admitted(budget, to, message, now):
     return sum(budget.admits(volume, to, message, now) for volume in VOLUMES)
 
 
-def test_copies_to_one_node_share_a_budget():
+def test_retransmissions_to_one_node_share_a_budget():
     budget, confirm = RetryBudget(), (CONFIRM, BALLOT, 1, 5, b"head")
     assert admitted(budget, 2, confirm, 0.0) == len(VOLUMES)
     assert admitted(budget, 2, confirm, 0.0) == BURST
@@ -33,7 +33,7 @@ def test_a_member_that_has_caught_up_gets_the_entry_again():
     assert budget.admits(VOLUMES[-1], 2, accept, 0.0)
 
 
-def test_it_takes_two_slow_rounds_to_delay_a_copy():
+def test_a_retransmission_is_delayed_only_after_two_slow_rounds():
     rounds = RoundTime()
     for now in (0.0, 1.0):
         assert rounds.begin(now, RESEND) == RESEND

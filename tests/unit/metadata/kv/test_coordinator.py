@@ -131,7 +131,7 @@ class Bench:
         return tuple(x[2] for x in versions.decode(data)[1]) if data else ()
 
 
-def test_a_put_is_on_all_homes_and_a_get_returns_it():
+def test_a_put_reaches_all_replicas_and_a_get_returns_it():
     b = Bench(make_map(5))
     context, siblings, info = b.result(b.put(b"v"))
     assert siblings == 1
@@ -183,7 +183,7 @@ def test_contexts_supersede_and_blind_puts_make_siblings():
     assert context != b""  # a tombstone
 
 
-def test_a_put_without_a_context_supersedes_what_a_read_quorum_shows():
+def test_a_put_without_a_context_supersedes_the_values_of_a_read_quorum():
     b = Bench(make_map(5))
     other = b.homes[1]
     b.replicas[b.me].fault = Unreachable("cut off")
@@ -196,7 +196,7 @@ def test_a_put_without_a_context_supersedes_what_a_read_quorum_shows():
     assert b.result(b.get())[0] == (b"new",)
 
 
-def test_only_a_home_coordinates():
+def test_only_a_replica_coordinates():
     b = Bench(make_map(5))
     stranger = next(n for n in b.replicas if n not in b.homes)
     b.restart(stranger, b.core.map)
@@ -205,7 +205,7 @@ def test_only_a_home_coordinates():
     assert e.value.details == b.homes
 
 
-def test_one_home_down_of_three():
+def test_operations_succeed_with_one_of_three_replicas_down():
     b = Bench(make_map(3))
     b.replicas[b.homes[2]].fault = Unreachable("refused")
     _, _, info = b.result(b.put(b"v"))
@@ -214,7 +214,7 @@ def test_one_home_down_of_three():
     assert b.result(b.get())[0] == (b"v",)
 
 
-def test_a_hint_takes_the_place_of_a_failed_home_for_w_but_not_for_pw():
+def test_a_hint_replaces_a_failed_replica_for_w_but_not_for_pw():
     b = Bench(make_map(6))
     for node in b.homes[1:]:
         b.replicas[node].fault = Unreachable("refused")
@@ -236,7 +236,7 @@ def test_a_hint_takes_the_place_of_a_failed_home_for_w_but_not_for_pw():
     assert {t for n in keepers for _, _, t in b.replicas[n].hints.kept} == set(b.homes[1:])
 
 
-def test_a_home_known_to_be_down_is_hinted_at_once():
+def test_a_replica_known_to_be_down_is_hinted_at_once():
     b = Bench(make_map(6))
     b.down = {b.homes[2]}
     b.replicas[b.homes[2]].fault = "silent"
@@ -256,7 +256,7 @@ def test_without_fallbacks_the_coordinator_keeps_the_hint_and_it_does_not_count(
         b.result(token)
 
 
-def test_a_silent_home_is_replaced_when_it_is_slow():
+def test_a_slow_replica_is_replaced_by_a_fallback():
     b = Bench(make_map(6))
     for node in b.homes[1:]:
         b.replicas[node].fault = "silent"
@@ -266,7 +266,7 @@ def test_a_silent_home_is_replaced_when_it_is_slow():
     assert b.result(token)[2]["hinted"]
 
 
-def test_the_deadline_ends_an_operation_and_names_who_was_silent():
+def test_the_deadline_ends_an_operation_and_names_the_unresponsive_nodes():
     b = Bench(make_map(3))
     for node in b.homes[1:]:
         b.replicas[node].fault = "silent"
@@ -279,7 +279,7 @@ def test_the_deadline_ends_an_operation_and_names_who_was_silent():
     assert b.core.statistics()["under_way"] == 0
 
 
-def test_a_late_copy_finishes_behind_the_callers_back_or_is_hinted():
+def test_a_late_copy_finishes_in_the_background_or_is_hinted():
     b = Bench(make_map(6))
     b.replicas[b.homes[2]].fault = "silent"
     b.result(b.put(b"v"))
@@ -303,7 +303,7 @@ def test_a_lost_request_is_sent_again_with_the_same_register():
     assert len(registers) == 1
 
 
-def test_a_read_asks_another_home_when_one_is_slow():
+def test_a_read_asks_another_replica_when_one_is_slow():
     b = Bench(make_map(3))
     b.result(b.put(b"v"))
     first = b.core.order(b.homes)[1]
@@ -315,7 +315,7 @@ def test_a_read_asks_another_home_when_one_is_slow():
     assert b.core.statistics()["hedges"] == 1
 
 
-def test_the_patience_follows_the_usual_latency():
+def test_the_hedging_delay_follows_the_usual_latency():
     b = Bench(make_map(3))
     for _ in range(300):
         b.core.observe(b.homes[1], 0.05)
@@ -365,7 +365,7 @@ def test_a_read_that_cannot_repair_fails_unless_it_is_eventual():
     assert b.result(b.get(eventual=True))[0] == (b"v",)
 
 
-def test_fallbacks_answer_reads_when_no_home_has_to():
+def test_fallbacks_answer_reads_that_require_no_primary_replica():
     b = Bench(make_map(6))
     for node in b.homes[1:]:
         b.replicas[node].fault = Unreachable("refused")
@@ -517,7 +517,7 @@ def test_eventual_allows_sets_that_do_not_overlap():
 
 
 def moved(b, start):
-    """The next map in which the row's homes are in transition, by adding nodes."""
+    """Add nodes until the row's replicas are in transition, and return that map."""
     nodes = list(start.nodes)
     for number in range(10, 60):
         nodes.append(member(number))
@@ -638,7 +638,7 @@ def test_a_map_in_the_middle_of_a_write_starts_its_quorums_again():
         assert sum(b.held(n) == (b"v",) for n in row) >= 2
 
 
-def test_what_a_read_wanted_to_ask_again_is_not_sent_the_mint():
+def test_the_pending_retry_of_a_read_does_not_receive_the_mint():
     core, effects = superseding_put()
     by_node = {e[1]: e for e in effects if e[0] == SEND}
     others = [n for n in by_node if n != 0]

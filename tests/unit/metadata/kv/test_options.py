@@ -1,4 +1,4 @@
-"""Options: what a request may ask for."""
+"""The options of KV requests."""
 
 import pytest
 
@@ -11,7 +11,7 @@ def fields(options):
     return {name: getattr(options, name) for name in QuorumOptions.__slots__}
 
 
-def test_a_lone_request_id_is_what_the_constructor_makes_of_it():
+def test_options_with_only_a_request_id_match_the_constructor():
     request = bytes(range(16))
     assert fields(_options({"request": request})) == fields(QuorumOptions({"request": request}))
     assert _options({}) is DEFAULTS
@@ -24,6 +24,6 @@ def test_a_lone_request_id_is_what_the_constructor_makes_of_it():
 @pytest.mark.parametrize(
     "given", [{"request": b"short"}, {"request": 16 * "x"}, {"w": -1}, {"x": 1}, 5]
 )
-def test_nonsense_is_refused(given):
+def test_invalid_options_are_refused(given):
     with pytest.raises(InvalidArgument):
         _options(given)

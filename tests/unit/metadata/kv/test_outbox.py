@@ -18,7 +18,7 @@ KIB = b"x" * 1024
 
 
 class Rpc:
-    """Remembers requests, and answers when it is told to."""
+    """Records requests, and replies on demand."""
 
     def __init__(self):
         self.sent = []
@@ -64,7 +64,7 @@ async def running(world, body):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_batch_for_each_peer_reads_apart():
+async def test_each_peer_gets_one_batch_and_reads_get_their_own():
     world = World()
 
     async def body():
@@ -92,7 +92,7 @@ async def test_a_batch_for_each_peer_reads_apart():
     await running(world, body)
 
 
-async def test_copies_for_a_full_peer_wait_their_turn_and_nobody_else_does():
+async def test_copies_for_a_saturated_peer_queue_without_delaying_other_peers():
     world = World(per_peer=2048)
 
     async def body():
@@ -117,7 +117,7 @@ async def test_copies_for_a_full_peer_wait_their_turn_and_nobody_else_does():
 
 
 class Forgetful(Outbox):
-    """A mutant: what was sent is charged to nobody."""
+    """A mutant that does not account for sent bytes."""
 
     def _send_one(self, node, epoch, requests, tickets, size):
         super()._send_one(node, epoch, requests, tickets, 0)
@@ -155,7 +155,7 @@ async def test_copies_for_a_slow_peer_are_refused(outbox):
     await running(world, body)
 
 
-async def test_room_that_somebody_else_gives_back_is_used():
+async def test_capacity_that_another_sender_releases_is_used():
     world = World(per_peer=2048)
 
     async def body():
@@ -170,7 +170,7 @@ async def test_room_that_somebody_else_gives_back_is_used():
     await running(world, body)
 
 
-async def test_large_batches_are_cut():
+async def test_large_batches_are_split():
     world = World()
 
     async def body():
@@ -182,7 +182,7 @@ async def test_large_batches_are_cut():
     await running(world, body)
 
 
-async def test_a_peer_that_is_no_member_any_more():
+async def test_a_request_to_a_former_member_fails_as_unreachable():
     world = World()
 
     async def body():

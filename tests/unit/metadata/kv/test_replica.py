@@ -64,13 +64,13 @@ class Node:
         return reply
 
     def check_digests(self):
-        """A2: what is kept is what a recomputation finds."""
+        """A2: the stored digests equal a recomputation."""
         for partition in {partition_of_row(k) for k in self.table if k[:1] == b"r"}:
             assert finish(recompute(self.table, REGISTERS, partition)) == {}
 
 
 def finish(steps):
-    """What a generator returns."""
+    """Run a generator and return its result."""
     while True:
         try:
             next(steps)
@@ -94,7 +94,7 @@ def test_a_batch_sees_itself_and_is_one_write_of_a_row():
     n.check_digests()
 
 
-def test_what_is_not_settled_is_not_read():
+def test_unsettled_writes_are_not_read():
     n = Node()
     ops, _ = n.registers.apply(n.now, [(1, (MINT, ROW, b"", b"v"))])
     assert n.registers.unstored
@@ -141,7 +141,7 @@ def test_one_bad_request_leaves_the_others_alone():
     assert n.table[ROW] == other
 
 
-def test_merging_what_is_there_changes_nothing():
+def test_merging_a_known_value_changes_nothing():
     n = Node()
     register = n.mint()[0]
     ops, replies = n.registers.apply(n.now, [(1, (MERGE, ROW, register))])
@@ -151,7 +151,7 @@ def test_merging_what_is_there_changes_nothing():
 # ------------------------------------------------------------------------------ times and actors
 
 
-def test_times_grow_whatever_the_clock_does():
+def test_timestamps_increase_whatever_the_clock_does():
     n = Node()
     seen = []
     for step in (0, HOUR, -2 * HOUR, 0, 1, -50 * HOUR, 3 * HOUR):
@@ -163,7 +163,7 @@ def test_times_grow_whatever_the_clock_does():
     assert seen == sorted(set(seen))
 
 
-def test_a_write_is_later_than_what_it_saw_of_a_clock_that_is_ahead():
+def test_a_write_is_later_than_a_context_from_a_fast_clock():
     ahead, n = Node(number=make_map(3).read_replicas(METADATA, PARTITION)[1]), Node()
     ahead.now = n.now + HOUR
     n.run((MERGE, ROW, ahead.mint(b"ahead")[0]))
@@ -191,7 +191,7 @@ def test_a_forged_context_from_the_end_of_time_is_refused():
         n.mint(b"v", versions.encode_context(((actor, versions.MAX_HLC),)))
 
 
-def test_a_dot_of_ones_own_that_is_not_known_makes_a_new_actor():
+def test_an_unknown_dot_of_this_replica_causes_a_new_actor():
     n = Node()
     old = dict(n.table)
     n.mint(b"0")
@@ -207,7 +207,7 @@ def test_a_dot_of_ones_own_that_is_not_known_makes_a_new_actor():
     assert old == {}
 
 
-def test_knowing_ones_own_dots_makes_no_new_actor():
+def test_known_dots_of_this_replica_cause_no_new_actor():
     n = Node()
     for i in range(5):
         register, context, _ = n.mint(b"%d" % i)
@@ -218,7 +218,7 @@ def test_knowing_ones_own_dots_makes_no_new_actor():
 
 @cache
 def drained(start, number):
-    """The maps of a node's way out of the cluster's homes and back, phase by phase."""
+    """The maps of each phase in which a node stops being a replica and becomes one again."""
     nodes = list(start.nodes)
     without = [member(x.number, weight=float(x.number != number)) for x in nodes]
     maps = [start.begin(without)]
@@ -233,7 +233,7 @@ def moving(n):
     return drained(n.map, n.number)
 
 
-def test_who_lost_a_partition_and_came_back_is_another_actor():
+def test_a_node_that_regains_a_partition_gets_a_new_actor():
     n = Node(make_map(4))
     first = n.registers.actors.actor(PARTITION)
     maps = moving(n)
@@ -247,7 +247,7 @@ def test_who_lost_a_partition_and_came_back_is_another_actor():
     assert again.registers.actors.actor(PARTITION) == n.registers.actors.actor(PARTITION)
 
 
-def test_who_slept_through_changes_is_another_actor():
+def test_a_node_that_missed_map_changes_gets_a_new_actor():
     n = Node(make_map(4))
     first = n.registers.actors.actor(PARTITION)
     n.run()
@@ -255,7 +255,7 @@ def test_who_slept_through_changes_is_another_actor():
     assert late.registers.actors.actor(PARTITION) != first
 
 
-def test_who_stays_a_home_stays_the_same_actor():
+def test_a_node_that_stays_a_replica_keeps_its_actor():
     n = Node(make_map(4))
     other = next(x for x in n.map.read_replicas(METADATA, PARTITION) if x != n.number)
     before = n.registers.actors.actor(PARTITION)
@@ -315,7 +315,7 @@ def test_hints_are_read_as_part_of_the_register():
     assert n.registers.read(1, ROW) == both
 
 
-def test_only_the_very_tombstone_is_purged():
+def test_only_the_exact_tombstone_is_purged():
     n = Node()
     first, context, _ = n.mint(b"v")
     (error,) = n.run((PURGE, ROW, digest(first)))
@@ -326,11 +326,11 @@ def test_only_the_very_tombstone_is_purged():
     assert ROW not in n.table
     assert n.digests.total(REGISTERS, PARTITION) == 0
     assert n.registers.actors.forgotten == 0
-    n.run((MERGE, ROW, tombstone))  # somebody still had it
+    n.run((MERGE, ROW, tombstone))  # another node still had it
     assert n.registers.actors.forgotten == 0
 
 
-def test_raw_operations_are_made_at_their_turn():
+def test_raw_operations_are_built_in_queue_order():
     n = Node()
     seen = []
 

@@ -27,7 +27,7 @@ async def test_put_get_delete_through_any_node():
         assert (await w.call(3, "kv.get", 0, b"k", {}))[0] == ()
 
 
-async def test_many_at_once_share_batches_and_syncs():
+async def test_concurrent_requests_share_batches_and_syncs():
     async with running(3) as w:
         async with trio.open_nursery() as nursery:
             for i in range(200):
@@ -40,7 +40,7 @@ async def test_many_at_once_share_batches_and_syncs():
         assert all(t["under_way"] == 0 for t in totals)
 
 
-async def test_a_pass_after_a_crowded_one_gathers_and_a_lone_writer_never_waits():
+async def test_writes_are_gathered_after_a_busy_pass_and_a_lone_writer_never_waits():
     async with running(3) as w:
         w.disks[0].sync_delay = 0.0
         replica = w.kvs[0].replica
@@ -74,7 +74,8 @@ async def test_a_pass_after_a_crowded_one_gathers_and_a_lone_writer_never_waits(
         await trio.sleep(GATHER)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write, SIBLINGS)
-            nursery.start_soon(write, SIBLINGS, GATHER / 10)  # as many: nobody else is awaited
+            # the same number, so no further writer is awaited
+            nursery.start_soon(write, SIBLINGS, GATHER / 10)
         assert began[1][0] - began[0][0] == pytest.approx(GATHER / 10)
 
 
@@ -94,7 +95,7 @@ async def test_one_node_down_is_not_noticed_and_two_are_named():
             await w.call(first, "kv.get", 0, b"k", {}, timeout=0.14)
 
 
-async def test_nobody_forwards_twice():
+async def test_a_request_is_forwarded_at_most_once():
     async with running(5) as w:
         stranger = next(n for n in range(5) if n not in w.homes(b"k"))
         with pytest.raises(NotHome):
@@ -132,7 +133,7 @@ async def test_bad_arguments_are_refused():
             await w.call(0, "reg.batch", 1, (("p", row_of(0, b"k"), b"", b"v"),))
 
 
-async def test_values_are_refused_when_there_is_no_room_and_deletes_are_not():
+async def test_a_full_disk_refuses_puts_and_accepts_deletes():
     def admit(size):
         raise DiskFull("the disk is full; delete something")
 

@@ -29,7 +29,7 @@ def golden():
     return {"one": first, "siblings": both, "tombstone": deleted}
 
 
-def test_the_format_on_disk():
+def test_the_stored_format_is_unchanged():
     lines = dict(line.split() for line in GOLDEN.read_text().splitlines())
     for name, register in golden().items():
         assert encode(register).hex() == lines[name]
@@ -46,7 +46,7 @@ def test_a_put_supersedes_what_its_context_covers_and_nothing_else():
     assert r == (((A, 3), (B, 8)), ())
 
 
-def test_an_old_copy_does_not_bring_back_what_was_deleted():
+def test_an_old_copy_does_not_restore_a_deleted_value():
     old = put(EMPTY, (), A, 1, b"1")
     deleted = put(old, old[0], B, 2, None)
     assert merge(deleted, old) == deleted == merge(old, deleted)

@@ -36,7 +36,7 @@ class Journal:
         return self.core.apply_entry(len(self.log), payload)
 
     def turn(self):
-        """Form one batch and choose it; everything that was answered, and what is to confirm."""
+        """Form and choose one batch; return all replies and the requests that need a confirm."""
         formed = self.core.form_batch(1000)
         answers = dict(formed.answers)
         if formed.payload is not None:

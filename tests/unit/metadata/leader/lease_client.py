@@ -31,7 +31,7 @@ def txn(ino=0, keys=()):
 
 
 class Client:
-    """A session, and the requests that it makes of the owner or of some home."""
+    """A session that sends requests to the leader or to another replica."""
 
     def __init__(self, cluster, name):
         self.cluster = cluster
@@ -66,7 +66,7 @@ class Client:
             await trio.sleep(wait)
 
     async def beat(self, seconds, commits=0):
-        """Watch for a while, as a holder that does not return what it has."""
+        """Watch for a while, as a holder that does not return its lease."""
         end = trio.current_time() + seconds
         while trio.current_time() < end:
             self.seq, *_, state = await self.watch()

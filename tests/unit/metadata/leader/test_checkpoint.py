@@ -1,4 +1,4 @@
-"""Folding entries into a tree, here and in a worker process."""
+"""Checkpoint trees are built from entries, in this process or in a worker process."""
 
 from random import Random
 
@@ -89,7 +89,7 @@ def data(effects):
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_a_fold_is_the_tree_of_what_the_entries_leave(seed):
+async def test_a_checkpoint_is_the_tree_of_the_applied_entries(seed):
     r, blobs, target, root = Random(seed), FakeBlobs(), Target(), b""
     for _ in range(6):
         batch = [[effect(r) for _ in range(r.randrange(1, 40))] for _ in range(10)]
@@ -104,7 +104,7 @@ async def test_a_fold_is_the_tree_of_what_the_entries_leave(seed):
     assert tree.check(cache.get, root, SALT) == len(target)
 
 
-async def test_twice_the_same_fold_is_the_same_root():
+async def test_building_a_checkpoint_twice_gives_the_same_root():
     r, blobs = Random(1), FakeBlobs()
     batch = [data([effect(r) for _ in range(50)])]
     first = await build_tree(blobs, b"", SALT, batch)
@@ -113,7 +113,7 @@ async def test_twice_the_same_fold_is_the_same_root():
     assert blobs.stored == stored
 
 
-async def test_nodes_come_level_by_level():
+async def test_nodes_are_fetched_level_by_level():
     r, blobs = Random(1), FakeBlobs()
     root, _ = await build_tree(blobs, b"", SALT, [data([effect(r) for _ in range(3000)])])
     await build_tree(blobs, root, SALT, [data([effect(r) for _ in range(200)])])
@@ -121,7 +121,7 @@ async def test_nodes_come_level_by_level():
 
 
 @pytest.mark.full
-async def test_a_slice_that_needs_more_room_gets_it(monkeypatch):
+async def test_a_slice_that_needs_more_memory_gets_it(monkeypatch):
     r, blobs = Random(1), FakeBlobs()
     effects = [(PUT, extent_key(7, n), encode_inline(bytes(200))) for n in range(3000)]
     root, _ = await build_tree(blobs, b"", SALT, [data(effects)])
@@ -158,7 +158,7 @@ async def test_a_root_is_only_returned_when_its_nodes_are_stored():
         await build_tree(blobs, b"", SALT, [data([effect(Random(1))])])
 
 
-async def test_what_is_deleted_leaves_the_empty_tree():
+async def test_deleting_everything_leaves_the_empty_tree():
     blobs = FakeBlobs()
     root, _ = await build_tree(
         blobs, b"", SALT, [data([(PUT, inode_key(5), Inode(DIR, 0).encode())])]
@@ -168,7 +168,7 @@ async def test_what_is_deleted_leaves_the_empty_tree():
 
 
 @pytest.mark.realtime
-async def test_a_worker_process_folds_over_the_network_what_is_worth_it():
+async def test_a_worker_process_builds_large_checkpoints_over_the_network():
     stored = {}
 
     def put(_ctx, args, blobs):

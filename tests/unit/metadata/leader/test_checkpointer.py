@@ -1,4 +1,4 @@
-"""When the journal is folded on three real metadata nodes, and how commits wait for it."""
+"""Checkpoint scheduling and commit throttling on three real metadata nodes."""
 
 from itertools import pairwise
 
@@ -13,7 +13,7 @@ from dfs.volume.items import inode_key
 from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
 
 
-async def test_a_checkpoint_covers_entries_and_a_take_over_starts_from_it(monkeypatch):
+async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monkeypatch):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 6000)
     async with cluster() as c:
         a = await opened(c)
@@ -36,7 +36,7 @@ async def test_a_checkpoint_covers_entries_and_a_take_over_starts_from_it(monkey
         assert [n for n, _ in tail] == list(range(covered + 1, seq + 1))
         wanted, _ = tree.build(sorted(expected.items()), SALT)
         assert root == wanted
-        # whoever read before the checkpoint conflicts, at this home and the next
+        # A read from before the checkpoint conflicts, at this leader and the next.
         reads = txn([put(5)], keys=[inode_key(5)])
         assert (await a.commit(reads, base=covered - 1))[1] == (False,)
         assert (await a.commit(txn([put(4)], keys=[inode_key(5)]), base=covered))[1] == (True,)
@@ -66,7 +66,7 @@ async def test_a_checkpoint_is_due_after_five_minutes_and_an_idle_volume_rests()
         assert len(await journal_checkpoints(c)) == 1
 
 
-async def test_a_volume_that_nobody_has_open_is_folded_soon_if_it_is_worth_it(monkeypatch):
+async def test_a_closed_volume_with_enough_changes_is_checkpointed_soon(monkeypatch):
     monkeypatch.setattr(checkpointer, "REST_BYTES", 2000)
     async with cluster() as c:
         a = await opened(c, "a")
@@ -90,7 +90,7 @@ async def test_a_volume_that_nobody_has_open_is_folded_soon_if_it_is_worth_it(mo
         assert covered == checkpoint.body[0] >= seq - 3
 
 
-async def test_a_fold_that_fails_is_tried_again(monkeypatch):
+async def test_a_failed_checkpoint_is_retried(monkeypatch):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_AGE", 10.0)
     tried = []
 
@@ -141,7 +141,7 @@ async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [False, True], ids=["right", "mutant"])
-async def test_commits_come_as_fast_as_they_are_folded(monkeypatch, mutant):
+async def test_commits_are_throttled_to_the_checkpoint_rate(monkeypatch, mutant):
     """A steady pace instead of full speed and standstill in turns."""
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 3000)
     monkeypatch.setattr(checkpointer, "READ_BYTES", 500)
@@ -160,6 +160,6 @@ async def test_commits_come_as_fast_as_they_are_folded(monkeypatch, mutant):
             s.seq, verdicts = await s.commit(txn([put(5 + committed % 100)]))
             assert verdicts == (True,)
             committed += 1
-            if now - began > 5:  # the pace of folds is known
+            if now - began > 5:  # the checkpoint rate is known
                 longest = max(longest, trio.current_time() - now)
         assert (longest < 0.2) == (not mutant), longest

@@ -1,4 +1,4 @@
-"""`LeaderCore`: judging, batches, control state."""
+"""`LeaderCore`: commit validation, batches and control state."""
 
 import pytest
 
@@ -32,7 +32,7 @@ def test_a_request_is_answered_when_its_entry_is_chosen():
     assert j.core.idle
 
 
-def test_only_one_batch_flies():
+def test_only_one_batch_is_in_flight():
     j = Journal()
     j.core.submit(commit(1, 1, 3, txn(put(5))))
     j.core.form_batch(1)
@@ -40,7 +40,7 @@ def test_only_one_batch_flies():
         j.core.form_batch(2)
 
 
-def test_what_counts_as_a_write():
+def test_only_non_commutative_effects_count_as_conflicting_writes():
     j = Journal(1)
     key, files = inode_key(5), group(5, EXTENT)
 
@@ -66,7 +66,7 @@ def test_what_counts_as_a_write():
         assert j.run(commit(1, no + 2 + i, base, txn(put(99), **reads)))[1] == (False,)
 
 
-def test_a_clash_with_the_batch_waits_for_it():
+def test_a_request_that_conflicts_with_the_batch_waits_for_it():
     j = Journal()
     first = commit(1, 1, 3, txn(put(5)))
     second = commit(2, 1, 3, txn(put(6)), txn(put(7), keys=[inode_key(5)]))
@@ -78,7 +78,7 @@ def test_a_clash_with_the_batch_waits_for_it():
     assert answers == {second: (5, (True, False))}
 
 
-def test_a_clash_with_a_batch_that_is_lost_is_none():
+def test_a_lost_batch_causes_no_conflict():
     j = Journal()
     second = commit(2, 1, 3, txn(put(7), keys=[inode_key(5)]))
     j.core.submit(commit(1, 1, 3, txn(put(5))))
@@ -89,7 +89,7 @@ def test_a_clash_with_a_batch_that_is_lost_is_none():
     assert j.run(second) == (4, (True,))
 
 
-def test_what_waits_keeps_its_place():
+def test_a_waiting_request_keeps_its_queue_position():
     j = Journal(4)
     first, *rest = (commit(sid, 1, 5, txn(put(5), keys=[inode_key(5)])) for sid in (1, 2, 3))
     late = commit(4, 1, 5, txn(put(5), keys=[inode_key(5)]))
@@ -119,13 +119,13 @@ def test_unknown_sessions_are_fenced_only_after_a_confirm():
     answers, confirm = j.turn()
     assert (answers, confirm) == ({}, [request])
     assert isinstance(j.core.answer_confirmed(request), Fenced)
-    # it may turn out that it exists: opened at another home in between
+    # Another leader may have opened the session meanwhile.
     j.learn(entries.encode(entries.SESSION, 5000, 9, "rw", b"n", ""))
     assert j.core.answer_confirmed(request) is None
     assert j.turn()[0] == {request: (5, (True,))}
 
 
-def test_outcomes_survive_take_overs_and_checkpoints():
+def test_outcomes_survive_leader_changes_and_checkpoints():
     j = Journal()
     j.run(commit(1, 1, 3, txn(put(5)), txn(put(6), keys=[inode_key(5)])))
     known = (4, (True, False))
@@ -189,7 +189,7 @@ def test_old_chunks_are_refused():
     cases = [
         (20 * hour - 11 * hour, False),  # a stamp
         (20 * hour - 13 * hour, True),
-        (-11 * hour, False),  # an age: whatever the clock of the session says
+        (-11 * hour, False),  # an age, so it does not depend on the session's clock
         (-13 * hour, True),
     ]
     for no, (oldest, refused) in enumerate(cases, 1):
@@ -243,7 +243,7 @@ def test_delegation_entries_are_kept():
     assert (j.again(2).epoch, j.again(2).holder) == (3, 1)
 
 
-def test_config_entries_are_somebody_elses():
+def test_a_config_entry_does_not_disturb_the_batch_in_flight():
     j = Journal(1)
     j.core.submit(commit(1, 1, 2, txn(put(5))))
     formed = j.core.form_batch(1)
@@ -263,7 +263,7 @@ def test_config_entries_are_somebody_elses():
         b"\x93\x02\x00\x01",
     ],
 )
-def test_entries_that_are_not_understood_stop_the_home(entry):
+def test_unknown_entries_stop_the_replica(entry):
     core = Journal(0).core
     with pytest.raises((Corrupt, RemoteProtocolError)):
         core.apply_entry(2, entry)

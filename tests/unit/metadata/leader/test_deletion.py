@@ -1,4 +1,4 @@
-"""The end of a volume: in `LeaderCore`, and on three real metadata nodes."""
+"""Volume deletion in `LeaderCore`, and on three real metadata nodes."""
 
 import pytest
 import trio
@@ -27,7 +27,7 @@ def together(j, *requests):
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
-def test_of_an_open_and_a_deletion_at_once_one_is_refused(mode):
+def test_an_open_and_a_concurrent_deletion_do_not_both_succeed(mode):
     j = Journal(0)
     opened, refused = together(j, Open(1, mode, b"1", "web"), Delete(2, "me"))
     assert opened == 1
@@ -39,7 +39,7 @@ def test_of_an_open_and_a_deletion_at_once_one_is_refused(mode):
     assert list(j.core.sessions) == [2]
 
 
-def test_a_deletion_is_for_ever():
+def test_a_deletion_is_permanent():
     j = Journal(0)
     assert j.ask(Delete(1, "me")) == 1
     assert j.ask(Delete(2, "she")) == 1
@@ -51,7 +51,7 @@ def test_a_deletion_is_for_ever():
         assert isinstance(j.ask(Open(3, "ro", b"3", "")), VolumeDeleted)
 
 
-def test_a_forced_deletion_asks_for_no_delegation():
+def test_a_forced_deletion_does_not_recall_the_write_lease():
     j = Journal(1)
     j.ask(GrantLease(1))
     assert isinstance(j.ask(Delete(2, "me")), Excluded)
@@ -69,7 +69,7 @@ async def delete(c, *, force=False, at=0):
 async def test_a_volume_in_use_is_kept_and_its_users_are_named():
     async with cluster() as c:
         a, b = await Client(c, "mount /a on web1").open(), await Client(c, "reader").open("ro")
-        for at in (0, 1):  # whichever home is asked
+        for at in (0, 1):  # at every replica
             with pytest.raises(
                 InUse, match=r"in use by mount /a on web1, last seen .*; reader"
             ) as e:
@@ -81,7 +81,7 @@ async def test_a_volume_in_use_is_kept_and_its_users_are_named():
         assert await delete(c, at=1) == ()
 
 
-async def test_a_deleted_volume_says_so_at_once_and_everywhere():
+async def test_all_replicas_report_a_deleted_volume_at_once():
     async with cluster() as c:
         a = await Client(c, "a").open()
         await a.hold()
@@ -125,7 +125,7 @@ async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):
 
 
 @pytest.mark.parametrize("args", [(1, "me"), (True, b"me"), (True, "x" * 300)])
-async def test_what_no_deletion_is(args):
+async def test_malformed_delete_requests_are_refused(args):
     async with cluster() as c:
         with pytest.raises(InvalidArgument, match=r"vol\.delete\(volume, force, name, hops\): "):
             await Client(c, "a").ask("delete", *args)

@@ -1,4 +1,4 @@
-"""What homes answer about a volume that ended, before and after they forget its journal."""
+"""Replies about a deleted volume, before and after the replicas forget its journal."""
 
 import gc
 import weakref
@@ -23,7 +23,7 @@ async def c_call(c, at, method, *args):
     return answer
 
 
-async def test_each_home_finds_out_by_its_own_journal():
+async def test_each_replica_learns_of_the_deletion_from_its_journal():
     async with cluster() as c:
         a = await Client(c, "a").open()
         home = c.nodes[homes(c)[0]].node.homes.find(VOLUME)
@@ -39,7 +39,7 @@ async def test_each_home_finds_out_by_its_own_journal():
         assert all([await ended(c, at) for at in homes(c)])
 
 
-async def test_the_answers_are_those_of_before():
+async def test_replies_are_unchanged_after_the_journal_is_forgotten():
     async with cluster() as c:
         a = await Client(c, "a").open()
         await a.ask("delete", True, "an operator")
@@ -75,7 +75,7 @@ async def test_the_answers_are_those_of_before():
                 await a.ask(method, *args)
 
 
-async def test_requests_under_way_are_answered_when_the_journal_goes():
+async def test_pending_requests_are_answered_when_the_journal_is_forgotten():
     async with cluster() as c:
         a = await Client(c, "a").open()
         answers = []

@@ -21,7 +21,7 @@ ALONE = {"rw": ("rwx",), "rwx": ("rw", "rwx"), "ro": ()}
 
 @pytest.mark.parametrize("there", ALONE)
 @pytest.mark.parametrize("asked", ALONE)
-def test_who_keeps_whom_out(there, asked):
+def test_session_modes_exclude_each_other_as_specified(there, asked):
     j = Journal(0)
     assert j.ask(Open(1, there, b"1", "first")) == 1
     answer = j.ask(Open(2, asked, b"2", "second"))
@@ -56,7 +56,7 @@ def test_an_exclusive_session_commits_and_may_have_the_delegation():
     assert j.commit(1, 1, 0, core_txn(), epoch=1)[1] == (True,)
 
 
-def test_who_is_kept_out_does_not_recall_the_delegation():
+def test_an_excluded_client_does_not_recall_the_write_lease():
     j = Journal(0)
     j.ask(Open(1, "rwx", b"1", ""))
     j.ask(GrantLease(1))
@@ -116,7 +116,7 @@ async def test_a_writer_keeps_an_exclusive_session_out():
 
 @pytest.mark.parametrize("there", ["rw", "rwx"])
 @pytest.mark.parametrize("holds", [False, True])
-async def test_a_silent_session_makes_way_and_is_fenced(there, holds):
+async def test_an_unresponsive_session_is_displaced_and_fenced(there, holds):
     async with cluster() as c:
         a = await Client(c, "a").open(there)
         await a.watch(wait=0)
@@ -134,7 +134,7 @@ async def test_a_silent_session_makes_way_and_is_fenced(there, holds):
 
 
 @pytest.mark.full
-async def test_a_session_that_beats_keeps_others_out():
+async def test_a_session_with_heartbeats_keeps_others_out():
     async with cluster() as c, trio.open_nursery() as nursery:
         a = await Client(c, "a").open("rwx")
         nursery.start_soon(a.beat, 40)
@@ -145,7 +145,7 @@ async def test_a_session_that_beats_keeps_others_out():
 
 
 @pytest.mark.full
-async def test_a_new_owner_gives_the_holder_its_time():
+async def test_a_new_leader_gives_the_holder_a_full_timeout():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
         await trio.sleep(write_lease.SESSION_TIMEOUT - 2)
@@ -168,7 +168,7 @@ async def test_a_new_owner_gives_the_holder_its_time():
         assert trio.current_time() - start > write_lease.SESSION_TIMEOUT
 
 
-async def test_who_is_about_to_end_is_told_nothing():
+async def test_a_session_with_a_pending_close_counts_as_being_fenced():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
         core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term().core

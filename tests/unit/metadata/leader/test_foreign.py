@@ -42,7 +42,7 @@ def home_of(sessions, **params):
 
 
 @pytest.mark.parametrize("param", [FOREIGN, TIMELINE])
-async def test_ids_that_files_begin_with_are_left_out(param):
+async def test_session_ids_that_prefix_existing_inodes_are_skipped(param):
     taken = [1, 2, 4, *range(6, 500), 501]
     home, blobs = home_of(taken, **{param: 1})
     free = UnusedSessionIds(Ids(), blobs)
@@ -50,7 +50,7 @@ async def test_ids_that_files_begin_with_are_left_out(param):
     assert minted == [3, 5, 500, 502, 503]
 
 
-async def test_other_volumes_are_not_looked_at():
+async def test_volumes_without_foreign_inodes_are_not_searched():
     home, blobs = home_of([1, 2, 3])
     assert await UnusedSessionIds(Ids(), blobs).mint(home) == session_id(1, 1)
     assert blobs.asked == 0

@@ -65,7 +65,7 @@ def golden():
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-def test_entries_are_encoded_as_ever(name):
+def test_the_entry_encoding_is_unchanged(name):
     kind, *body = ENTRIES[name]
     encoded = entries.encode(kind, 1_700_000_000_000_000_000, *body)
     assert encoded.hex() == golden()[name]
@@ -88,7 +88,7 @@ def test_control_state_of_another_shape_is_refused(value):
         ControlState.decode(value)
 
 
-def test_what_is_no_entry_has_no_kind():
+def test_an_invalid_entry_has_no_kind():
     assert kind_of(b"") == kind_of(b"\x93\x02\x00") == kind_of(b"abc") == -1
     assert unpack(bytes.fromhex(golden()["close"]))[1] == entries.CLOSE
 

@@ -1,4 +1,4 @@
-"""Locks at the home: what sessions are granted, and when, on three real metadata nodes."""
+"""The leader's lock service on three real metadata nodes."""
 
 import contextlib
 import errno
@@ -92,7 +92,7 @@ class Client:
         return (await self.raw.ask("vol.watch", VOLUME, self.sid, self.seq, 0.5))[-1]
 
     async def live(self):
-        """Follow the volume, and tell the locks when that is wanted."""
+        """Follow the volume, and report the locks on request."""
         while True:
             self.seq, *_, (_, _, wanted) = await self.raw.ask(
                 "vol.watch", VOLUME, self.sid, self.seq, 0.5
@@ -106,7 +106,7 @@ async def three(c):
     return [await Client(c, name).open() for name in "abc"]
 
 
-async def test_a_lock_excludes_others_until_it_is_given_up():
+async def test_a_lock_excludes_others_until_it_is_released():
     async with cluster() as c:
         a, b, _ = await three(c)
         assert await a.one(TAKE, start=10, end=19) == DONE
@@ -123,7 +123,7 @@ async def test_a_lock_excludes_others_until_it_is_given_up():
         assert await a.one(LEAVE) == errno.ENOENT
 
 
-async def test_an_answer_brings_what_was_committed_before():
+async def test_a_lock_reply_includes_earlier_commits():
     async with cluster() as c:
         a, b, _ = await three(c)
         await a.one(TAKE)
@@ -139,7 +139,7 @@ async def test_an_answer_brings_what_was_committed_before():
         assert [n for n, _ in news] == list(range(have + 1, seq + 1))
 
 
-async def test_who_closes_a_circle_is_refused():
+async def test_a_request_that_would_deadlock_is_refused():
     async with cluster() as c:
         a, b, _ = await three(c)
         await a.one(TAKE, start=0, end=0)
@@ -148,7 +148,7 @@ async def test_who_closes_a_circle_is_refused():
         assert await b.one(WAIT, start=0, end=0) == errno.EDEADLK
 
 
-async def test_a_request_is_done_once_however_often_it_comes():
+async def test_a_repeated_request_is_applied_once():
     async with cluster() as c:
         a, b, _ = await three(c)
         asked = a.asked(TAKE)
@@ -161,14 +161,14 @@ async def test_a_request_is_done_once_however_often_it_comes():
         assert await b.one(TAKE) == DONE
 
 
-async def test_a_new_owner_grants_nothing_before_it_has_heard_all():
+async def test_a_new_leader_grants_nothing_until_all_sessions_have_reported():
     async with cluster() as c:
         a, b, idle = await three(c)
         old = await Client(c, "old", tells=False).open()
         assert await a.one(TAKE) == DONE
         (owner,) = c.owners(VOLUME)
         c.nodes[owner].crash()
-        assert await b.one(TAKE, start=0, end=5) is None  # it has to tell, too
+        assert await b.one(TAKE, start=0, end=5) is None  # this session must report too
         outcomes, *_ = await b.send(whole=True)
         assert outcomes == ()
         async with trio.open_nursery() as nursery:
@@ -192,7 +192,7 @@ async def believe(_):
 
 
 @pytest.mark.parametrize("mutant", [False, True])
-async def test_an_owner_that_is_cut_off_grants_nothing(mutant, monkeypatch):
+async def test_a_partitioned_leader_grants_nothing(mutant, monkeypatch):
     async with cluster() as c:
         a, *_ = await three(c)
         assert await a.one(TEST) == DONE
@@ -209,8 +209,8 @@ async def test_an_owner_that_is_cut_off_grants_nothing(mutant, monkeypatch):
                 await a.raw.call(owner, "vol.lock", *args, timeout=5)
 
 
-async def test_what_was_told_another_owner_does_not_count():
-    """A home that goes on trying may deliver it late: since then the session has locked more."""
+async def test_a_lock_report_to_another_leader_is_ignored():
+    """A retrying replica may deliver the report after the session has taken more locks."""
     async with cluster() as c:
         a, b, _ = await three(c)
         book = (await a.raw.ask("vol.lock", VOLUME, a.sid, 1, a.seq, 1, ()))[1]
@@ -227,7 +227,7 @@ async def test_what_was_told_another_owner_does_not_count():
 
 
 @pytest.mark.parametrize("taken_over", [False, True])
-async def test_the_locks_of_the_dead_are_free_once_their_sessions_are_over(taken_over):
+async def test_locks_of_dead_clients_are_released_when_their_sessions_end(taken_over):
     async with cluster() as c:
         a, b, idle = await three(c)
         assert await a.one(TAKE) == DONE
@@ -251,7 +251,7 @@ async def test_the_locks_of_the_dead_are_free_once_their_sessions_are_over(taken
             await a.watch()
 
 
-async def test_who_waits_already_gets_what_the_dead_had_locked_from_an_heir_without_locks():
+async def test_a_waiter_gets_the_lock_when_a_successor_reports_no_locks():
     async with cluster() as c, trio.open_nursery() as nursery:
         a, b, _ = await three(c)
         await a.one(TAKE)
@@ -269,7 +269,7 @@ async def test_who_waits_already_gets_what_the_dead_had_locked_from_an_heir_with
         nursery.cancel_scope.cancel()
 
 
-async def test_whoever_is_alone_answers_by_himself_until_others_come():
+async def test_a_lone_session_grants_locks_locally_until_others_open():
     async with cluster() as c:
         a = await Client(c, "a").open()
         assert (await a.raw.ask("vol.delegate", VOLUME, a.sid))[0] == 1
@@ -292,7 +292,7 @@ async def test_whoever_is_alone_answers_by_himself_until_others_come():
             await trio.sleep_forever()
 
 
-async def test_what_is_no_lock_is_refused():
+async def test_invalid_lock_requests_are_refused():
     async with cluster() as c:
         a, *_ = await three(c)
         good = a.asked(TAKE)
@@ -305,7 +305,7 @@ async def test_what_is_no_lock_is_refused():
             await a.send(*twice, whole=True)
 
 
-def test_nobody_waits_for_the_locks_of_an_exclusive_session():
+def test_no_lock_report_is_awaited_from_an_exclusive_session():
     """It might be closed for them, and with it the mount of a database."""
     nonce = entries.REPORTS_LOCKS.ljust(16)
     assert [SessionRecord(1, mode, nonce, "").reports_locks for mode in ("rw", "ro", "rwx")] == [
@@ -315,8 +315,8 @@ def test_nobody_waits_for_the_locks_of_an_exclusive_session():
     ]
 
 
-def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
-    """Nobody gets in between; and who tells no locks has none."""
+def test_a_successor_inherits_locks_until_it_reports_its_own():
+    """No other session gets the locks meanwhile; a successor that reports none has none."""
     place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
     for tells in (True, False):
         book = LeaderLockTable(())
@@ -331,8 +331,8 @@ def test_an_heir_has_the_locks_of_the_session_before_until_it_tells():
             assert book.table.decided == {(2, 1): True}
 
 
-def test_who_succeeds_two_sessions_has_the_locks_of_both():
-    """A process that was killed before it had told anything leaves a session without locks."""
+def test_the_successor_of_two_sessions_inherits_the_locks_of_both():
+    """A process that was killed before its first report leaves a session without locks."""
     place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
     book = LeaderLockTable(())
     book.table.take(place, lock)

@@ -1,4 +1,4 @@
-"""What the home knows of files without a name, and when somebody is alone."""
+"""The leader tracks open orphans, and whether a session is the only one."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def judge(holdings, seq, found, silent=()):
     return holdings.usage(seq, found, lambda sid: REPORT_TIMEOUT + 1 if sid in silent else 1.0)
 
 
-def test_everybody_has_to_have_read_of_it():
+def test_every_session_must_have_seen_the_removal():
     found, holdings = sessions(("rw", NEW), ("ro", NEW)), OpenOrphanReports()
     assert not judge(holdings, 5, found).read
     holdings.report(1, 5, (7,), {1, 2})
@@ -42,14 +42,14 @@ def test_older_programs_are_not_waited_for(mode, told):
     assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, told, ())
 
 
-def test_it_remembers_no_more_than_there_are():
+def test_reports_of_closed_sessions_are_dropped():
     holdings = OpenOrphanReports()
     for sid in range(1000):
         holdings.report(sid, 5, (sid,), {sid})
         assert len(holdings._reports) <= SPARE + 2
 
 
-def test_whoever_relies_on_being_alone_conflicts_with_who_comes():
+def test_a_commit_that_assumes_a_lone_session_conflicts_with_an_open():
     j = Journal(1)
     base = j.core.seq
     alone = txn(put(5), groups=(items.COMPANY_KEY,))
@@ -57,4 +57,4 @@ def test_whoever_relies_on_being_alone_conflicts_with_who_comes():
     j.run(Open(2, "ro", b"2", ""))
     assert j.run(commit(1, 2, base, alone))[1] == (False,)
     assert j.run(commit(1, 2, j.core.seq, alone))[1] == (True,)
-    assert j.again().changed_since(base, (), (items.COMPANY_KEY,))  # so every other home says
+    assert j.again().changed_since(base, (), (items.COMPANY_KEY,))  # every other replica agrees

@@ -1,4 +1,4 @@
-"""Giving, recalling and revoking the delegation on three real metadata nodes, by the clock."""
+"""The timing of grants, recalls and revocations of the write lease, on three metadata nodes."""
 
 import contextlib
 
@@ -52,7 +52,7 @@ async def delegations(c):
     return [e.body for e in found if e.kind == entries.DELEGATION]
 
 
-async def test_the_only_session_has_it_at_once():
+async def test_the_only_session_gets_the_lease_at_once():
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, seq, wait, owner = await a.ask("delegate", a.sid)
@@ -70,7 +70,7 @@ async def test_the_only_session_has_it_at_once():
         assert await delegations(c) == [(1, a.sid), (2, 0)]
 
 
-async def test_who_may_not_have_it():
+async def test_ineligible_sessions_do_not_get_the_lease():
     async with cluster() as c:
         ro = await Client(c, "ro").open("ro")
         with pytest.raises(InvalidArgument, match="read-only"):
@@ -85,7 +85,7 @@ async def test_who_may_not_have_it():
 async def test_others_must_be_silent_for_a_lease():
     async with cluster() as c:
         a, b = await two(c)
-        await a.beat(20)  # the home has owned the ballot for long
+        await a.beat(20)  # the node has been the leader for a long time
         await b.watch(wait=0)
         epoch, _, wait, _ = await a.ask("delegate", a.sid)
         assert (epoch, round(wait)) == (0, 15)
@@ -103,7 +103,7 @@ async def test_sessions_that_ended_do_not_count():
         assert (await a.ask("delegate", a.sid))[0] == 1
 
 
-async def test_a_new_owner_counts_every_session_as_heard_of():
+async def test_a_new_leader_treats_every_session_as_recently_active():
     async with cluster() as c:
         a, _ = await two(c)
         await a.beat(20)
@@ -117,7 +117,7 @@ async def test_a_new_owner_counts_every_session_as_heard_of():
         assert 14.0 < wait <= 15.0
 
 
-async def test_a_recall_wakes_the_holder_and_others_go_on_when_it_is_back():
+async def test_a_recall_wakes_the_holder_and_others_proceed_after_the_return():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
@@ -153,7 +153,7 @@ WAITING = {
 
 
 @pytest.mark.parametrize("request_", WAITING)
-async def test_what_waits_for_it_fails_after_a_second(request_):
+async def test_a_request_that_waits_for_a_recall_fails_after_a_second(request_):
     async with cluster() as c:
         a, b = await two(c)
         await b.commit(txn(9))
@@ -165,7 +165,7 @@ async def test_what_waits_for_it_fails_after_a_second(request_):
         assert (await a.watch())[4][2]
 
 
-async def test_what_does_not_ask_for_it():
+async def test_some_requests_do_not_recall_the_lease():
     async with cluster() as c:
         a, b = await two(c)
         await a.commit(txn(7))
@@ -179,7 +179,7 @@ async def test_what_does_not_ask_for_it():
         assert not (await a.watch(wait=0))[4][2]
 
 
-async def test_a_home_that_forwards_does_not_take_waiting_for_a_failure():
+async def test_a_forwarding_replica_does_not_treat_a_recall_wait_as_a_failure():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
@@ -193,7 +193,7 @@ async def test_a_home_that_forwards_does_not_take_waiting_for_a_failure():
         assert (await b.commit(txn(8), again=True, at=other))[2] == (True,)
 
 
-async def test_a_silent_holder_is_revoked_when_somebody_wants_it():
+async def test_an_unresponsive_holder_is_revoked_when_another_session_needs_the_lease():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
@@ -208,12 +208,12 @@ async def test_a_silent_holder_is_revoked_when_somebody_wants_it():
         for request in (a.watch(), a.commit(txn(5), epoch=epoch), a.commit(txn(5))):
             with pytest.raises(Fenced):
                 await request
-        assert (await b.ask("delegate", b.sid))[2] <= 1.0  # there is nobody else
+        assert (await b.ask("delegate", b.sid))[2] <= 1.0  # there is no other session
 
 
 @pytest.mark.full
 @pytest.mark.parametrize(("commits", "limit"), [(False, 30.0), (True, 120.0)])
-async def test_a_holder_that_beats_is_revoked_in_the_end(commits, limit):
+async def test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(commits, limit):
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
@@ -259,7 +259,7 @@ async def test_a_holder_gets_time_to_commit_after_the_journal_was_full(stall, mo
             await a.beat(write_lease.NO_PROGRESS + 2)
 
 
-async def test_a_new_owner_waits_for_a_lease_before_it_revokes():
+async def test_a_new_leader_waits_one_lease_period_before_it_revokes():
     async with cluster() as c:
         a, b = await two(c)
         await a.hold()
@@ -274,7 +274,7 @@ async def test_a_new_owner_waits_for_a_lease_before_it_revokes():
         assert 15.0 < trio.current_time() - start < 22.0
 
 
-async def test_closing_the_holder_ends_it():
+async def test_closing_the_holder_ends_the_lease():
     async with cluster() as c:
         a, b = await two(c)
         await a.hold()
@@ -282,7 +282,7 @@ async def test_closing_the_holder_ends_it():
         assert (await b.commit(txn(8)))[5] == (2, 0, False)
 
 
-async def test_recalls_keep_it_back():
+async def test_recalls_delay_the_next_grant():
     async with cluster() as c:
         a, b = await two(c)
         kept = []
@@ -327,7 +327,7 @@ class Slow:
 
 @pytest.mark.parametrize("request_", ["watch", "delegate"])
 @pytest.mark.parametrize("revoked", [True, False])
-async def test_no_beat_is_answered_while_a_revocation_is_under_way(request_, revoked, monkeypatch):
+async def test_no_heartbeat_is_answered_during_a_revocation(request_, revoked, monkeypatch):
     slow = Slow(monkeypatch)
     async with cluster() as c:
         a, b = await two(c)
@@ -388,7 +388,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
         assert got[0][5] == (epoch + 1, 0, False)
 
 
-async def test_a_grant_under_way_is_not_told_past(monkeypatch):
+async def test_no_reply_overtakes_a_grant_in_flight(monkeypatch):
     slow = Slow(monkeypatch)
     async with cluster() as c:
         a, b = await two(c)
@@ -409,7 +409,7 @@ async def test_a_grant_under_way_is_not_told_past(monkeypatch):
 
 
 @pytest.mark.parametrize("flying", [False, True])
-async def test_a_beat_is_proved_by_what_was_proposed_after_it(flying, monkeypatch):
+async def test_a_heartbeat_is_confirmed_by_a_later_proposal(flying, monkeypatch):
     slow = Slow(monkeypatch)
     async with cluster() as c:
         a = await Client(c, "a").open()
@@ -437,7 +437,7 @@ async def test_a_beat_is_proved_by_what_was_proposed_after_it(flying, monkeypatc
         assert len(confirms) == flying
 
 
-async def test_the_holders_resend_is_no_beat_at_an_owner_cut_off():
+async def test_a_resend_does_not_renew_the_lease_at_a_partitioned_leader():
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
@@ -450,7 +450,7 @@ async def test_the_holders_resend_is_no_beat_at_an_owner_cut_off():
             await a.ask("delegate", a.sid)
 
 
-async def test_a_silent_session_that_stirs_is_not_expired(monkeypatch):
+async def test_an_idle_session_that_becomes_active_is_not_expired(monkeypatch):
     monkeypatch.setattr(service, "SESSION_TTL", 20.0)
     async with cluster() as c:
         a = await Client(c, "a").open()
@@ -477,7 +477,7 @@ async def _unconfirmed(_self):
 BROKEN = {
     "a holder is revoked after 10 s": (
         (write_lease, "SESSION_TIMEOUT", 10.0),
-        lambda _: test_a_silent_holder_is_revoked_when_somebody_wants_it(),
+        lambda _: test_an_unresponsive_holder_is_revoked_when_another_session_needs_the_lease(),
         "assert 9.9 < took < 10.3",
     ),
     "a new owner knows of silence before it took over": (
@@ -486,7 +486,7 @@ BROKEN = {
             "idle_time",
             lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
-        lambda _: test_a_new_owner_waits_for_a_lease_before_it_revokes(),
+        lambda _: test_a_new_leader_waits_one_lease_period_before_it_revokes(),
         "assert 15.0 < trio.current_time() - start",
     ),
     "a new owner grants at once": (
@@ -495,32 +495,32 @@ BROKEN = {
             "idle_time",
             lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
-        lambda _: test_a_new_owner_counts_every_session_as_heard_of(),
+        lambda _: test_a_new_leader_treats_every_session_as_recently_active(),
         "assert epoch == 0",
     ),
     "a recall without progress lasts 20 s": (
         (write_lease, "NO_PROGRESS", 20.0),
-        lambda _: test_a_holder_that_beats_is_revoked_in_the_end(False, 30.0),
+        lambda _: test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(False, 30.0),
         "assert limit <= trio.current_time() - start",
     ),
     "a recall with progress has no end": (
         (write_lease, "RECALL_MAX", 140.0),
-        lambda _: test_a_holder_that_beats_is_revoked_in_the_end(True, 120.0),
+        lambda _: test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(True, 120.0),
         "assert limit <= trio.current_time() - start",
     ),
     "no back-off": (
         (write_lease, "BACKOFF_MIN", 0.1),
-        lambda _: test_recalls_keep_it_back(),
+        lambda _: test_recalls_delay_the_next_grant(),
         "assert kept == [1, 2, 4]",
     ),
     "requests wait for long": (
         (term, "RECALL_WAIT", 3.0),
-        lambda _: test_what_waits_for_it_fails_after_a_second("commit"),
+        lambda _: test_a_request_that_waits_for_a_recall_fails_after_a_second("commit"),
         "assert limit <= trio.current_time() - start",
     ),
     "a beat is answered while a revocation is under way": (
         (LeaderCore, "is_being_fenced", lambda _self, _sid: False),
-        lambda m: test_no_beat_is_answered_while_a_revocation_is_under_way("watch", True, m),
+        lambda m: test_no_heartbeat_is_answered_during_a_revocation("watch", True, m),
         "DID NOT RAISE Busy",
     ),
     "a commit is a beat while a revocation is under way": (
@@ -530,7 +530,7 @@ BROKEN = {
     ),
     "a grant that is not chosen yet does not count": (
         (LeaderCore, "claimant", property(lambda self: self.holder)),
-        lambda m: test_a_grant_under_way_is_not_told_past(m),
+        lambda m: test_no_reply_overtakes_a_grant_in_flight(m),
         "DID NOT RAISE Busy",
     ),
     "what was in flight proves a beat": (
@@ -539,12 +539,12 @@ BROKEN = {
             "batches_proposed",
             property(lambda self: self.count - self.in_flight, _launched),
         ),
-        lambda m: test_a_beat_is_proved_by_what_was_proposed_after_it(True, m),
+        lambda m: test_a_heartbeat_is_confirmed_by_a_later_proposal(True, m),
         "assert len(confirms) == flying",
     ),
     "an outcome from memory is a beat": (
         (LeaderTerm, "confirm_leadership", _unconfirmed),
-        lambda _: test_the_holders_resend_is_no_beat_at_an_owner_cut_off(),
+        lambda _: test_a_resend_does_not_renew_the_lease_at_a_partitioned_leader(),
         "DID NOT RAISE any of (NoQuorum",
     ),
 }
@@ -552,7 +552,7 @@ BROKEN = {
 
 @pytest.mark.full
 @pytest.mark.parametrize("rule", BROKEN)
-async def test_each_broken_rule_turns_a_test_red(rule, monkeypatch):
+async def test_mutants_are_caught(rule, monkeypatch):
     broken, check, violation = BROKEN[rule]
     monkeypatch.setattr(*broken, raising=False)
     with violates(violation):

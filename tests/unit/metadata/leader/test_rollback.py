@@ -25,7 +25,7 @@ def alone():
     return j
 
 
-def test_whatever_was_read_before_a_rollback_is_in_conflict_with_it():
+def test_every_read_before_a_rollback_conflicts_with_it():
     j = alone()
     j.run(commit(1, 1, j.core.seq, txn_core(put_core(5))))
     before = j.core.seq
@@ -93,7 +93,7 @@ async def kept(client):
     return (await client.ask("vol.mark", VOLUME, 0))[3]
 
 
-async def test_a_fold_that_is_under_way_does_not_bring_back_what_was_rolled_back(monkeypatch):
+async def test_a_running_checkpoint_does_not_undo_a_rollback(monkeypatch):
     """It goes on reading entries while the tree below them changes."""
     reading = trio.Event()
 
@@ -118,7 +118,7 @@ async def test_a_fold_that_is_under_way_does_not_bring_back_what_was_rolled_back
         assert await kept(late) == tree.build([put(5)[1:], put(50)[1:]], SALT)[0]
 
 
-async def test_force_ends_sessions_that_live_and_the_next_owner_knows_the_timeline():
+async def test_force_ends_live_sessions_and_the_next_leader_knows_the_timeline():
     async with cluster() as c:
         a, operator = await opened(c, "a"), RawVolumeClient(c, "operator")
         await write(a, 5)

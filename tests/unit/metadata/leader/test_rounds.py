@@ -1,4 +1,4 @@
-"""Rounds of the collector in a volume: what a MARK does, and which commits it lets through."""
+"""GC cycles in a volume: the effect of a MARK entry, and the commits that it admits."""
 
 import pytest
 
@@ -14,7 +14,7 @@ from tests.unit.metadata.leader.routed_cluster import put as put_raw
 from tests.unit.metadata.leader.routed_cluster import txn as txn_raw
 
 
-def test_commits_of_rounds_that_are_over_are_refused_for_good():
+def test_commits_of_finished_cycles_are_refused_permanently():
     j = Journal()
     for number in (4, 5):
         assert j.run(Mark(number)) == number
@@ -30,7 +30,7 @@ def test_commits_of_rounds_that_are_over_are_refused_for_good():
 
 
 @pytest.mark.parametrize("stamp", [500, -500])  # by the wall clock, or an age
-def test_what_was_put_before_the_first_round_is_of_round_0(stamp):
+def test_chunks_put_before_the_first_cycle_belong_to_cycle_0(stamp):
     j = Journal(1)
     j.run(Open(7, "rw", entries.REPORTS_GC_CYCLE + b"7", ""))
     j.run(Mark(1))
@@ -41,7 +41,7 @@ def test_what_was_put_before_the_first_round_is_of_round_0(stamp):
     assert j.run(older)[1] == (True,)
 
 
-def test_a_fold_that_took_two_rounds_is_refused():
+def test_a_checkpoint_that_took_two_cycles_is_refused():
     j = Journal()
     j.run(Mark(4))
     began = j.core.gc_cycle
@@ -54,7 +54,7 @@ def test_a_fold_that_took_two_rounds_is_refused():
     assert j.core.root == b"r" * 32
 
 
-def test_a_round_outlives_the_entry_that_began_it():
+def test_a_cycle_outlives_the_entry_that_began_it():
     j = Journal()
     j.run(Mark(7))
     j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
@@ -64,7 +64,7 @@ def test_a_round_outlives_the_entry_that_began_it():
     assert (core.gc_cycle, core.params["round"]) == (7, 7)
 
 
-def test_a_round_is_begun_once_and_the_next_is_one_more():
+def test_cycles_begin_once_and_are_numbered_consecutively():
     j = Journal()
     assert j.run(Mark(-1)) == 1
     assert j.run(Mark(-1)) == 2
@@ -74,12 +74,12 @@ def test_a_round_is_begun_once_and_the_next_is_one_more():
     assert len(j.log) == length
 
 
-def test_where_nothing_stirs_a_round_leaves_no_entry():
+def test_a_cycle_adds_no_entry_to_an_idle_volume():
     j = Journal(1)
     j.run(commit(1, 1, 2, txn(put(5))))
     j.run(Close((1,)))
     request = Mark(3)
-    assert j.run(request) == 3  # what was written is in no tree yet
+    assert j.run(request) == 3  # the writes are not in a tree yet
     j.run(Checkpoint(j.core.seq, b"r" * 32, 1, j.core.gc_cycle))
     idle = Mark(4)
     j.core.submit(idle)
@@ -89,7 +89,7 @@ def test_where_nothing_stirs_a_round_leaves_no_entry():
     assert j.core.gc_cycle == 3
 
 
-def test_whoever_read_the_round_conflicts_with_the_next_at_every_home():
+def test_a_read_of_the_cycle_conflicts_with_the_next_cycle_at_every_replica():
     j = Journal(2)
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
     covered = j.core.seq
@@ -108,14 +108,14 @@ def test_whoever_read_the_round_conflicts_with_the_next_at_every_home():
         assert formed.payload is not None
 
 
-def test_programs_that_know_no_rounds_read_a_mark_as_the_end_of_nobody():
+def test_older_programs_read_a_mark_as_closing_no_session():
     entry = entries.decode(entries.encode(entries.CLOSE, 1, (), 7))
     assert entries.closed(entry) == ()
     assert entries.marked(entry) == 7
     assert entries.marked(entries.decode(entries.encode(entries.CLOSE, 1, (5,)))) == -1
 
 
-def test_a_state_is_kept_without_a_round():
+def test_a_restore_point_is_made_without_a_cycle():
     j = Journal(1)
     j.run(Mark(4))
     marked = j.core.seq
@@ -130,7 +130,7 @@ def test_a_state_is_kept_without_a_round():
     assert j.turn()[1] == [again]  # the tree is there
 
 
-def test_a_state_kept_before_the_first_round_leaves_the_parameters_alone():
+def test_a_restore_point_before_the_first_cycle_keeps_the_parameters():
     j = Journal(1)
     params = j.core.params
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
@@ -138,7 +138,7 @@ def test_a_state_kept_before_the_first_round_leaves_the_parameters_alone():
     assert j.core.params == params != {}
 
 
-def test_who_wrote_is_remembered_until_the_round_after_next():
+def test_writers_are_remembered_until_the_cycle_after_next():
     j = Journal(2)
     names = [j.core.sessions[sid].name for sid in (1, 2)]
     j.run(commit(1, 1, j.core.seq, txn(put(5))))
@@ -158,7 +158,7 @@ def test_who_wrote_is_remembered_until_the_round_after_next():
     assert (list(j.core.previous_writers.values()), j.core.writers) == (names[1:], {})
 
 
-async def test_the_state_at_a_mark_is_folded_at_once():
+async def test_the_state_at_a_mark_is_checkpointed_at_once():
     async with cluster() as c:
         a = await opened(c)
         await a.commit(txn_raw([put_raw(5)]))
@@ -177,7 +177,7 @@ async def test_the_state_at_a_mark_is_folded_at_once():
 
 
 @pytest.mark.parametrize("tells", [True, False])
-async def test_sessions_say_whether_their_commits_tell_rounds(tells):
+async def test_sessions_declare_whether_their_commits_report_cycles(tells):
     async with cluster() as c:
         a = RawVolumeClient(c, "new")
         mine = (entries.REPORTS_GC_CYCLE if tells else b"") + nonce("new")

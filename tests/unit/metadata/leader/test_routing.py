@@ -56,7 +56,7 @@ async def test_open_commit_watch_close():
             await client.ask("vol.watch", VOLUME, sid, at, 0.1)
 
 
-async def test_conflicts_are_judged_by_reads_after_the_base():
+async def test_conflicts_are_detected_from_reads_and_the_base():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
         base = b.seq
@@ -81,7 +81,7 @@ async def test_additions_do_not_conflict():
         assert (await a.commit(txn([add], keys=[inode_key(5)]), base=seq))[1] == (False,)
 
 
-async def test_transactions_of_one_request_are_judged_in_order():
+async def test_transactions_of_one_request_are_validated_in_order():
     async with cluster() as c:
         a = await opened(c)
         key = inode_key(5)
@@ -111,7 +111,7 @@ async def test_a_request_is_applied_once_however_often_and_wherever_it_is_sent()
         assert [e.body[0][0][1] for e in await journal(c, entries.DATA)] == [1, 2]
 
 
-async def test_another_home_takes_over_after_a_moment_and_the_old_owner_follows_it():
+async def test_another_replica_takes_over_and_the_old_leader_follows_it():
     async with cluster() as c:
         a = await opened(c)
         owner, other, third = homes(c)
@@ -134,11 +134,11 @@ async def test_another_home_takes_over_after_a_moment_and_the_old_owner_follows_
         assert c.owners(VOLUME) == [owner]
 
 
-async def test_an_owner_that_hangs_is_found_out_once_for_all_volumes():
+async def test_a_hung_leader_is_detected_once_for_all_volumes():
     async with cluster() as c:
         a, volumes = await opened(c), [VOLUME]
         owner, other, _ = homes(c)
-        while len(volumes) < 2:  # another one with the same homes in the same order
+        while len(volumes) < 2:  # another volume with the same replicas in the same order
             volume = c.random.randbytes(16)
             if c.map().volume_replicas(volume) == homes(c):
                 await c.create(volume)
@@ -155,7 +155,7 @@ async def test_an_owner_that_hangs_is_found_out_once_for_all_volumes():
         assert took[1] < 0.6
 
 
-async def test_a_look_waits_no_longer_for_an_owner_that_hangs_than_other_requests():
+async def test_a_look_waits_no_longer_for_a_hung_leader_than_other_requests():
     async with cluster() as c:
         a = await opened(c)
         owner, other, _ = homes(c)
@@ -165,7 +165,7 @@ async def test_a_look_waits_no_longer_for_an_owner_that_hangs_than_other_request
         assert trio.current_time() - started < 1.8
 
 
-async def test_what_an_owner_left_unanswered_is_not_held_against_the_next():
+async def test_timeouts_of_one_leader_do_not_count_against_the_next():
     async with cluster() as c:
         a = await opened(c)
         owner, other, third = homes(c)
@@ -178,12 +178,12 @@ async def test_what_an_owner_left_unanswered_is_not_held_against_the_next():
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask, other, 0.0)  # takes over after 1.5 s
-            nursery.start_soon(ask, third, 1.0)  # waits for the old owner until 2.5 s
+            nursery.start_soon(ask, third, 1.0)  # waits for the old leader until 2.5 s
             nursery.start_soon(ask, third, 2.0)  # finds the new one
         assert named == [other] * 3
 
 
-async def test_who_waits_for_an_owner_that_hangs_is_not_taken_for_one():
+async def test_a_replica_that_waits_for_a_hung_leader_is_not_considered_hung():
     async with cluster() as c:
         a = await opened(c)
         owner, other, _ = homes(c)
@@ -192,7 +192,7 @@ async def test_who_waits_for_an_owner_that_hangs_is_not_taken_for_one():
             await a.client.call(other, "vol.sync", VOLUME, timeout=0.3)
 
 
-async def test_homes_forward_to_the_owner():
+async def test_replicas_forward_to_the_leader():
     async with cluster() as c:
         a = await opened(c)
         owner, other, _ = homes(c)
@@ -205,7 +205,7 @@ async def test_homes_forward_to_the_owner():
 
 
 @pytest.mark.full
-async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch):
+async def test_a_leadership_transfer_delays_no_request(monkeypatch):
     """However long its journal is, which takes a second to read here."""
     read = VolumeReplica._read
 
@@ -247,7 +247,7 @@ async def test_a_home_that_is_brought_elsewhere_keeps_nobody_waiting(monkeypatch
             await sessions[0].client.call(other, "vol.lead", VOLUME)
 
 
-async def test_only_homes_can_be_asked_to_lead():
+async def test_only_replicas_can_be_asked_to_lead():
     async with cluster(nodes=4) as c:
         a = await opened(c)
         stranger = next(n for n in c.nodes if n not in homes(c))
@@ -256,7 +256,7 @@ async def test_only_homes_can_be_asked_to_lead():
 
 
 @pytest.mark.full
-async def test_an_owner_cut_off_from_the_others_says_nothing_about_now():
+async def test_a_partitioned_leader_serves_no_current_state():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
         owner, other, third = homes(c)
@@ -280,7 +280,7 @@ async def test_an_owner_cut_off_from_the_others_says_nothing_about_now():
         assert verdict[1] == (False,)
 
 
-async def test_watch_is_woken_by_other_sessions_and_beats_without_news():
+async def test_watch_wakes_on_other_sessions_and_sends_heartbeats_when_idle():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
         start = trio.current_time()
@@ -303,7 +303,7 @@ async def test_watch_is_woken_by_other_sessions_and_beats_without_news():
         assert when - done < 0.01
 
 
-async def test_who_returns_a_delegation_that_was_revoked_is_told_so():
+async def test_returning_a_revoked_lease_reports_the_revocation():
     async with cluster() as c:
         a = await opened(c, "a")
         epoch, *_ = await a.client.ask("vol.delegate", VOLUME, a.sid)
@@ -343,7 +343,7 @@ async def test_a_holders_watch_sleeps_through_its_own_commits():
             assert await commit(2, seq + 1) == (seq + 2, (True,))
             await trio.sleep(0.1)
             assert not got
-        # It has said that it has the first: only the second is news.
+        # The session has acknowledged the first entry, so only the second is new.
         assert got[0][:3] == (seq + 2, [seq + 2], (epoch, a.sid, False))
         assert got[0][3] >= 0.5
         with trio.move_on_after(0.2):
@@ -369,7 +369,7 @@ async def test_commits_that_wait_share_entries():
         assert len(await journal(c, entries.DATA)) - before <= 6
 
 
-async def test_a_clash_inside_a_batch_waits_and_is_judged_again():
+async def test_a_conflict_inside_a_batch_waits_and_is_validated_again():
     async with cluster() as c:
         sessions = [await opened(c, f"c{i}") for i in range(6)]
         base = sessions[-1].seq
@@ -405,7 +405,7 @@ async def test_session_ids_are_never_used_twice():
         assert len(set(sids)) == 4
 
 
-async def test_what_is_refused():
+async def test_invalid_requests_are_refused():
     async with cluster() as c:
         a, ro = await opened(c, "a"), await opened(c, "ro", "ro")
         now = c.clock.time_ns()
@@ -439,7 +439,7 @@ async def test_what_is_refused():
 
 
 @pytest.mark.parametrize("many", [4, 1000])
-async def test_a_large_commit_is_checked_between_the_turns_of_others(monkeypatch, many):
+async def test_validation_of_a_large_commit_yields_to_other_tasks(monkeypatch, many):
     monkeypatch.setattr(requests, "EFFECTS_PER_YIELD", many)
     monkeypatch.setattr(service, "EFFECTS_PER_YIELD", many)
     turns, seen = Turns(), []
@@ -485,13 +485,13 @@ async def test_the_number_of_sessions_is_limited(monkeypatch):
         await late.ask("vol.open", VOLUME, "rw", nonce("late"), "")
 
 
-async def test_silent_sessions_end_and_beating_ones_do_not(monkeypatch):
+async def test_only_sessions_without_heartbeats_expire(monkeypatch):
     monkeypatch.setattr(service, "SESSION_TTL", 20.0)
     async with cluster() as c:
         silent, beating = await opened(c, "silent"), await opened(c, "beating")
         for _ in range(30):
             await beating.watch()
-        c.nodes[homes(c)[0]].crash()  # the count starts again with the new owner
+        c.nodes[homes(c)[0]].crash()  # the count restarts with the new leader
         for _ in range(30):
             beating.seq = (await beating.watch())[0]
         assert (await silent.commit(txn(keys=[inode_key(5)])))[1] == (True,)
@@ -502,7 +502,7 @@ async def test_silent_sessions_end_and_beating_ones_do_not(monkeypatch):
         assert (await beating.commit(txn([put(5)])))[1] == (True,)
 
 
-async def test_who_is_no_home_says_who_is():
+async def test_a_node_that_is_not_a_replica_names_the_replicas():
     async with cluster(nodes=5) as c:
         client = RawVolumeClient(c, "c")
         outsider = next(n for n in c.nodes if n not in homes(c))
@@ -517,14 +517,14 @@ async def test_a_volume_that_does_not_exist_is_not_found():
         with pytest.raises(VolumeNotFound):
             await client.call(1, "vol.sync", b"w" * 16)
         c.nodes[2].crash()
-        with pytest.raises(VolumeNotFound):  # a majority of homes has none
+        with pytest.raises(VolumeNotFound):  # a majority of the replicas has none
             await client.call(1, "vol.sync", b"w" * 16)
         c.nodes[3].crash()
         with pytest.raises((Unreachable, DeadlineExceeded, NoQuorum)):
             await client.call(1, "vol.sync", b"w" * 16, timeout=8.0)
 
 
-async def test_a_home_that_missed_the_creation_passes_requests_on():
+async def test_a_replica_that_missed_the_creation_forwards_requests():
     network = SimNetwork(Random(1), SystemClock())
     async with network, trio.open_nursery() as nursery:
         c = MetadataCluster(1, network, nursery)
@@ -556,7 +556,7 @@ async def test_a_client_far_behind_gets_entries_in_portions(monkeypatch):
         assert have == last
 
 
-async def test_status_names_volume_seq_and_owner():
+async def test_status_names_volume_seq_and_leader():
     async with cluster() as c:
         a = await opened(c)
         seq, _ = await a.commit(txn([put(5)]))
@@ -565,7 +565,7 @@ async def test_status_names_volume_seq_and_owner():
             assert c.nodes[number].node.homes.status() == [(VOLUME, seq, homes(c)[0])]
 
 
-async def test_a_long_take_over_is_not_taken_for_a_dead_owner(monkeypatch):
+async def test_a_slow_failover_is_not_mistaken_for_a_dead_leader(monkeypatch):
     async with cluster() as c:
         a = await opened(c)
         owner, other, _ = homes(c)
@@ -593,13 +593,13 @@ async def test_a_long_take_over_is_not_taken_for_a_dead_owner(monkeypatch):
 
 
 async def big_commits(session, node):
-    for i in range(20):  # the log has room made ahead: the first get through
+    for i in range(20):  # the first commits fit into the log's preallocated space
         await session.commit(txn([put(100 + n, i) for n in range(3000)]), at=node)
         await trio.sleep(0.1)
 
 
 @pytest.mark.full
-async def test_a_full_disk_at_the_owner_is_an_error_and_another_home_helps():
+async def test_a_full_disk_at_the_leader_is_an_error_and_another_replica_helps():
     async with cluster() as c:
         a = await opened(c)
         owner, other, third = homes(c)

@@ -23,7 +23,7 @@ def heir(sid, *before, mode="rw"):
 
 
 @pytest.mark.parametrize("holds", [False, True])
-def test_one_entry_ends_a_session_and_gives_its_heir_what_it_had(holds):
+def test_one_entry_ends_a_session_and_transfers_its_state_to_the_successor(holds):
     j = Journal(1)
     if holds:
         j.ask(GrantLease(1))
@@ -39,13 +39,13 @@ def test_one_entry_ends_a_session_and_gives_its_heir_what_it_had(holds):
     assert j.state == ((2, 2) if holds else (0, 0))
     assert isinstance(j.commit(1, 6, written, core_txn(put(8)), epoch=int(holds)), Fenced)
     assert j.commit(2, 1, written, core_txn(put(8)), epoch=2 * holds)[1] == (True,)
-    for core in (j.again(), j.core):  # whoever asks again, anywhere, is told the same
+    for core in (j.again(), j.core):  # A repeated request gets the same reply at any replica.
         j.core = core
         assert j.ask(Succeed(2, b"1")) == (5, written, (True,))
     assert j.again().control_state(0) == j.core.control_state(0)
 
 
-def test_homes_that_know_no_heirs_read_the_same_in_these_entries():
+def test_older_replicas_derive_the_same_state_from_recovery_entries():
     j = Journal(1)
     j.ask(heir(2, b"1"))
     j.ask(Succeed(2, b"1"))
@@ -68,7 +68,7 @@ def test_a_late_request_of_the_dead_process_counts_as_long_as_its_session_is_ope
     assert j.ask(Succeed(2, b"1")) == (2, seq, (True,))
 
 
-def test_others_keep_out_a_successor_as_anybody():
+def test_a_successor_is_excluded_like_any_other_session():
     j = Journal(0)
     j.ask(Open(1, "rwx", b"1", ""))
     assert isinstance(j.ask(heir(2, b"?")), Excluded)
@@ -78,10 +78,10 @@ def test_others_keep_out_a_successor_as_anybody():
     assert isinstance(j.ask(heir(4, b"1", mode="ro")), Delegated)
     assert j.ask(heir(5, b"3", mode="ro")) == 5
     assert j.ask(Succeed(5, b"3"))
-    assert j.state == (2, 0)  # who reads only has no use for it
+    assert j.state == (2, 0)  # a read-only session does not need it
 
 
-def test_who_is_about_to_be_succeeded_is_told_nothing():
+def test_a_session_that_is_being_replaced_counts_as_being_fenced():
     j = Journal(1)
     j.ask(heir(2, b"1"))
     j.core.submit(Succeed(2, b"1"))
@@ -89,7 +89,7 @@ def test_who_is_about_to_be_succeeded_is_told_nothing():
     assert not j.core.is_being_fenced(2)
 
 
-def test_nobody_knows_of_sessions_that_were_closed():
+def test_closed_sessions_have_no_recorded_outcome():
     j = Journal(1)
     j.ask(Close((1,)))
     j.ask(heir(2, b"1"))
@@ -99,7 +99,7 @@ def test_nobody_knows_of_sessions_that_were_closed():
     assert j.core.sessions.keys() == {2}
 
 
-def test_the_end_of_a_volume_is_succeeded_by_nobody():
+def test_no_session_is_recovered_on_a_deleted_volume():
     j = Journal(1)
     j.ask(Delete(9, "operator", force=True))
     end = j.core.deletion.nonce
@@ -107,7 +107,7 @@ def test_the_end_of_a_volume_is_succeeded_by_nobody():
     assert j.core.deletion is not None
 
 
-def test_what_is_told_of_the_dead_is_bounded_and_outlives_chains_of_them():
+def test_outcomes_of_predecessors_are_bounded_and_survive_chains_of_recoveries():
     j = Journal(1)
     for sid in range(2, 30):
         j.commit(sid - 1, sid, j.core.seq, core_txn(put(sid)))
@@ -124,7 +124,7 @@ def test_what_is_told_of_the_dead_is_bounded_and_outlives_chains_of_them():
 
 
 class Heir(Client):
-    """Who starts again after the crash of another."""
+    """A client that starts after the crash of its predecessor."""
 
     async def succeed(self, *before, mode="rw", at=None):
         names = tuple(nonce(name) for name in before)
@@ -156,7 +156,7 @@ async def test_a_successor_does_not_wait(mode, holds):
                 await Client(c, "c").open("rw")
 
 
-async def test_the_next_owner_goes_on_where_two_sessions_are_open():
+async def test_the_next_leader_resumes_a_recovery_with_two_open_sessions():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
         await a.watch(wait=0)
@@ -183,7 +183,7 @@ async def test_the_next_owner_goes_on_where_two_sessions_are_open():
             await a.commit(txn(6), epoch=1, at=homes(c)[1])
 
 
-async def test_only_some_can_be_replaced_at_once():
+async def test_the_number_of_sessions_replaced_at_once_is_limited():
     async with cluster() as c:
         with pytest.raises(InvalidArgument, match="up to 16"):
             await Heir(c, "b").succeed(*map(str, range(17)))

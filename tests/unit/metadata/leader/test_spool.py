@@ -1,4 +1,4 @@
-"""Entries for another process: read as often as it likes, gone afterwards."""
+"""A spool passes entries to another process, can be read repeatedly, and is then removed."""
 
 import sys
 from pathlib import Path
@@ -14,7 +14,7 @@ ENTRIES = [b"one", b"", bytes(100_000), b"four"]
 READ = "import sys; from dfs.metadata.leader.spool import Spooled; print([len(e) for e in Spooled(sys.argv[1])])"
 
 
-async def test_another_process_reads_them_in_order_and_again():
+async def test_another_process_reads_the_entries_in_order_and_repeatedly():
     async with spool(iter(ENTRIES)) as path:
         spooled = Spooled(path)
         assert [*spooled] == [*spooled] == ENTRIES
@@ -33,7 +33,7 @@ async def test_another_process_reads_them_in_order_and_again():
 
 
 @pytest.mark.parametrize("missing", [1, 4, 6])
-async def test_what_is_cut_off_is_refused(tmp_path, missing):
+async def test_a_truncated_spool_is_refused(tmp_path, missing):
     async with spool([b"one", b"four"]) as path:
         data = await trio.Path(path).read_bytes()
     cut = tmp_path / "cut"
@@ -44,7 +44,7 @@ async def test_what_is_cut_off_is_refused(tmp_path, missing):
         next(entries)
 
 
-async def test_others_have_a_turn_while_much_is_written():
+async def test_a_large_write_yields_to_other_tasks():
     with trio.testing.assert_checkpoints():
         async with spool([bytes(STEP // 2)] * 3) as path:
             assert len([*Spooled(path)]) == 3

@@ -8,7 +8,7 @@ DATA = entries.encode(entries.DATA, 1, ())
 CHECKPOINT = entries.encode(entries.CHECKPOINT, 1, 2, b"", ())
 
 
-def test_answers_hold_exactly_what_is_asked_for():
+def test_replies_hold_exactly_the_requested_entries():
     tail = JournalTail()
     for seq in range(5, 11):
         tail.append(seq, DATA)
@@ -32,7 +32,7 @@ def test_answers_are_bounded(monkeypatch):
     assert [n for n, _ in tail.between(0, 9)] == [1]
 
 
-def test_memory_is_bounded_and_gaps_forget(monkeypatch):
+def test_memory_is_bounded_and_a_gap_clears_the_tail(monkeypatch):
     monkeypatch.setattr(module, "TAIL_BYTES", 3 * len(DATA))
     tail = JournalTail()
     for seq in range(1, 10):

@@ -1,4 +1,4 @@
-"""`LeaderTerm` on a journal that does what the test says."""
+"""`LeaderTerm` on a journal that the test controls."""
 
 import contextlib
 from functools import partial
@@ -34,7 +34,7 @@ class Journal:
 
 @contextlib.asynccontextmanager
 async def term():
-    """(a term, its journal, what it called when it was over)"""
+    """A term, its journal, and the callbacks that it made at its end."""
     core, journal, ended = LeaderCore(), Journal(), []
     core.apply_entry(1, entries.encode(entries.GENESIS, 1, {}, 1, journal.members))
     async with trio.open_nursery() as nursery:
@@ -70,7 +70,7 @@ async def test_one_batch_is_in_flight_at_a_time():
     assert got == {1: 1, 2: 2}
 
 
-async def test_whoever_waits_when_the_ballot_is_lost_is_told_so_once():
+async def test_each_waiter_is_notified_once_when_the_ballot_is_lost():
     got = {}
     async with term() as (made, journal, ended):
         async with trio.open_nursery() as nursery:
@@ -88,7 +88,7 @@ async def test_whoever_waits_when_the_ballot_is_lost_is_told_so_once():
 
 
 @pytest.mark.parametrize("error", [DiskFull("full"), NoQuorum("nobody answers")])
-async def test_what_was_not_proposed_frees_the_way_and_what_is_undecided_blocks_it(error):
+async def test_an_undecided_batch_blocks_the_next_and_an_unproposed_one_does_not(error):
     got = {}
     async with term() as (made, journal, _), trio.open_nursery() as nursery:
         nursery.start_soon(outcome, made, 1, got)

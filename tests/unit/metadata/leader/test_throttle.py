@@ -1,4 +1,4 @@
-"""How much commits are slowed, and when a failed fold is tried again."""
+"""The throttling of commits, and the backoff after a failed checkpoint."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from dfs.metadata.leader.throttle import RETRY_DELAY, STALL_AT, THROTTLE_AT, Com
 FOLD = 16 << 20
 
 
-def test_nothing_waits_before_a_fold_was_timed():
+def test_no_commit_waits_before_a_checkpoint_was_timed():
     pace = CommitThrottle()
     assert pace.unthrottled(int(THROTTLE_AT * FOLD), FOLD)
     assert not pace.unthrottled(int(THROTTLE_AT * FOLD) + 1, FOLD)
@@ -16,7 +16,7 @@ def test_nothing_waits_before_a_fold_was_timed():
     assert pace.stalled(int(STALL_AT * FOLD) + 1, FOLD)
 
 
-def test_half_way_commits_come_as_fast_as_they_are_folded():
+def test_halfway_to_the_stall_limit_commits_run_at_the_checkpoint_rate():
     pace = CommitThrottle()
     pace.checkpoint_done(FOLD, 4.0)
     assert pace.delay(5000, int(THROTTLE_AT * FOLD), FOLD) == 0
@@ -26,18 +26,18 @@ def test_half_way_commits_come_as_fast_as_they_are_folded():
     assert pace.delay(FOLD, int(STALL_AT * FOLD), FOLD) == pytest.approx(8.0)
 
 
-def test_the_rate_follows_the_last_folds():
+def test_the_rate_follows_recent_checkpoints():
     pace = CommitThrottle()
     pace.checkpoint_done(100, 1.0)
     assert pace.rate == 100
     pace.checkpoint_done(300, 1.0)
     assert pace.rate == 200
-    pace.checkpoint_done(0, 1.0)  # no entries of data: it says nothing
+    pace.checkpoint_done(0, 1.0)  # a checkpoint without data entries gives no measurement
     pace.checkpoint_done(100, 0.0)
     assert pace.rate == 200
 
 
-def test_a_fold_that_failed_waits_longer_each_time_until_one_succeeds():
+def test_failed_checkpoints_back_off_until_one_succeeds():
     pace = CommitThrottle()
     assert pace.retry_at == 0
     assert [pace.checkpoint_failed(100.0) for _ in range(7)] == [1, 2, 4, 8, 16, 30, 30]

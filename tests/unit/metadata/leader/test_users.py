@@ -1,4 +1,4 @@
-"""What homes refuse to users, whose clients may be of their own making."""
+"""Leaders restrict users, who may run modified clients."""
 
 import errno
 from random import Random
@@ -44,12 +44,12 @@ def alice_at(made, name="alice"):
         (PUT, items.group(items.ADMIN_INO, 99), b""),
     ],
 )
-def test_settings_are_for_operators(effect):
+def test_only_operators_may_change_settings(effect):
     with pytest.raises(InvalidArgument):
         check_user((txn([put(5)]), txn([put(6), effect])))
 
 
-def test_what_users_need_of_such_items_they_may():
+def test_users_may_make_the_necessary_changes_to_protected_items():
     orphan = items.orphan_key(7)
     check_user(
         (
@@ -64,7 +64,7 @@ def test_what_users_need_of_such_items_they_may():
 @pytest.mark.parametrize(
     "txns", [(5,), ((),), (((), (), 5),), (((), (), (5,)),), (((), (), ((),)),)]
 )
-def test_what_makes_no_sense_is_refused_in_words(txns):
+def test_invalid_effects_are_refused_with_a_reason(txns):
     with pytest.raises(InvalidArgument, match="malformed"):
         check_user(txns)
 
@@ -95,7 +95,7 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
         assert caught.value.details == (errno.EDQUOT,)
 
 
-async def test_a_user_is_known_where_he_is_connected_whoever_owns_the_volume():
+async def test_a_user_is_identified_through_any_replica():
     async with cluster() as c:
         alice, operator = alice_at(c), RawVolumeClient(c, "operator")
         for home in c.map().volume_replicas(VOLUME):  # one serves, the others forward
@@ -129,7 +129,7 @@ async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
         assert (await alice.ask("vol.commit", *args))[2] == (True,)
 
 
-async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
+async def test_a_lone_user_works_normally():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         alice = world.connect("alice")
@@ -147,7 +147,7 @@ async def test_a_user_who_is_alone_with_the_volume_notices_nothing():
             await fs.session.commit_pending()
 
 
-async def test_dfs_volume_set_tells_a_user_why_not():
+async def test_volume_set_explains_its_refusal_to_a_user():
     async with make_whole_cluster(Random(1)) as world:
         await world.create_volume("v")
         operator, alice = world.connect("operator"), world.connect("alice")

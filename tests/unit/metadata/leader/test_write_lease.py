@@ -1,4 +1,4 @@
-"""The delegation in `LeaderCore`, and the times at which it is given and taken."""
+"""The write lease in `LeaderCore`, and the timing of grants and revocations."""
 
 import pytest
 
@@ -47,7 +47,7 @@ def test_changes_of_another_epoch_do_nothing(request_):
     assert j.state == (3, 1)
 
 
-def test_it_has_one_holder_at_most():
+def test_the_lease_has_at_most_one_holder():
     j = Journal()
     j.ask(GrantLease(1))
     answer = j.ask(GrantLease(2))
@@ -56,7 +56,7 @@ def test_it_has_one_holder_at_most():
     assert j.state == (1, 1)
 
 
-def test_closing_its_holder_ends_it_in_the_same_entry():
+def test_closing_the_holder_ends_the_lease_in_the_same_entry():
     j = Journal()
     j.ask(GrantLease(1))
     j.ask(Close((2,)))
@@ -66,7 +66,7 @@ def test_closing_its_holder_ends_it_in_the_same_entry():
     assert j.again().control_state(0) == j.core.control_state(0)
 
 
-def test_a_checkpoint_carries_it():
+def test_a_checkpoint_preserves_the_lease():
     j = Journal()
     j.ask(GrantLease(1))
     j.ask(Checkpoint(3, b"", 0))
@@ -74,7 +74,7 @@ def test_a_checkpoint_carries_it():
     assert (other.epoch, other.holder) == (1, 1)
 
 
-def test_the_holders_commits_are_not_judged():
+def test_commits_of_the_holder_skip_conflict_detection():
     j = Journal()
     old = j.core.seq
     j.commit(2, 1, old, txn(put(5)))
@@ -98,7 +98,7 @@ def test_a_commit_with_an_old_epoch_is_fenced():
     assert j.commit(1, 1, 3, txn(put(5)), epoch=1) == first  # it was accepted then
 
 
-def test_an_epoch_this_home_does_not_know_needs_a_confirm():
+def test_an_unknown_epoch_needs_a_confirm():
     j = Journal()
     j.ask(GrantLease(1))
     request = Commit(1, 1, 3, (txn(put(5)),), 0, 2)
@@ -123,7 +123,7 @@ def test_others_wait():
     assert j.commit(2, 2, 3, txn(put(6)))[1] == (True,)
 
 
-def test_what_was_confirmed_meanwhile_waits_for_a_grant():
+def test_a_request_confirmed_during_a_grant_waits_for_the_grant():
     j = Journal()
     reading, opening = Commit(2, 1, 3, (txn(keys=[inode_key(6)]),)), Open(9, "rw", b"2", "")
     j.ask(GrantLease(1))
@@ -131,7 +131,7 @@ def test_what_was_confirmed_meanwhile_waits_for_a_grant():
     assert isinstance(j.core.answer_confirmed(opening), Delegated)
 
 
-def test_who_claims_it_and_who_is_losing_it():
+def test_pending_grants_and_revocations_are_visible():
     j = Journal()
     core = j.core
     core.submit(GrantLease(1))
@@ -146,7 +146,7 @@ def test_who_claims_it_and_who_is_losing_it():
         assert core.is_being_fenced(1)
         core.form_batch(2)
         assert core.is_being_fenced(1)
-        core.take_pending()  # whoever asked was told that it is not known
+        core.take_pending()  # the callers were given an unknown outcome
         assert core.is_being_fenced(1)
         core.retract()
     core.submit(RevokeLease(7))
@@ -160,8 +160,9 @@ def test_who_claims_it_and_who_is_losing_it():
 
 def test_others_must_be_silent_for_a_grant():
     s = LeaseTimers(100.0)
-    assert s.grant_delay(1, (1,), 100.0) == 0  # nobody else: at once
-    assert s.grant_delay(1, (1, 2), 100.0) == 15.0  # what the owner before heard is not known
+    assert s.grant_delay(1, (1,), 100.0) == 0  # immediate without other sessions
+    # the heartbeats that the previous leader received are unknown
+    assert s.grant_delay(1, (1, 2), 100.0) == 15.0
     assert s.grant_delay(1, (1, 2), 115.0) == 0
     s.touch(2, 110.0)
     assert s.grant_delay(1, (1, 2), 115.0) == 10.0
@@ -183,14 +184,14 @@ def test_a_silent_holder_is_revoked_after_a_lease():
     assert s.revoke_delay(1, 0, 125.0) == 0
 
 
-def test_a_take_over_gives_the_holder_a_whole_lease():
+def test_a_leader_change_gives_the_holder_a_whole_lease_period():
     s = LeaseTimers(100.0)
     s.begin_recall(WHOLE, 0, 100.0)
     assert s.revoke_delay(1, 0, 114.9) > 0
     assert s.revoke_delay(1, 0, 115.0) == 0
 
 
-def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
+def test_a_holder_with_heartbeats_but_no_progress_is_revoked():
     s = LeaseTimers(0.0)
     s.begin_recall(WHOLE, 7, 1000.0)
     for now in range(1000, 1030):
@@ -207,7 +208,7 @@ def test_a_holder_that_beats_but_does_not_get_on_is_revoked():
     assert now == 1120.0
 
 
-def test_it_is_kept_back_ever_longer_after_recalls():
+def test_repeated_recalls_increase_the_grant_backoff():
     s = LeaseTimers(0.0)
     now, kept = 100.0, []
     for _ in range(8):
@@ -224,7 +225,7 @@ def test_it_is_kept_back_ever_longer_after_recalls():
     assert s.grant_delay(1, (1,), now + 5) == 0
 
 
-def test_beats_of_sessions_that_ended_are_forgotten():
+def test_heartbeats_of_ended_sessions_are_forgotten():
     s = LeaseTimers(0.0)
     s.touch(1, 50.0)
     s.touch(2, 50.0)

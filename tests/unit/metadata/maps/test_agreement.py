@@ -128,7 +128,7 @@ async def test_old_maps_are_trimmed_and_a_late_voter_is_filled():
 
 
 @pytest.mark.full
-async def test_volumes_are_not_born_while_their_homes_move():
+async def test_volumes_are_not_created_while_their_replicas_move():
     async def body(cluster, client):
         old = cluster.newest
         new = old.begin([*old.nodes, member(4)])

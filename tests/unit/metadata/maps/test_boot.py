@@ -59,7 +59,7 @@ async def test_a_whole_cluster_starts_and_one_dead_peer_does_not_matter():
     await run_cluster(body)
 
 
-def test_a_majority_of_the_metadata_nodes_must_know():
+def test_a_majority_of_the_metadata_nodes_must_record_the_boot():
     assert [BootGuard.rule_needed(None, n) for n in (1, 2, 3, 4, 5)] == [1, 2, 2, 3, 3]
 
 
@@ -96,7 +96,7 @@ async def test_an_older_copy_of_a_directory_refuses_to_start(checked, monkeypatc
 @pytest.mark.full
 @pytest.mark.parametrize("repeated", [True, False])
 async def test_a_copy_is_refused_however_often_it_is_started(repeated, monkeypatch):
-    """Supervisors start again what ends; the node itself is started after all that, and serves."""
+    """Supervisors restart the refused copy; afterwards the real node still starts and serves."""
 
     async def body(cluster):
         await cluster.start()
@@ -175,7 +175,7 @@ async def test_the_first_of_two_processes_stops():
 
 
 @pytest.mark.full
-async def test_a_removed_node_is_told_so():
+async def test_a_removed_node_learns_of_its_removal():
     async def body(cluster):
         await cluster.start()
         for machine in cluster.machines.values():
@@ -205,8 +205,8 @@ async def test_numbers_grow_while_a_node_runs():
     await run_cluster(body)
 
 
-async def test_a_twin_that_nobody_talks_to_is_noticed():
-    """Another process on a copy has told the others a later number; the first one asks them."""
+async def test_a_duplicate_process_without_traffic_is_detected():
+    """A process on a copy has reported a later number, which the first process finds by polling."""
 
     async def body(cluster):
         await cluster.start()
@@ -230,7 +230,7 @@ async def test_a_twin_that_nobody_talks_to_is_noticed():
 @pytest.mark.full
 @pytest.mark.parametrize("told", [True, False])
 async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, monkeypatch):
-    """A majority of an old map may be of nodes that are gone, and those that are here say so."""
+    """A majority of an old map may have left, which the remaining nodes report."""
 
     async def body(cluster):
         await cluster.start()

@@ -1,4 +1,4 @@
-"""Volumes that have ended stay so when their partition moves."""
+"""Deleted volumes stay deleted when their partition moves."""
 
 import contextlib
 
@@ -19,7 +19,7 @@ def moving_volumes(old, new):
 
 
 async def ended_and_moved(cluster, client, *, straggler=False):
-    """Three volumes that ended; then a fourth node becomes a home of them."""
+    """Delete three volumes, and then make a fourth node their replica."""
     old = cluster.newest
     new = old.begin([*old.nodes, member(4)])
     volumes = moving_volumes(old, new)[:3]
@@ -38,7 +38,7 @@ async def ended_and_moved(cluster, client, *, straggler=False):
 
 
 async def reborn(cluster, client, volume):
-    """The homes at which a creation that was begun long ago still makes the volume."""
+    """The replicas at which a long-delayed creation would still create the volume."""
     current, made = cluster.newest, []
     homes = current.volume_replicas(volume)
     entry = entries.encode(entries.GENESIS, 1, {}, 1, homes)
@@ -59,8 +59,8 @@ async def reborn(cluster, client, volume):
 
 @pytest.mark.full
 @pytest.mark.parametrize("straggler", [False, True])
-async def test_new_homes_know_what_has_ended(straggler):
-    """`straggler`: one home still has the journals, and does not hold the change up."""
+async def test_new_replicas_know_the_deleted_volumes(straggler):
+    """With `straggler`, one replica still has the journals, and does not block the change."""
 
     async def body(cluster, client):
         for volume in await ended_and_moved(cluster, client, straggler=straggler):
@@ -74,8 +74,8 @@ async def _nothing(_):
 
 
 @pytest.mark.full
-async def test_without_being_told_they_would_not(monkeypatch):
-    """The mutant: nobody is told, nor waits for it."""
+async def test_a_mutant_that_does_not_transfer_deletions_is_caught(monkeypatch):
+    """The mutant neither sends the deletions nor waits for them."""
     monkeypatch.setattr(DeletedVolumeMoves, "complete", lambda _: True)
     monkeypatch.setattr(DeletedVolumeMoves, "run", _nothing)
 

@@ -1,4 +1,4 @@
-"""What membership keeps on disks and sends: bytes that must stay readable."""
+"""The stored and wire formats of membership, which must stay readable."""
 
 import random
 from pathlib import Path
@@ -45,11 +45,11 @@ def stored():
     return {name: bytes.fromhex(data) for name, _, data in (x.partition(": ") for x in lines)}
 
 
-def test_what_is_written_has_not_changed():
+def test_encodings_match_the_golden_bytes():
     assert golden() == stored()
 
 
-def test_what_was_written_is_read():
+def test_golden_bytes_are_decoded():
     data = stored()
     assert _decode(data["life"], "life") == (7, b"n" * 16)
     assert _decode(data["boot row"], "row") == (300, b"m" * 16)
@@ -73,7 +73,7 @@ class Rows(dict):
         self.update(ops)
 
 
-async def test_the_file_life_is_written_like_that():
+async def test_the_format_of_the_life_file_is_unchanged():
     disk = SimDisk(random.Random(1))
     disk.write_atomic(FILE, stored()["life"])
     boot = BootGuard(env(disk), 1, FIRST.node(1), MapKeeper(FIRST), Rows())
@@ -84,7 +84,7 @@ async def test_the_file_life_is_written_like_that():
     assert file.pread(file.size(), 0) == pack((1, 8, boot.nonce))
 
 
-async def test_what_was_pushed_is_written_like_that(monkeypatch):
+async def test_the_format_of_the_push_progress_is_unchanged(monkeypatch):
     monkeypatch.setattr(rebalance, "SAVE_INTERVAL", 0.0)
     rows = Rows()
     worker = Rebalance(env(None), 1, MapKeeper(MOVING), rows, None, lambda _: True)

@@ -12,7 +12,7 @@ VOLUMES = [bytes([i]) * 16 for i in range(50)]
 
 
 class Home:
-    """A volume's home that needs a take-over first."""
+    """A volume replica that must become the leader first."""
 
     def __init__(self, meanwhile):
         self.meanwhile = meanwhile
@@ -30,7 +30,7 @@ class Home:
 
 
 @pytest.mark.parametrize("changes", [False, True])
-async def test_a_volume_is_not_moved_by_a_map_that_is_over(changes):
+async def test_a_volume_is_not_moved_by_an_outdated_map(changes):
     before, moving, *_ = transition()
     volume = next(v for v in VOLUMES if before.volume_replicas(v) != moving.volume_replicas(v))
     current = before

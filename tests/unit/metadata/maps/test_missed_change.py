@@ -34,7 +34,7 @@ async def test_journals_catch_up_though_no_member_that_they_know_is_left():
         assert cluster.newest.transition is None
         await trio.sleep(3)
         for machine in cluster.live():
-            machine.crash()  # the newcomers too: an owner would tell what was chosen
+            machine.crash()  # the new nodes too, because a leader would announce the chosen entries
         for machine in (*newcomers, away):
             await machine.start()
         await trio.sleep(30)

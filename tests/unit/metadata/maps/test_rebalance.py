@@ -1,4 +1,4 @@
-"""Pushing partitions to new homes: batches, failures, restarts, lost messages."""
+"""Pushing partitions to new replicas: batches, failures, restarts, lost messages."""
 
 import random
 
@@ -79,7 +79,7 @@ def wanted():
     return worker(MapKeeper(MOVING), None, Rows()).todo(MOVING)
 
 
-async def test_everything_arrives_in_few_batches_and_is_told():
+async def test_all_rows_arrive_in_few_batches_and_are_reported():
     peer, rows = Peer(), Rows()
     made, took = await pushed_by(peer, rows)
     assert {to: sorted(held) for to, held in peer.held.items()} == wanted()
@@ -91,7 +91,7 @@ async def test_everything_arrives_in_few_batches_and_is_told():
     assert all(has(told[to], p) for to, held in peer.held.items() for p in held)
 
 
-async def test_a_peer_that_is_down_for_a_while_gets_it_later():
+async def test_a_peer_that_is_down_receives_its_rows_later():
     peer = Peer(down=20)
     made, took = await pushed_by(peer, Rows())
     assert {to: sorted(held) for to, held in peer.held.items()} == wanted()
@@ -99,7 +99,7 @@ async def test_a_peer_that_is_down_for_a_while_gets_it_later():
     assert took < 30
 
 
-async def test_partitions_that_fail_are_pushed_again_and_not_told_before():
+async def test_failed_partitions_are_pushed_again_before_they_are_reported():
     broken = [p for ps in wanted().values() for p in ps][::50]
     peer = Peer(broken=broken)
     told = []

@@ -1,4 +1,4 @@
-"""What a node does in a forced recovery, besides what `dfs.testing.maps.scenario_recovery` checks."""
+"""Cases of forced recovery that `dfs.testing.maps.scenario_recovery` does not check."""
 
 import contextlib
 import random
@@ -48,7 +48,7 @@ async def recover(cluster, survivor):
 
 
 @pytest.mark.full
-async def test_what_was_synced_to_the_intent_log_only_is_recovered():
+async def test_data_synced_only_to_the_intent_log_is_recovered():
     async with running() as cluster:
         holder = Session(connect(cluster, "holder"), VOLUME, delegate=True)
         async with trio.open_nursery() as life:

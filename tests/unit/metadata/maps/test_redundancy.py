@@ -1,4 +1,4 @@
-"""The worker `redundancy` alone: whom it asks, when it acts, and who would be too full."""
+"""The `redundancy` worker in isolation: its requests, its timing and its check of free space."""
 
 import random
 
@@ -22,7 +22,7 @@ GIB = 1 << 30
 
 
 class Cluster:
-    """Answers for all nodes, and takes what is proposed."""
+    """Replies for all nodes, and accepts every proposal."""
 
     def __init__(self, number=1, owner=1):
         self.keeper = MapKeeper(FIVE)
@@ -48,7 +48,7 @@ class Cluster:
                     "alive" if since is None else "dead", 1, 0, since or 0.0, None,
                 )  # fmt: skip
 
-    # -- what the map service does
+    # -- the map service
 
     def status(self):
         return {"owner": self.owner}
@@ -60,7 +60,7 @@ class Cluster:
             current = self.keeper()
             self.keeper.offer(current.step(METADATA if current.phase(METADATA) else CHUNK))
 
-    # -- what nodes answer
+    # -- replies of the nodes
 
     async def call(self, address, method, _args=(), **_options):
         self.asked.append(method)
@@ -84,7 +84,7 @@ class Cluster:
         return ({"used": 60 * GIB, "disk_total": 1000 * GIB, "disk_free": self.free},), b""
 
 
-async def test_nobody_is_asked_as_long_as_nobody_is_away():
+async def test_no_requests_are_sent_while_all_nodes_are_up():
     cluster = Cluster()
     assert await cluster.worker.run_once() == 0
     assert cluster.asked == []
@@ -102,7 +102,7 @@ async def test_no_takeover_is_announced_that_cannot_happen():
     )
 
 
-async def test_others_take_over_after_the_time_that_is_set_and_give_back():
+async def test_a_node_is_marked_out_after_the_configured_time_and_back_in_on_return():
     cluster = Cluster()
     cluster.lose(4)
     await trio.sleep(59)
@@ -120,7 +120,7 @@ async def test_others_take_over_after_the_time_that_is_set_and_give_back():
     assert cluster.keeper().tables == FIVE.tables
 
 
-async def test_without_room_nobody_takes_over():
+async def test_no_node_is_marked_out_without_free_space():
     cluster = Cluster()
     cluster.lose(4)
     cluster.free = 110 * GIB  # each would get about 15 GiB, and keeps a tenth of its disk
@@ -133,7 +133,7 @@ async def test_without_room_nobody_takes_over():
     assert await cluster.worker.run_once() == 1
 
 
-async def test_settings_that_cannot_be_read_are_those_that_were_known():
+async def test_unreadable_settings_keep_their_last_known_values():
     cluster = Cluster()
     cluster.lose(4)
     cluster.settings = None
@@ -148,7 +148,7 @@ async def test_settings_that_cannot_be_read_are_those_that_were_known():
 
 
 @pytest.mark.parametrize(("number", "turn"), [(2, 1), (3, 2)])
-async def test_the_next_in_line_acts_when_nothing_comes_of_the_one_before(number, turn):
+async def test_the_next_node_acts_when_the_previous_one_does_not(number, turn):
     cluster = Cluster(number)
     cluster.lose(4)
     await trio.sleep(60 + LEADER_TIMEOUT * turn - 1)
@@ -158,7 +158,7 @@ async def test_the_next_in_line_acts_when_nothing_comes_of_the_one_before(number
     assert await cluster.worker.run_once() == 1
 
 
-async def test_the_owner_of_the_map_journal_is_first_unless_it_is_away():
+async def test_the_leader_of_the_map_journal_acts_first_unless_it_is_down():
     cluster = Cluster(1, owner=5)
     cluster.lose(4)
     await trio.sleep(60)

@@ -1,4 +1,4 @@
-"""What a store costs: memory within its budget, filters sized per level, the numbers of `lsm`."""
+"""The resources of a store: its memory budget, filter sizes per level, and `lsm` statistics."""
 
 import tracemalloc
 from itertools import pairwise
@@ -180,7 +180,7 @@ async def test_a_merge_needs_little_disk_and_is_committed_in_steps():
 # -------------------------------------------------------------------------------------- filters
 
 
-def test_memory_is_divided_as_monkey_says():
+def test_filter_memory_follows_the_monkey_allocation():
     sizes = [1000, 4000, 16_000, 64_000]
     bits = allocate(sizes, 1e12)
     assert bits == sorted(bits, reverse=True)
@@ -233,7 +233,7 @@ async def test_young_levels_have_more_bits_and_fewer_false_positives():
 # ------------------------------------------------------------------------------------------ lsm
 
 
-async def test_what_lsm_shows():
+async def test_lsm_statistics_describe_the_store():
     env = make_env()
     store = await Store.open(env, options=SMALL)
     assert store.lsm()["levels"] == []
@@ -287,7 +287,7 @@ async def test_data_in_key_order_is_not_rewritten_again_and_again():
 
 
 @pytest.mark.parametrize("reopened", [False, True])
-async def test_the_log_is_short_whatever_is_written_again_and_again(reopened):
+async def test_the_log_stays_short_under_repeated_overwrites(reopened):
     """A few keys: the memtable never fills up."""
     env = make_env()
     store = await Store.open(env, options=SMALL)

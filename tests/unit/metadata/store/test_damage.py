@@ -86,13 +86,13 @@ async def test_one_bad_block_loses_one_block():
     assert again.quarantined == [name]
     assert audit(again, model) == lost
 
-    for key in lost:  # repair, by whoever has the data
+    for key in lost:  # repair from a peer that has the data
         await again.batch([(key, model[key])])
     assert audit(again, model) == set()
     await again.compact()
     assert audit(again, model) == set()
     with pytest.raises(Corrupt):
-        again.get(min(lost) + b"never was")  # nobody can know
+        again.get(min(lost) + b"never was")  # the value is unknown
     assert await again.accept_losses() == 1
     assert again.get(min(lost) + b"never was") is None
     assert again.scan(b"", limit=1000) == sorted(model.items())
@@ -166,7 +166,7 @@ async def test_compaction_that_meets_damage_salvages_first():
     store, model = await filled(env, 100)
     name = tables(env.disk)[0]
     env.disk.flip(f"lsm/{name}", 700)
-    store = await Store.open(env, options=SMALL)  # nobody reads: only the merge finds it
+    store = await Store.open(env, options=SMALL)  # without reads, only the merge finds the damage
     await work(store, 10)
     for i in range(100, 400):
         model[b"%04d" % i] = b"x" * 60
@@ -177,7 +177,7 @@ async def test_compaction_that_meets_damage_salvages_first():
     assert store.statistics()["merges"] > 0
 
 
-async def test_verify_finds_what_nobody_read():
+async def test_verify_finds_unread_damage():
     env = make_env()
     store, model = await filled(env)
     assert await store.verify() == []
@@ -191,8 +191,8 @@ async def test_verify_finds_what_nobody_read():
     assert audit(store, model)
 
 
-async def test_what_verify_finds_is_lost_at_once():
-    """Before anything was salvaged: the listeners know, and so does whoever asks."""
+async def test_damage_found_by_verify_is_reported_as_lost_at_once():
+    """Listeners and queries report the loss before any salvage."""
     env = make_env()
     store, model = await filled(env)
     told = []
@@ -209,13 +209,13 @@ async def test_what_verify_finds_is_lost_at_once():
     lost = audit(store, model)
     assert lost == {k for k in model if any(a <= k < b for a, b, _ in losses)}
     assert 10 < len(lost) < 200
-    assert sorted(told) == losses  # the reads told nothing new
+    assert sorted(told) == losses  # the reads reported no new loss
     await work(store)
     assert audit(store, model) == lost
     assert store.lost() == losses
 
 
-async def test_verify_of_a_table_in_use_in_part():
+async def test_verify_handles_a_partly_used_table():
     """A merge in steps leaves the rest of a table: damage before that is no loss."""
     env = make_env()
     store, _ = await filled(env, 60)
@@ -250,8 +250,8 @@ async def test_a_read_error_is_damage_too():
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(25))
-async def test_any_flipped_bit(seed):
-    """Flip bits of tables at random, restart, compact: what is answered is right."""
+async def test_flipped_bits_never_cause_wrong_results(seed):
+    """Results stay correct after random bit flips in tables, a restart and a compaction."""
     random = Random(seed)
     env = make_env(seed)
     _, model = await filled(env, 150)
@@ -271,7 +271,7 @@ async def test_any_flipped_bit(seed):
 
 
 async def test_a_writer_that_must_merge_first_is_not_refused_for_damage():
-    """It does what the background is too slow for, and meets what it would have met."""
+    """The writer merges in place of the slow background task, and meets the damage."""
     env = make_env()
     options = LsmOptions(memtable_bytes=3000, block_bytes=500, fanout=3, max_runs=4, max_frozen=1)
     store = await Store.open(env, options=options)  # and no background
@@ -292,7 +292,7 @@ async def test_a_writer_that_must_merge_first_is_not_refused_for_damage():
     assert 0 < len(audit(store, model)) < 40
 
 
-async def test_a_store_that_vanished_is_not_begun_anew():
+async def test_a_vanished_store_is_not_recreated():
     env = make_env()
     store, _ = await filled(env, count=3)
     store.close()
@@ -303,7 +303,7 @@ async def test_a_store_that_vanished_is_not_begun_anew():
     assert env.disk.listdir("lsm") == []
 
 
-async def test_a_log_that_vanished_is_not_begun_anew():
+async def test_a_vanished_log_is_not_recreated():
     env = make_env()
     store, _ = await filled(env, count=3)
     store.close()
@@ -314,7 +314,7 @@ async def test_a_log_that_vanished_is_not_begun_anew():
         await Store.open(env, options=SMALL)
 
 
-async def test_a_store_of_before_there_was_a_mark_gets_one_once_there_is_room():
+async def test_an_older_store_gets_its_marker_once_there_is_space():
     env = make_env()
     store, model = await filled(env, count=3)
     store.close()

@@ -1,4 +1,4 @@
-"""The store: what it answers, how it is kept up, what it refuses."""
+"""The store's reads and writes, its maintenance, and its errors."""
 
 from random import Random
 
@@ -66,7 +66,7 @@ async def test_puts_deletes_and_scans():
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
-async def test_like_a_dict_through_flushes_and_merges(seed):
+async def test_the_store_matches_a_dict_through_flushes_and_merges(seed):
     random = Random(seed)
     env = make_env(seed)
     store = await Store.open(env, options=SMALL)
@@ -101,7 +101,7 @@ async def test_like_a_dict_through_flushes_and_merges(seed):
     assert len([n for n in env.disk.listdir("lsm") if n.endswith(".wal")]) == 1
 
 
-async def test_writers_do_the_work_when_nobody_else_does():
+async def test_writers_do_the_maintenance_without_a_background_task():
     store = await Store.open(make_env(), options=SMALL)
     model = {}
     await fill(store, model, Random(1), 600, each=3)
@@ -139,7 +139,7 @@ async def test_deletions_disappear_when_they_are_many():
     assert len(store.scan(b"", limit=9999)) == 1000
 
 
-async def test_snapshot_stays_what_it_was():
+async def test_a_snapshot_does_not_change():
     env = make_env()
     store = await Store.open(env, options=SMALL)
     random, model = Random(1), {}
@@ -214,7 +214,7 @@ async def test_full_disk_refuses_writes_and_recovers():
 
 @pytest.mark.parametrize("name", ["lsm/MANIFEST", "lsm/0"])
 async def test_failed_sync_ends_the_store(name):
-    """Whatever file it is, what was acknowledged before is there after a power loss."""
+    """Whichever file fails, earlier acknowledged writes survive a power loss."""
     env = make_env()
     store = await Store.open(env, options=SMALL)
     acked = {}
@@ -289,7 +289,7 @@ async def test_two_stores_on_one_disk():
 
 @pytest.mark.full
 @pytest.mark.realtime
-async def test_on_a_real_disk_with_a_real_process(tmp_path):
+async def test_the_store_works_with_a_real_disk_and_process(tmp_path):
     disk = RealDisk(tmp_path)
     async with WorkerProcesses() as processes:
         env = make_env(disk=disk, processes=processes)
@@ -352,8 +352,8 @@ def test_policy(levels, plan):
     assert pick([Size(level) for level in levels], 4) == plan
 
 
-def test_policy_on_deletions():
-    """What they free counts, not how many they are; but reads have to pass them."""
+def test_the_merge_policy_weighs_deletions():
+    """The freed bytes count rather than the number of deletions, but reads must skip them."""
     blobs, rows = ord("b"), ord("r")
     old = Size(3, (blobs, 10_000, 70_000_000, 0), (rows, 100_000, 5_000_000, 0))
 

@@ -35,7 +35,7 @@ def tables(env):
     return [n for n in env.disk.listdir("lsm") if n.endswith(".sst")]
 
 
-async def test_expired_is_absent_everywhere_and_through_restarts():
+async def test_expired_values_are_absent_from_all_reads_and_after_restarts():
     env = make_env()
     store = await Store.open(env, options=SMALL)
     until = env.clock.now + 10
@@ -73,7 +73,7 @@ async def test_expired_is_absent_everywhere_and_through_restarts():
     assert store.statistics()["entries"] == 1
 
 
-async def test_what_expires_hides_older_values_until_they_are_gone():
+async def test_an_expired_value_hides_older_values_until_they_are_gone():
     env = make_env()
     store = await Store.open(env, options=SMALL)
     await store.batch([(b"a", b"old"), (b"b", b"old")])

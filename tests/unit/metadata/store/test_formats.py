@@ -253,7 +253,7 @@ def test_every_flipped_bit_of_a_table_is_noticed_or_harmless(compression):
     assert noticed > size // 3
 
 
-def test_a_block_elsewhere_is_damage():
+def test_a_misplaced_block_counts_as_damage():
     disk, meta = make_table()
     table = SSTable(disk, "d", meta, 1)
     offsets = table.load().offsets
@@ -319,7 +319,7 @@ def test_memtable_counts_and_sorts():
 # ----------------------------------------------------------------------------------- cache
 
 
-def test_cache_keeps_what_is_used_within_its_budget():
+def test_cache_keeps_used_blocks_within_its_budget():
     cache = BlockCache(1000)
     cache.put(0, 10, "hot")
     for i in range(1, 1000):

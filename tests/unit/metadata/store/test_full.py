@@ -75,7 +75,7 @@ async def test_deletes_and_merges_work_on_a_full_disk():
         used = env.disk.capacity - env.disk.usage()[1]
         assert used < 2 * 220 * len(kept) + RESERVE + 60_000  # the deleted values are off the disk
         assert not store.lsm()["reserve"]["missing"]
-        more = await fill_up(store, 10**7)  # and there is room again
+        more = await fill_up(store, 10**7)  # and there is free space again
         assert len(more) > 500
         nursery.cancel_scope.cancel()
     store = await Store.open(env, options=SMALL)
@@ -88,8 +88,8 @@ def unnamed(disk, store):
     return {n for n in disk.listdir("lsm") if n.endswith(".sst")} - used
 
 
-async def test_a_job_without_room_leaves_nothing_behind():
-    """Neither the part of a table that had room, nor one for which the manifest has none."""
+async def test_a_job_without_space_leaves_nothing_behind():
+    """Neither a partial table remains, nor a table whose manifest did not fit."""
     env = make_env()
     store = await Store.open(env, options=SMALL)
     disk, keys = env.disk, []
@@ -173,7 +173,7 @@ async def test_a_failed_job_holds_no_table_while_it_waits():
 
 @pytest.mark.full
 async def test_without_a_reserve_deletes_on_a_full_disk_fail():
-    """What the reserve is for: this is the test above with it switched off."""
+    """The previous test with the reserve disabled, which shows why the reserve is needed."""
     env = make_env(capacity=1_000_000)
     store = await Store.open(env, options=LsmOptions(memtable_bytes=20_000, compression=0))
     keys = await fill_up(store)
@@ -253,7 +253,7 @@ async def test_a_full_disk_and_power_losses(seed):
     assert len(expected) > 100
 
 
-async def test_reserve_comes_and_goes():
+async def test_the_reserve_is_released_and_restored():
     disk = SimDisk(Random(1), capacity=10_000)
     disk.mkdir("d")
     reserve = Reserve(disk, "d", 4000)
@@ -266,7 +266,7 @@ async def test_reserve_comes_and_goes():
     assert disk.usage()[1] == 10_000
     disk.open("other", create=True).append([bytes(5000)])
     await reserve.restore()
-    assert reserve.missing  # there is room, but not twice
+    assert reserve.missing  # there is space for one copy, but not for two
     disk.unlink("other")
     await reserve.restore()
     assert not reserve.missing
@@ -292,7 +292,7 @@ async def test_the_reserve_takes_its_space_where_zeros_and_equal_blocks_take_non
     assert len(set(blocks)) == len(blocks)
 
 
-async def test_a_medium_that_has_no_room_when_it_is_synced_holds_no_reserve():
+async def test_a_disk_that_reports_no_space_at_sync_holds_no_reserve():
     disk = SimDisk(Random(1))
     disk.mkdir("d")
     disk.fail_next("sync", "d/RESERVE")
@@ -316,7 +316,7 @@ def small_disk(tmp_path):
 
 @pytest.mark.full
 @pytest.mark.mount
-async def test_on_a_real_full_file_system(small_disk):
+async def test_the_store_works_on_a_real_full_file_system(small_disk):
     options = LsmOptions(
         memtable_bytes=500_000,
         table_bytes=1 << 20,

@@ -1,4 +1,4 @@
-"""Own rows: no damage of a table hides one, whatever happened before; with mutants."""
+"""Damage to a table never hides a local row, and the mutants are caught."""
 
 from dataclasses import replace
 from random import Random
@@ -76,7 +76,7 @@ def check(store):
 
 @pytest.mark.parametrize("restarts", [0, 1, 2])
 @pytest.mark.parametrize("mended", [False, True])
-async def test_they_are_read_whatever_is_damaged(restarts, mended):
+async def test_local_rows_are_readable_despite_any_table_damage(restarts, mended):
     random = Random(1)
     env = make_env(random)
     store = await written(env)
@@ -103,7 +103,7 @@ async def test_they_are_read_whatever_is_damaged(restarts, mended):
         check(await Store.open(env, options=OWN))
 
 
-async def test_those_of_an_older_store_are_read_from_its_tables_once():
+async def test_local_rows_of_an_older_store_are_read_from_its_tables_once():
     random = Random(1)
     env = make_env(random)
     await written(env, OLDER)
@@ -123,13 +123,13 @@ async def test_an_older_store_whose_own_rows_are_damaged_is_refused():
         await Store.open(env, options=OWN)
 
 
-async def test_a_store_may_be_opened_without_them_in_between():
+async def test_a_store_may_be_opened_without_local_rows_in_between():
     """As an older release does: it leaves a memtable behind that has not all of them."""
     env = make_env(Random(1))
     await written(env)
     store = await Store.open(env, options=OLDER)
     await store.batch([(b"nold", b"newer")])
-    await fill(store, 250)  # what holds the mark is in a table now
+    await fill(store, 250)  # the row with the mark is in a table now
     await store.flush()
     await store.batch([(b"nnew", b"newest")])
     store = await Store.open(env, options=OWN)
@@ -142,7 +142,7 @@ async def test_a_store_may_be_opened_without_them_in_between():
     ]
 
 
-async def test_more_of_them_than_a_memtable_holds():
+async def test_local_rows_may_exceed_the_memtable_size():
     env = make_env(Random(1))
     store = await Store.open(env, options=OWN)
     big = [(b"n%d" % i, bytes(3000)) for i in range(5)]
@@ -202,7 +202,7 @@ async def _no_sync(self):
 
 
 @pytest.mark.parametrize("mutant", [False, True])
-async def test_a_flush_waits_until_they_are_durable_elsewhere(mutant, monkeypatch):
+async def test_a_flush_waits_until_local_rows_are_durable_elsewhere(mutant, monkeypatch):
     if mutant:
         monkeypatch.setattr(Maintenance, "rule_own_durable", _no_sync)
     lost = 0
@@ -222,7 +222,7 @@ async def test_a_flush_waits_until_they_are_durable_elsewhere(mutant, monkeypatc
     assert bool(lost) == mutant
 
 
-def test_what_cannot_be_own_is_refused():
+def test_only_valid_prefixes_and_ranges_within_them_count_as_local():
     with pytest.raises(ConfigError):
         LsmOptions(own=b"n\xff")
     assert local_rows.is_own(b"ns", b"n", b"o")
@@ -277,7 +277,7 @@ async def lives(seed, crashes=8):
 
 
 @pytest.mark.parametrize("seed", range(6))
-async def test_power_losses_and_damage_take_none(seed):
+async def test_local_rows_survive_power_losses_and_damage(seed):
     assert await lives(seed) > 5
 
 

@@ -1,4 +1,4 @@
-"""What a store tells and takes so that peers can repair it: losses, listeners, paced checks."""
+"""The store's interface for repair by peers: losses, listeners and paced verification."""
 
 from random import Random
 
@@ -95,7 +95,7 @@ async def test_scans_go_around_damage_and_peers_repair_it(salvaged):
     assert list((await Store.open(env, options=SMALL)).iterate()) == list(model.items())
 
 
-async def test_going_around_never_shows_what_a_lost_block_replaced():
+async def test_skipping_damage_never_shows_values_that_a_lost_block_replaced():
     env = make_env()
     store, model = await filled(env, 60)
     old = set(tables(env.disk))

@@ -1,4 +1,4 @@
-"""The log: recovery cuts what was never acknowledged and refuses what was."""
+"""Log recovery truncates unacknowledged records, and refuses damage to acknowledged ones."""
 
 from random import Random
 
@@ -96,7 +96,7 @@ def damage(disk, number, offset):
 
 
 @pytest.mark.parametrize("place", range(0, 128, 3))
-async def test_damage_that_was_acknowledged_is_refused(place):
+async def test_damage_to_acknowledged_records_is_refused(place):
     disk = make_disk()
     await written(disk, (3, 2))
     size = disk.open(wal.segment_name("d", 1)).size()
@@ -149,7 +149,7 @@ async def test_a_segment_of_another_number_is_refused():
 
 
 @pytest.mark.parametrize("seed", range(60))
-async def test_any_crash_leaves_a_prefix_that_holds_what_was_acknowledged(seed):
+async def test_any_crash_leaves_a_prefix_with_all_acknowledged_records(seed):
     random = Random(seed)
     disk = make_disk(seed)
     log = WriteAheadLog(disk, "d", 0, 0)
@@ -210,7 +210,7 @@ async def test_a_newer_version_is_refused():
 
 
 @pytest.mark.parametrize(("size", "inline"), [(100, 2), (BULK, 1)])
-async def test_much_is_never_synced_on_the_loop(size, inline):
+async def test_large_writes_are_never_synced_on_the_event_loop(size, inline):
     class Quick(SimDisk):
         inline = 0
 

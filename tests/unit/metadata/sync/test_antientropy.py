@@ -1,4 +1,4 @@
-"""Exchanges between homes: equal afterwards, little is sent, and only homes give registers away."""
+"""Anti-entropy makes replicas equal with little traffic, and only replicas push KV entries."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def blob_row(data):
     return b"b" + digest(data)
 
 
-def test_equal_nodes_need_one_call_a_table():
+def test_equal_nodes_need_one_call_per_table():
     nodes, _ = make()
     calls = []
     put(nodes[1], *names(0, 50))
@@ -86,7 +86,7 @@ def test_large_partitions_go_page_by_page():
     assert one.total(9) == two.total(9)
 
 
-def test_a_missing_side_of_any_shape():
+def test_replicas_converge_when_either_side_is_empty():
     for a, b in [(0, 3000), (3000, 0), (1, 1), (0, 0)]:
         nodes, _ = make()
         for node, count in ((nodes[1], a), (nodes[2], b)):
@@ -123,10 +123,10 @@ def test_directions():
     assert len(rows(nodes[1])) == 2
 
 
-# -- who may
+# -- permitted senders
 
 
-def test_new_homes_get_everything_of_a_partition():
+def test_new_replicas_get_the_whole_partition():
     before, moving, reading, after = transition()
     nodes, holder = make(4, before)
     row = moved_row(moving, after)
@@ -147,7 +147,7 @@ def test_new_homes_get_everything_of_a_partition():
     assert reading.epoch < after.epoch
 
 
-def test_former_homes_give_blobs_away_but_no_registers():
+def test_former_replicas_push_blobs_but_no_registers():
     before, moving, _, after = transition()
     nodes, holder = make(4, before)
     row = moved_row(moving, after)
@@ -173,19 +173,19 @@ def test_former_homes_give_blobs_away_but_no_registers():
             run(
                 nodes, receiver, nodes[receiver].answer(method, sender, after.epoch, args, NOW), NOW
             )
-    # who still acts on the old map is told
+    # a sender with the old map is refused
     args = (REGISTERS, ((row, value),), NOW)
     with pytest.raises(StaleEpoch) as error:
         run(nodes, 4, nodes[4].answer("sync.push", 1, before.epoch, args, NOW), NOW)
     assert ClusterMap.decode(error.value.details[0]).epoch == after.epoch
     assert nodes[4].values(row) == []
-    # and nobody pushes blobs to a node that is no home of them
+    # and blobs cannot be pushed to a node that is not their replica
     args = (BLOBS, ((blob_row(blob), blob),), NOW)
     with pytest.raises(NotHome, match="not a replica"):
         run(nodes, 1, nodes[1].answer("sync.push", 4, after.epoch, args, NOW), NOW)
 
 
-def test_late_pushes_and_nonsense_are_refused():
+def test_late_and_malformed_pushes_are_refused():
     nodes, holder = make()
     put(nodes[1], b"a")
     ((row, value),) = rows(nodes[1]).items()
@@ -247,7 +247,7 @@ def test_a_waiting_node_pulls_and_gives_nothing_old_away():
 
 
 def ghost_that_met_a_new_value():
-    """Node 1 holds what was purged elsewhere, and waits; the others have a new value."""
+    """Node 1 waits and holds a value that was purged elsewhere; the others have a new value."""
     nodes, _ = make()
     row = key_row(b"again")
     ghost = nodes[1].put(row, b"ghost", OLD)
@@ -258,7 +258,7 @@ def ghost_that_met_a_new_value():
     return nodes, row, p, ghost
 
 
-def test_a_ghost_is_told_from_a_new_value_beside_it():
+def test_a_purged_value_is_distinguished_from_a_new_sibling():
     nodes, row, p, ghost = ghost_that_met_a_new_value()
     (reply,) = nodes[1].write([(MERGE, row, nodes[2].store.get(row))], NOW)
     assert isinstance(reply, Busy)
@@ -272,21 +272,21 @@ def test_a_ghost_is_told_from_a_new_value_beside_it():
     assert totals(nodes[1]) == totals(nodes[3])
 
 
-def test_nobody_is_a_ghost_while_another_home_waits():
+def test_no_value_counts_as_purged_while_another_replica_waits():
     nodes, row, p, _ = ghost_that_met_a_new_value()
     nodes[3].store.apply(nodes[3].pull_first.begin([p]))
     assert rejoin(nodes, 1) == [p]
     assert sorted(nodes[1].values(row)) == [b"ghost", b"new"]
 
 
-def test_an_old_value_that_one_other_home_knows_is_kept():
+def test_an_old_value_that_one_other_replica_knows_is_kept():
     nodes, row, p, ghost = ghost_that_met_a_new_value()
     nodes[3].write([(MERGE, row, ghost)], NOW)
     assert rejoin(nodes, 1) == [p]
     assert sorted(nodes[1].values(row)) == [b"ghost", b"new"]
 
 
-def test_what_only_a_waiting_home_saw_deleted_stays_deleted():
+def test_a_deletion_that_only_a_waiting_replica_saw_is_kept():
     nodes, _ = make()
     row = key_row(b"deleted")
     p = partition_of_row(REGISTERS, row)
@@ -379,7 +379,7 @@ def waiting_pusher():
     return nodes, row, p
 
 
-def test_who_waits_for_a_partition_does_not_vouch_for_it():
+def test_a_node_that_waits_for_a_partition_does_not_vouch_for_it():
     nodes, row, p = waiting_pusher()
     sync = nodes[1].sync
     other = p + 1 if p < 4095 else p - 1
@@ -396,7 +396,7 @@ def test_who_waits_for_a_partition_does_not_vouch_for_it():
     assert nodes[4].values(row) == [b"v"]
 
 
-def test_who_began_to_wait_during_a_push_does_not_vouch_for_it():
+def test_a_node_that_began_to_wait_during_a_push_does_not_vouch_for_the_partition():
     nodes, _, p = waiting_pusher()
     sync = nodes[1].sync
 

@@ -1,4 +1,4 @@
-"""Former homes discard what the present homes hold, and nothing else."""
+"""Former replicas discard only data that the current replicas hold."""
 
 from contextlib import asynccontextmanager
 
@@ -45,7 +45,7 @@ def blobs_leaving(node, count):
 
 @asynccontextmanager
 async def moved(*maps, keys=20, blobs=20):
-    """A cluster in which nodes 1 to 3 had it all, by the last of `maps`, and what left node 1."""
+    """A cluster at the last of `maps` with all data on nodes 1 to 3, and the part node 1 lost."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, BEFORE)
         one, two, three, four = await cluster.start()
@@ -74,7 +74,7 @@ async def moved(*maps, keys=20, blobs=20):
 
 
 @pytest.mark.full
-async def test_a_former_home_lets_go_of_its_rows_and_digests():
+async def test_a_former_replica_discards_its_rows_and_digests():
     async with moved(MOVING, READING, AFTER) as (cluster, rows, blobs):
         one, two, *_ = cluster.nodes.values()
         stays = next(
@@ -98,13 +98,13 @@ async def test_a_former_home_lets_go_of_its_rows_and_digests():
         assert one.sync.digests.drift == 0
         assert all(two.store.get(row) for row in rows)
         assert await one.discard.run_once() == 0
-        # what belongs to the others was not touched by them
+        # the other nodes have kept their own data
         assert sum([await node.discard.run_once() for node in (two,)]) == 0
 
 
 @pytest.mark.parametrize("worker", [Discard, DuringTransitions])
 @pytest.mark.parametrize("maps", [(MOVING,), (MOVING, READING)])
-async def test_nothing_goes_during_a_transition(worker, maps):
+async def test_nothing_is_discarded_during_a_transition(worker, maps):
     async with moved(*maps) as (cluster, rows, blobs):
         one = cluster.nodes[1]
         one.discard = worker(one.env, one.sync)
@@ -120,7 +120,7 @@ async def test_nothing_goes_during_a_transition(worker, maps):
 
 @pytest.mark.full
 @pytest.mark.parametrize("worker", [Discard, OneHomeLacksIt])
-async def test_a_blob_stays_until_all_homes_hold_it(worker):
+async def test_a_blob_stays_until_all_replicas_hold_it(worker):
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one = cluster.nodes[1]
         one.discard = worker(one.env, one.sync)
@@ -139,7 +139,7 @@ async def test_a_blob_stays_until_all_homes_hold_it(worker):
 
 
 @pytest.mark.full
-async def test_a_home_that_lacks_blobs_is_given_them():
+async def test_a_replica_that_lacks_blobs_receives_them():
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one, *_, four = cluster.nodes.values()
         mine = [b for b in blobs if 4 in AFTER.replicas(METADATA, partition_of(digest(b)))]
@@ -150,7 +150,7 @@ async def test_a_home_that_lacks_blobs_is_given_them():
 
 
 @pytest.mark.full
-async def test_a_home_that_is_silent_keeps_blobs_here_and_registers_go():
+async def test_with_an_unresponsive_replica_blobs_stay_and_registers_are_discarded():
     async with moved(MOVING, READING, AFTER) as (cluster, rows, blobs):
         one, two, *_ = cluster.nodes.values()
         two.crash()
@@ -161,7 +161,7 @@ async def test_a_home_that_is_silent_keeps_blobs_here_and_registers_go():
         assert await one.discard.run_once() == len(blobs)
 
 
-async def test_a_bad_copy_is_not_given_away_and_goes_when_the_homes_have_good_ones():
+async def test_a_corrupt_copy_is_not_pushed_and_is_dropped_once_replicas_have_good_ones():
     async with moved(MOVING, READING, AFTER) as (cluster, _, blobs):
         one, *_, four = cluster.nodes.values()
         blob = next(b for b in blobs if 4 in AFTER.replicas(METADATA, partition_of(digest(b))))
@@ -175,7 +175,7 @@ async def test_a_bad_copy_is_not_given_away_and_goes_when_the_homes_have_good_on
 
 
 @pytest.mark.full
-async def test_a_partition_that_is_regained_is_pulled_and_written_under_another_name():
+async def test_a_regained_partition_is_pulled_and_written_under_a_new_actor():
     async with moved(MOVING, READING, AFTER, keys=4) as (cluster, rows, _):
         one, two, *_ = cluster.nodes.values()
         row = rows[0]
@@ -217,7 +217,7 @@ async def test_a_removal_that_comes_after_a_new_map_is_refused():
         one.registers.follow(again)
         await one.writer.write([])
         assert isinstance(replies[0], StaleEpoch)
-        assert one.store.get(rows[0]) is None  # what is left of an earlier time went already
+        assert one.store.get(rows[0]) is None  # older leftovers were already discarded
         (held,) = blobs_leaving(1, 1)
         cluster.map = again
         assert await one.sync.blobs.discard([digest(held)], lambda: cluster.map is AFTER) == 0
@@ -234,7 +234,7 @@ async def test_an_emptied_partition_does_not_wait_any_more():
         assert one.store.get(rows[0]) is None
 
 
-async def test_waits_for_its_digests():
+async def test_discarding_waits_for_the_digests():
     async with moved(MOVING, READING, AFTER, keys=1) as (cluster, rows, _):
         one = cluster.nodes[1]
         one.sync.digests._built.discard(BLOBS)

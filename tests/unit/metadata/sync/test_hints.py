@@ -77,7 +77,7 @@ def test_a_hint_on_its_way_to_the_disk_is_counted():
 
 
 @pytest.mark.full
-def test_delivered_when_the_target_is_back():
+def test_hints_are_delivered_when_the_target_returns():
     nodes, _ = make()
     kept = [register(nodes[1], b"%d" % i, now=NOW + i) for i in range(600)]
     for i, (row, data) in enumerate(kept):
@@ -147,7 +147,7 @@ def test_the_window_begins_with_the_first_undelivered_hint():
     keep(node, 3, row, data, late, late)
 
 
-def test_limits_in_bytes(monkeypatch):
+def test_hints_are_limited_in_bytes(monkeypatch):
     nodes, _ = make()
     node = nodes[1]
     row, data = register(node, b"k", bytes(1000))
@@ -188,7 +188,7 @@ def test_both_sides_check_the_age():
     assert nodes[3].hints.refused == 1
 
 
-def test_hints_of_former_homes_go_to_the_present_ones():
+def test_hints_for_former_replicas_go_to_the_current_ones():
     before, moving, reading, after = transition()
     nodes, holder = make(4, before)
     row = moved_row(moving, after)
@@ -211,7 +211,7 @@ def test_hints_of_former_homes_go_to_the_present_ones():
 def test_fallbacks_find_hints_by_row():
     before, moving, _, _ = transition()
     nodes, _ = make(4, before)
-    row = moved_row(moving, moving)  # node 4 is no home of it yet
+    row = moved_row(moving, moving)  # node 4 is not its replica yet
     data = nodes[1].put(row, b"v", NOW)
     assert nodes[4].hints.find(row) == []
     keep(nodes[4], 1, row, data)
@@ -219,7 +219,7 @@ def test_fallbacks_find_hints_by_row():
     assert nodes[4].hints.find(row) == [data, data]
     assert nodes[4].hints.find(row + b"x") == []
     keep(nodes[2], 1, row, data)
-    assert nodes[2].hints.find(row) == []  # a home has it anyway
+    assert nodes[2].hints.find(row) == []  # a replica has it anyway
     run(nodes, 4, nodes[4].hints.drop(1, NOW), NOW)
     assert nodes[4].hints.find(row) == [data]
     assert nodes[4].hints.dirty() == [1]

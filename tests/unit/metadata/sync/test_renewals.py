@@ -1,4 +1,4 @@
-"""New names after damage: one for each loss, none for a start."""
+"""A node takes one new actor name for each loss, and none for a restart."""
 
 from random import Random
 
@@ -43,7 +43,7 @@ class Place:
             return e.value
 
 
-def test_one_name_for_each_damaged_table():
+def test_each_damaged_table_causes_one_new_actor():
     place = Place()
     assert place.run((b"a", b"b", "1.sst"))
     assert not place.run((b"a", b"b", "1.sst"))
@@ -73,7 +73,7 @@ class EveryTime(StorageRepair):
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [None, EveryTime])
-async def test_repair_that_fails_again_and_again_takes_one_name(mutant, monkeypatch):
+async def test_a_repeatedly_failing_repair_causes_one_new_actor(mutant, monkeypatch):
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         one, *_ = await cluster.start()
@@ -104,7 +104,7 @@ async def test_repair_that_fails_again_and_again_takes_one_name(mutant, monkeypa
         nursery.cancel_scope.cancel()
 
 
-async def test_a_start_beside_a_quarantined_table_takes_no_name():
+async def test_a_start_beside_a_quarantined_table_causes_no_new_actor():
     disk = SimDisk(Random(1))
     env = Env(SystemClock(), disk, None, SimProcesses(Random(1)), Random(1))
     store = await Store.open(env)

@@ -1,4 +1,4 @@
-"""Repair after damage: at once, over restarts, around errors and mute nodes; with mutants."""
+"""Repair starts at once and survives restarts, errors and unresponsive nodes; with mutants."""
 
 import re
 from random import Random
@@ -21,7 +21,7 @@ from tests.support.clusters.synccluster import Cluster
 
 
 async def damaged(cluster):
-    """The first node with a bad block of registers that nobody has met; and its rows before."""
+    """The first node, with an undetected bad block of KV entries, and its earlier rows."""
     one, *_ = await cluster.start()
     for i in range(300):
         await one.put(b"%d" % i, Random(i).randbytes(300))
@@ -83,7 +83,7 @@ async def test_damage_is_repaired_as_soon_as_a_read_meets_it(mutant):
 @pytest.mark.full
 @pytest.mark.parametrize("forgetful", [False, True])
 async def test_a_crash_between_acceptance_and_rebuilt_digests_loses_nothing(forgetful, monkeypatch):
-    """The sums still count what is lost: by them the node is equal to those that have it."""
+    """The digests still include the lost rows, so the node appears equal to its peers."""
     if forgetful:
         monkeypatch.setattr("dfs.metadata.sync.repair.remember", lambda _: [])
     async with trio.open_nursery() as nursery:
@@ -108,7 +108,7 @@ async def test_a_crash_between_acceptance_and_rebuilt_digests_loses_nothing(forg
 
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [None, Trusting])
-async def test_digests_that_cannot_be_rebuilt_keep_their_partition_only(mutant, monkeypatch):
+async def test_digests_that_cannot_be_rebuilt_block_only_their_partition(mutant, monkeypatch):
     async with trio.open_nursery() as nursery:
         one, before = await damaged(Cluster(nursery))
         if mutant:
@@ -188,7 +188,7 @@ async def all_kinds(cluster):
     ("kind", "mutant"),
     [*((bytes([c]), None) for c in b"Hbhmnr"), (b"h", OnlyRows)],
 )
-async def test_a_block_at_the_border_of_two_kinds_of_rows_is_repaired_as_any(kind, mutant):
+async def test_a_block_that_spans_two_kinds_of_rows_is_repaired(kind, mutant):
     """It hides all keys up to the next block's, also those of kinds that there are none of."""
     async with trio.open_nursery() as nursery:
         one, name, blocks = await all_kinds(Cluster(nursery))
@@ -243,7 +243,7 @@ async def test_one_round_repairs_all_bad_blocks_of_a_table_of_which_one_was_met(
         nursery.cancel_scope.cancel()
 
 
-async def test_without_rows_of_its_own_kept_apart_a_node_is_stopped_by_such_a_block():
+async def test_without_separate_local_rows_a_damaged_block_stops_the_node():
     """A mutant: a store that keeps them where all others are."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
@@ -277,7 +277,7 @@ async def test_a_round_that_fails_is_tried_again_soon(monkeypatch):
         nursery.cancel_scope.cancel()
 
 
-async def test_one_partition_that_cannot_be_pulled_keeps_no_other(monkeypatch):
+async def test_a_partition_that_cannot_be_pulled_blocks_no_other(monkeypatch):
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         one, two, _ = await cluster.start()
@@ -298,7 +298,7 @@ async def test_one_partition_that_cannot_be_pulled_keeps_no_other(monkeypatch):
         nursery.cancel_scope.cancel()
 
 
-async def test_nobody_asks_who_is_down():
+async def test_nodes_that_are_down_are_not_asked():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         one, two, three = await cluster.start()
@@ -324,7 +324,7 @@ async def test_nobody_asks_who_is_down():
         nursery.cancel_scope.cancel()
 
 
-def test_a_mute_node_is_asked_once_for_all_partitions():
+def test_an_unresponsive_node_is_asked_once_for_all_partitions():
     nodes, _ = make()
     rows = [key_row(b"%d" % i) for i in range(5)]
     for row in rows:
@@ -353,7 +353,7 @@ def test_a_map_that_changes_at_the_last_step_leaves_the_partition_waiting(change
     current = node.get_map()
 
     class Newer:
-        """A map in which the homes have just changed."""
+        """A map in which the replicas have just changed."""
 
         def last_change(self, *args):
             return current.last_change(*args) + 1

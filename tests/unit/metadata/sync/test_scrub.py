@@ -1,4 +1,4 @@
-"""Damage that nobody reads is found by the scrubber, and repaired from the other homes."""
+"""The scrubber finds unread damage, which is repaired from the other replicas."""
 
 from random import Random
 
@@ -11,7 +11,7 @@ from tests.support.clusters.synccluster import Cluster
 
 
 async def damaged(cluster, *, keys=300, flips=3):
-    """A cluster whose first node has flipped bits in its tables; what it held."""
+    """A cluster whose first node has flipped bits in its tables, and that node's earlier rows."""
     one, *_ = await cluster.start()
     for i in range(keys):
         await one.put(b"%d" % i, Random(i).randbytes(300))
@@ -34,7 +34,7 @@ async def damaged(cluster, *, keys=300, flips=3):
 
 
 @pytest.mark.full
-async def test_flipped_bits_are_found_repaired_and_cost_one_name():
+async def test_flipped_bits_are_found_and_repaired_with_one_new_actor():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         one, before = await damaged(cluster)

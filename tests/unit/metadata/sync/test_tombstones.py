@@ -1,4 +1,4 @@
-"""Purging: only what every home has, only in one stable epoch, and only after a long wait."""
+"""A tombstone is purged only if it is old, on every replica, and the epoch is stable."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from dfs.testing.sync.small_maps import NOW, OLD, make, transition
 
 
 def led_by(nodes, number, count=1):
-    """Rows of one partition whose first home is `number`."""
+    """Rows of one partition whose first replica is `number`."""
     cluster = nodes[number].get_map()
     by_partition = {}
     for i in range(100_000):
@@ -41,11 +41,11 @@ def purge(nodes, number, now=NOW + SETTLE, **options):
     return run(nodes, number, nodes[number].tombstones.purge(now), now, **options)
 
 
-def test_old_tombstones_go_everywhere():
+def test_old_tombstones_are_purged_on_all_replicas():
     nodes, _ = make()
     p, rows = led_by(nodes, 1, 4)
     delete(nodes, rows[0])
-    delete(nodes, rows[1], at=(1,))  # the others have not heard of it
+    delete(nodes, rows[1], at=(1,))  # the others do not know it yet
     delete(nodes, rows[2], now=NOW - GRACE + 1)  # too young
     nodes[1].put(rows[3], b"alive", OLD)
     assert prepare(nodes, 1, p) == 2
@@ -79,7 +79,7 @@ def test_a_register_that_differs_anywhere_stays():
     assert nodes[1].values(rows[0]) == nodes[2].values(rows[0]) == [b"new"]
 
 
-def test_not_while_a_home_is_down_or_waits():
+def test_nothing_is_purged_while_a_replica_is_down_or_waits():
     nodes, _ = make()
     p, rows = led_by(nodes, 1)
     delete(nodes, rows[0])
@@ -104,7 +104,7 @@ def test_not_while_a_home_is_down_or_waits():
     assert all(node.store.get(rows[0]) is None for node in nodes.values())
 
 
-def test_only_the_first_home_leads():
+def test_only_the_first_replica_leads_a_purge():
     nodes, _ = make()
     p, rows = led_by(nodes, 2)
     delete(nodes, rows[0])
@@ -124,7 +124,7 @@ def test_only_the_first_home_leads():
     assert nodes[3].store.get(rows[0]) == value
 
 
-def test_another_epoch_or_a_transition_refuses():
+def test_a_purge_is_refused_in_another_epoch_or_a_transition():
     before, moving, reading, after = transition()
     nodes, holder = make(4, before)
     p, rows = led_by(nodes, 1)

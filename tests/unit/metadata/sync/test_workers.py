@@ -98,7 +98,7 @@ async def test_hints_are_delivered_and_survive_a_restart():
         nursery.cancel_scope.cancel()
 
 
-async def test_what_a_new_map_marks_does_not_undo_later_marks():
+async def test_marks_from_a_new_map_do_not_undo_later_marks():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         (one, *_) = await cluster.start()
@@ -130,7 +130,7 @@ async def test_deleted_registers_disappear_for_good():
 
 
 @pytest.mark.full
-async def test_damage_is_repaired_from_the_other_homes():
+async def test_damage_is_repaired_from_the_other_replicas():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         one, two, three = await cluster.start()
@@ -220,7 +220,7 @@ async def test_partitions_that_wait_are_pulled_at_once_and_again_soon():
         nursery.cancel_scope.cancel()
 
 
-async def test_a_home_that_left_for_ever_is_not_waited_for_for_ever():
+async def test_the_wait_for_a_replica_that_never_returns_is_bounded():
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery, transition()[0])  # node 4 has nothing yet
         one, two, three, _four = await cluster.start()
