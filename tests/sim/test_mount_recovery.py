@@ -17,7 +17,7 @@ from dfs.testing.simulator.seeded import run_seeded
 from tests.sim.lease_stories import lease, subtrees, two_directories
 from tests.sim.shared_mounts import together
 from tests.unit.client.support import read_file, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 class SimulatedMount:
@@ -50,7 +50,7 @@ class SimulatedMount:
                 await trio.sleep_forever()
 
     async def restore(self):
-        await self._recovery.restore(self.fs, handlers(self.fs, Told()))
+        await self._recovery.restore(self.fs, handlers(self.fs, RecordingInvalidator()))
 
     async def open(self, ino):
         handle = await self.fs.open(ino, writable=True)

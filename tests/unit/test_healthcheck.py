@@ -36,10 +36,12 @@ def daemon():
     "option", ["--metrics {}", "--metrics=0.0.0.0:{}", "--metrics 127.0.0.1:{}"]
 )
 def test_the_check_uses_the_metrics_address_of_the_command_line(daemon, option):
-    said = f"tini -- python -m metadata {option.format(daemon.server_port)} --log-level debug"
-    assert healthy(said) == (True, "ok")
+    command_line = (
+        f"tini -- python -m metadata {option.format(daemon.server_port)} --log-level debug"
+    )
+    assert healthy(command_line) == (True, "ok")
     daemon.status, daemon.text = 503, b"the disk is full\n"
-    assert healthy(said) == (False, "the disk is full")
+    assert healthy(command_line) == (False, "the disk is full")
 
 
 def test_an_unresponsive_daemon_is_unhealthy(daemon):

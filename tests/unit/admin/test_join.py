@@ -160,21 +160,21 @@ def test_missing_prerequisites_are_reported_before_the_invitation_is_consumed(
 ):
     text, used = invited
     monkeypatch.setattr("sys.prefix", "/root/venv")
-    told = str(invoke("far", text).exception)
-    assert "cannot use /root/venv" in told
-    assert "PIPX_HOME=/opt/pipx" in told
+    message = str(invoke("far", text).exception)
+    assert "cannot use /root/venv" in message
+    assert "PIPX_HOME=/opt/pipx" in message
     monkeypatch.setenv("PATH", str(tmp_path))
     assert "--dir DIR to start the node without it" in str(invoke("far", text).exception)
     monkeypatch.setattr("os.access", lambda path, _mode: path != tmp_path)
-    told = str(invoke("far", text, "--dir", tmp_path / "new" / "dir").exception)
-    assert told.startswith(f"{tmp_path} cannot be written")
+    message = str(invoke("far", text, "--dir", tmp_path / "new" / "dir").exception)
+    assert message.startswith(f"{tmp_path} cannot be written")
     assert not used
 
 
 def test_an_invitation_for_another_node_is_not_taken(cluster, machine, invited):
-    told = str(invoke("node1", invited[0]).exception)
-    assert "this invitation was for far" in told
-    assert "`dfs cluster invite node1`" in told
+    message = str(invoke("node1", invited[0]).exception)
+    assert "this invitation was for far" in message
+    assert "`dfs cluster invite node1`" in message
     assert "node format" not in machine.called.read_text()
 
 
@@ -215,7 +215,7 @@ def test_only_a_new_directory_or_an_empty_disk_is_chowned_to_the_daemons(machine
 
 
 @pytest.mark.parametrize(
-    ("machines", "said"),
+    ("machines", "expected"),
     [
         (["10.0.0.1", ""], "'' is not a valid machine"),
         (["tcp://10.0.0.1:7401"], "is not a valid machine"),
@@ -224,8 +224,8 @@ def test_only_a_new_directory_or_an_empty_disk_is_chowned_to_the_daemons(machine
         (["a", "x=a"], "named twice"),
     ],
 )
-def test_an_invalid_machine_list_is_refused(machines, said):
-    with pytest.raises(ConfigError, match=said):
+def test_an_invalid_machine_list_is_refused(machines, expected):
+    with pytest.raises(ConfigError, match=expected):
         members(machines)
 
 

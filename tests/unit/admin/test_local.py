@@ -58,7 +58,7 @@ def test_root_starts_daemons_as_their_owner(tmp_path, cluster, monkeypatch):
         monkeypatch.setattr(os, name, lambda value, name=name: became.append((name, value)))
     directory = ClusterDir(tmp_path / "c")
     directory.create(cluster, cluster.nodes)
-    directory.become_owner(cluster)  # nobody has run them yet
+    directory.become_owner(cluster)  # they have never run
     lock = directory.path / "node1" / "metadata" / "LOCK"
     lock.touch()
     directory.become_owner(cluster)
@@ -121,7 +121,7 @@ def test_unreadable_maps_do_not_cause_a_new_cluster(tmp_path, cluster):
 
 
 @pytest.mark.parametrize(
-    ("said", "what"),
+    ("logged", "what"),
     [
         (
             "log x at offset 9: damaged; promises may be lost, so this node must not vote: keep",
@@ -131,12 +131,12 @@ def test_unreadable_maps_do_not_cause_a_new_cluster(tmp_path, cluster):
         ("cannot listen at tcp://h:1: Address already in use", False),
     ],
 )
-def test_a_daemon_with_lost_data_must_be_replaced(said, what, cluster):
+def test_a_daemon_with_lost_data_must_be_replaced(logged, what, cluster):
     node = cluster.nodes[0]
-    assert bool(replacement_advice(said, node, METADATA)) == what
-    assert replacement_advice(said, node, CHUNK) == ""
+    assert bool(replacement_advice(logged, node, METADATA)) == what
+    assert replacement_advice(logged, node, CHUNK) == ""
     if what:
-        assert "`dfs cluster node replace node1 NEW`" in replacement_advice(said, node, METADATA)
+        assert "`dfs cluster node replace node1 NEW`" in replacement_advice(logged, node, METADATA)
 
 
 def test_create_overwrites_nothing(tmp_path, cluster):

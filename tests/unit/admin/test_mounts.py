@@ -16,7 +16,7 @@ from dfs.system.mountinfo import MountEntry as Mounted
 class Mount:
     """A mount process, and an `umount` that makes it log a message and exit."""
 
-    def __init__(self, path, monkeypatch, said, ends=True):
+    def __init__(self, path, monkeypatch, logged, ends=True):
         self.path, self.commands = path / "m", path / "commands"
         self.mounted = Mounted("0:45", str(self.path), "fuse.dfs", "dfs:v", 77, 1)
         self.log = path / "mount.log"
@@ -25,11 +25,11 @@ class Mount:
             self.process = subprocess.Popen(
                 [sys.executable, "-c", "input()"], stdin=subprocess.PIPE, stderr=stderr
             )
-        (path / "said").write_text(said)
+        (path / "logged").write_text(logged)
         umount = path / "umount"
         umount.write_text(
             f"#!/bin/sh\necho $LC_ALL: $* >>{self.commands}\n"
-            + (f"cat {path}/said >>{self.log}; kill {self.process.pid}\n" if ends else "")
+            + (f"cat {path}/logged >>{self.log}; kill {self.process.pid}\n" if ends else "")
         )
         umount.chmod(0o755)
         monkeypatch.setenv("PATH", str(path), prepend=":")
@@ -66,9 +66,9 @@ def test_unmount_reports_uncommitted_data(mount):
     assert m.commands.read_text() == f"C: -c -i {m.path}\n"
 
 
-@pytest.mark.parametrize("said", ["unmounted\n", "", "error: of a flush\nunmounted\n"])
-def test_a_clean_unmount_ignores_errors_of_an_earlier_mount(mount, said):
-    unmount.unmount(mount(said).path)
+@pytest.mark.parametrize("logged", ["unmounted\n", "", "error: of a flush\nunmounted\n"])
+def test_a_clean_unmount_ignores_errors_of_an_earlier_mount(mount, logged):
+    unmount.unmount(mount(logged).path)
 
 
 def test_a_detached_mount_with_open_files_is_not_waited_for(mount, monkeypatch, capsys):

@@ -55,14 +55,14 @@ def cluster(monkeypatch):
     return made
 
 
-async def test_a_node_that_is_down_is_named_and_the_next_attempt_goes_on(cluster, tmp_path):
+async def test_a_node_that_is_down_is_named_and_the_next_attempt_resumes(cluster, tmp_path):
     file = tmp_path / "cluster.json"
     away = cluster.address("node2")
     cluster.down.add(away)
     for _ in range(2):
-        with pytest.raises(DfsError, match=r"node2 metadata.*start it, then repeat") as told:
+        with pytest.raises(DfsError, match=r"node2 metadata.*start it, then repeat") as caught:
             await securing.begin(file)
-        assert away in str(told.value)
+        assert away in str(caught.value)
     cluster.down.clear()
     with pytest.raises(ConfigError, match=r"have no credential yet.*`dfs cluster secure`"):
         await securing.finish(file)

@@ -110,9 +110,9 @@ def test_a_node_joins_after_the_change_in_progress(cluster, format_):
         return (cluster.map.encode(),)
 
     cluster.answers["map.get"] = answer
-    said = format_("chunks-4")
-    assert "joins after the change that is under way" in said
-    assert "chunks-4 has joined" in said
+    output = format_("chunks-4")
+    assert "joins after the change that is under way" in output
+    assert "chunks-4 has joined" in output
 
 
 def test_only_nodes_of_the_first_map_are_formatted_before_the_cluster_answers(

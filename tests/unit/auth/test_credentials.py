@@ -62,8 +62,8 @@ async def test_a_refusal_names_the_caller_and_the_reason(credential):
     async with serving(credential(NODE, "a1"), users=users) as (_, address, client, _):
         alice = await client(credential(USER, "alice/0102"))
         for method, args in (("map.propose", (1, b"map", "note")), ("gc.round", (1,))):
-            told = await refusal(alice, address, method, args)
-            assert told == f"{method} is not permitted for user alice: it requires operator access"
+            error = await refusal(alice, address, method, args)
+            assert error == f"{method} is not permitted for user alice: it requires operator access"
 
 
 async def test_a_client_gets_an_explanation_while_its_grants_cannot_be_looked_up(credential):
@@ -136,11 +136,11 @@ async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypat
 
 async def test_no_request_is_sent_to_a_server_that_is_not_a_node(credential):
     async with serving(credential(OPERATOR, "eve")) as (_, address, client, asked):
-        told = await refusal(await client(credential(NODE, "a1")), address)
-        assert "served by operator eve, which is not a node" in told
+        error = await refusal(await client(credential(NODE, "a1")), address)
+        assert "served by operator eve, which is not a node" in error
     async with serving(None) as (_, address, client, asked):
-        told = await refusal(await client(credential(NODE, "a1")), address)
-        assert "it does not use TLS" in told
+        error = await refusal(await client(credential(NODE, "a1")), address)
+        assert "it does not use TLS" in error
         assert asked == []
 
 
@@ -176,7 +176,7 @@ async def test_a_revoked_client_gets_an_explanation(credential):
 
     async with serving(credential(NODE, "a1"), welcome=welcome) as (server, address, client, _):
         b2 = credential(NODE, "b2")
-        one, two = [await client(his) for his in (b2, credential(NODE, "c3"))]
+        one, two = [await client(identity) for identity in (b2, credential(NODE, "c3"))]
         for endpoint in (one, two):
             assert await endpoint.call(address, "gc.round", (1,), timeout=5)
         banned.append(PeerIdentity(NODE, "b2"))

@@ -15,7 +15,7 @@ def may(grants, method, *args):
     return not grants.refuses(method, args)
 
 
-def test_volumes():
+def test_grants_limit_volume_requests():
     for volume, reads, writes in (
         (READ, 1, 0),
         (WRITE, 1, 1),
@@ -49,7 +49,7 @@ def test_writers_may_put_chunks_and_only_servers_may_copy_them():
     assert may(ALICE, "chunk.put", b"", True, 5, False)
 
 
-def test_keys():
+def test_grants_limit_key_value_requests():
     assert may(ALICE, "kv.get", USER_SPACE, b"alice/x", {})
     assert may(ALICE, "kv.scan", USER_SPACE, b"alice/", b"", 10, {})
     for space, key in ((USER_SPACE, b"alice"), (USER_SPACE, b""), (CLUSTER_SPACE, b"alice/x")):

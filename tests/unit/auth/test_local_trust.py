@@ -22,7 +22,7 @@ STRANGER = 12345
 CLUSTER = b"c" * 16
 
 # Sends its greeting and a request together, and exits before it can be identified.
-HIT_AND_RUN = f"""
+SEND_AND_EXIT = f"""
 import socket, sys
 from dfs.base.codec import pack
 from dfs.wire.connection import PROTOCOL
@@ -121,9 +121,9 @@ async def test_an_unmapped_uid_is_not_trusted(monkeypatch):
     client, server = connected()
     with client, server:
         monkeypatch.setattr(local_trust, "find_user", lambda _: 65534)
-        told = await LocalTrust(frozenset({65534})).find_untrusted(server)
-        assert "uid 65534" in told
-        assert "only 'any' admits it" in told
+        message = await LocalTrust(frozenset({65534})).find_untrusted(server)
+        assert "uid 65534" in message
+        assert "only 'any' admits it" in message
 
 
 async def test_users_and_groups_are_named():
@@ -208,7 +208,7 @@ async def test_a_vanished_peer_raises_a_connection_error():
 @pytest.mark.full
 async def test_an_untrusted_user_who_sends_and_closes_at_once_is_not_taken_for_root(tmp_path):
     script = tmp_path / "hit.py"
-    script.write_text(HIT_AND_RUN)
+    script.write_text(SEND_AND_EXIT)
     hits = []
     server = endpoint()
     async with trio.open_nursery() as nursery:

@@ -64,15 +64,15 @@ def check_bandwidth(cls):
     assert 20_000 <= sent <= 24_000
 
 
-def test_tranquility():
+def test_tranquility_passes_its_check():
     check_tranquility(Tranquility)
 
 
-def test_bandwidth():
+def test_the_bandwidth_limit_passes_its_check():
     check_bandwidth(BandwidthLimit)
 
 
-class DeafToTheQueue(Tranquility):
+class IgnoresQueue(Tranquility):
     def rest(self, took, queue=0):
         return super().rest(took, 0)
 
@@ -82,12 +82,12 @@ class Unbounded(Tranquility):
         return self.level * took * max(0.0, 1 - queue / self.deep)
 
 
-class DeafToTheBacklog(BandwidthLimit):
+class IgnoresBacklog(BandwidthLimit):
     def current(self, backlog=0):
         return self.rate
 
 
-class Hoarder(BandwidthLimit):
+class UnboundedCredit(BandwidthLimit):
     """A mutant that accumulates unused bandwidth without limit."""
 
     def delay(self, now, size, backlog=0):
@@ -99,10 +99,10 @@ class Hoarder(BandwidthLimit):
 @pytest.mark.parametrize(
     ("check", "mutant", "violation"),
     [
-        (check_tranquility, DeafToTheQueue, "assert calm.rest(0.01, 50)"),
+        (check_tranquility, IgnoresQueue, "assert calm.rest(0.01, 50)"),
         (check_tranquility, Unbounded, "assert rest <= LONGEST_REST"),
-        (check_bandwidth, DeafToTheBacklog, "assert brake.current(1e6)"),
-        (check_bandwidth, Hoarder, "assert 10_000 <= sent <= 12_000"),
+        (check_bandwidth, IgnoresBacklog, "assert brake.current(1e6)"),
+        (check_bandwidth, UnboundedCredit, "assert 10_000 <= sent <= 12_000"),
     ],
 )
 def test_the_checks_find_mutants(check, mutant, violation):

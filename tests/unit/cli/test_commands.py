@@ -123,9 +123,9 @@ def test_wrong_usage_names_what_is_wrong(capsys, typed, text):
 
 def test_a_group_alone_shows_its_help_once(capsys):
     assert run_to_end(["gc"]) in (0, 2)  # depends on the version of click
-    told = "".join(capsys.readouterr())
-    assert told.startswith("Usage: dfs gc [OPTIONS] COMMAND")
-    assert told.count("Usage: ") == 1
+    reported = "".join(capsys.readouterr())
+    assert reported.startswith("Usage: dfs gc [OPTIONS] COMMAND")
+    assert reported.count("Usage: ") == 1
 
 
 def test_an_empty_restore_point_option_is_refused(capsys):
@@ -241,11 +241,11 @@ def answers(down=()):
 
 
 def test_status_of_a_healthy_cluster():
-    told = answers()
-    told[1, METADATA]["volumes"] = ((SYSTEM_VOLUME, 4, None), (b"v" * 16, 9, 2))
-    told[2, METADATA]["volumes"] = ((SYSTEM_VOLUME, 5, 3),)
-    told[3, CHUNK].update(errors=(("corrupt copy", 2),), quarantined=1)
-    report = summarise(CLUSTER, told)
+    reported = answers()
+    reported[1, METADATA]["volumes"] = ((SYSTEM_VOLUME, 4, None), (b"v" * 16, 9, 2))
+    reported[2, METADATA]["volumes"] = ((SYSTEM_VOLUME, 5, 3),)
+    reported[3, CHUNK].update(errors=(("corrupt copy", 2),), quarantined=1)
+    report = summarise(CLUSTER, reported)
     assert report["available"]
     assert [n["name"] for n in report["nodes"]] == ["node1", "node2", "node3"]
     assert report["nodes"][0]["roles"]["chunkserver"]["up"]
@@ -280,9 +280,9 @@ def test_status_without_quorum():
 
 
 def test_a_node_with_another_map_is_reported():
-    told = answers()
-    told[2, CHUNK]["map_epoch"] = 3
-    (error,) = summarise(CLUSTER, told)["errors"]
+    reported = answers()
+    reported[2, CHUNK]["map_epoch"] = 3
+    (error,) = summarise(CLUSTER, reported)["errors"]
     assert "epoch 3" in error["text"]
 
 
@@ -314,16 +314,16 @@ def scenario(monkeypatch):
 
 
 @pytest.mark.usefixtures("scenario")
-def test_sim():
+def test_sim_runs_a_scenario():
     good = run("sim", "--scenario", "toy", "--seeds", "1..4")
     assert (good.exit_code, good.output) == (0, "4 seeds, 0 violations\n")
     bad = run("sim", "--scenario", "toy", "--seeds", "1..4", "--mutant", "odd")
     assert bad.exit_code == 1
     assert bad.output == "seed 1: bad odd\nseed 3: bad odd\n4 seeds, 2 violations\n"
-    told = json.loads(
+    report = json.loads(
         run("sim", "--scenario", "toy", "--seeds", "3", "--mutant", "odd", "--json").output
     )
-    assert told["violations"] == [{"seed": 3, "violation": "bad odd"}]
+    assert report["violations"] == [{"seed": 3, "violation": "bad odd"}]
     assert "toy: A toy." in run("sim", "--list").output
 
 
@@ -354,16 +354,16 @@ def test_commands_outlast_a_client_that_was_killed():
 
 def test_status_follows_a_rolling_upgrade():
     def shown():
-        nodes = summarise(CLUSTER, told)["nodes"]
+        nodes = summarise(CLUSTER, reported)["nodes"]
         roles = [node["roles"]["metadata"] for node in nodes]
         return [(r["release"], r["commit"]) for r in roles], [*version_lines(nodes)][1:]
 
-    told, commit = answers({(3, CHUNK)}), "ab" * 20
-    up = [answer for answer in told.values() if isinstance(answer, dict)]
+    reported, commit = answers({(3, CHUNK)}), "ab" * 20
+    up = [answer for answer in reported.values() if isinstance(answer, dict)]
     for answer in up:
         answer["version"] = "0.1.0"
-    told[1, METADATA].update(version="0.3.0", commit=commit, lenient=False)
-    told[2, METADATA].update(lenient=False)
+    reported[1, METADATA].update(version="0.3.0", commit=commit, lenient=False)
+    reported[2, METADATA].update(lenient=False)
     assert shown() == (
         [("0.3", commit), ("0.2", None), ("0.1", None)],
         [

@@ -27,7 +27,7 @@ def complete(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("line", "told"),
+    ("line", "expected"),
     [
         ("dfs mk", ["plain,mkdir"]),
         ("dfs put pl", ["file,pl"]),
@@ -55,7 +55,7 @@ def complete(monkeypatch, tmp_path):
         ("dfs user add --grant photos:r", ["plain,ro", "plain,rw"]),
     ],
 )  # fmt: skip
-def test_completion_suggests_the_expected_words(complete, monkeypatch, line, told):
+def test_completion_suggests_the_expected_words(complete, monkeypatch, line, expected):
     monkeypatch.setattr(
         completion, "_volumes", lambda _, begin: [v for v in VOLUMES if v.startswith(begin)]
     )
@@ -74,7 +74,7 @@ def test_completion_suggests_the_expected_words(complete, monkeypatch, line, tol
             else answers[line.rpartition("/")[2]]
         ),
     )
-    assert complete(line) == told
+    assert complete(line) == expected
 
 
 @pytest.mark.parametrize("line", ["dfs ls ", "dfs ls v:/a", "dfs cluster up ", "dfs fsck "])

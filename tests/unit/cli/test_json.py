@@ -38,7 +38,7 @@ def test_a_command_has_json_or_a_reason():
     assert [name for name, has_json in commands() if has_json == (name in WITHOUT_JSON)] == []
 
 
-def test_version(capsys):
+def test_version_prints_json(capsys):
     assert run(["version", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["version"] == VERSION
 

@@ -113,8 +113,8 @@ def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
     nodes = "its nodes are node1, node2, node3, node4"
     for command in (("drain", "x"), ("undrain", "x"), ("remove", "x"),
                     ("weight", "--role", "chunk", "x", 1), ("replace", "x", "y", *FAR)):  # fmt: skip
-        told = node(*command, fails=ConfigError)
-        assert told == f"there is no node x in the cluster; {nodes}"
+        message = node(*command, fails=ConfigError)
+        assert message == f"there is no node x in the cluster; {nodes}"
     for command, words in (
         (("undrain", "node1"), "node node1 is not drained: set its weight instead"),
         (("add", "node1", *FAR), "there is a node node1 already: give the new one another name"),
@@ -223,16 +223,16 @@ def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypat
     assert (first.zone, second.zone, third.zone) == ("zone3", "zone4", "here")
     assert [n.host for n in (first, second, third)] == ["host-node5", "host-node6", "h"]
     taken.update(range(7414, 65536))
-    told = node("add", "node8", fails=ConfigError)
-    assert told == "no free loopback ports above those of the cluster: give --metadata, --chunk"
+    message = node("add", "node8", fails=ConfigError)
+    assert message == "no free loopback ports above those of the cluster: give --metadata, --chunk"
 
 
 def test_edits_staged_by_another_version_can_be_dropped(cluster):
     cluster.registers[REGISTER] = (codec.pack((2, "?")),)
     for command in (("node", "staged"), ("node", "drain", "node1"), ("plan",),
                     ("apply", "--epoch", "2")):  # fmt: skip
-        told = run("cluster", *command, fails=Corrupt)
-        assert told == (
+        message = run("cluster", *command, fails=Corrupt)
+        assert message == (
             "staged changes have format 2: upgrade dfs, or discard them with `dfs cluster node reset`"
         )
     assert node("reset") == "discarded the staged changes\n"
@@ -243,8 +243,8 @@ def test_edits_staged_by_another_version_can_be_dropped(cluster):
 
 
 def test_a_plan_without_edits_says_how_to_stage_some(cluster):
-    told = run("cluster", "plan", fails=ConfigError)
-    assert told == (
+    message = run("cluster", "plan", fails=ConfigError)
+    assert message == (
         "no changes are staged: stage some with `dfs cluster node add|drain|remove|replace`, "
         "or plan a new cluster with `dfs cluster plan --nodes N`"
     )
@@ -267,14 +267,14 @@ def test_the_plan_shows_shares_bytes_and_warnings(cluster):
     assert "every partition's copies are in different zones and on different hosts" in text
     assert text.endswith("\n\napply: dfs cluster apply --epoch 2\n")
 
-    told = json.loads(run("cluster", "plan", "--json"))
-    assert (told["epoch"], told["changes"]) == (2, ["remove node1"])
-    shares = {(s["name"], s["role"]): s for s in told["nodes"]}
+    report = json.loads(run("cluster", "plan", "--json"))
+    assert (report["epoch"], report["changes"]) == (2, ["remove node1"])
+    shares = {(s["name"], s["role"]): s for s in report["nodes"]}
     assert shares["node1", "metadata"]["after"] == 0
     assert shares["node2", "metadata"]["receive"] > 0
     assert shares["node2", "metadata"]["move_bytes"] > 0
-    assert told["roles"]["chunk"]["partitions_sharing_zone"] == 0
-    assert told["roles"]["chunk"]["moved"] >= told["roles"]["chunk"]["least"] > 0
+    assert report["roles"]["chunk"]["partitions_sharing_zone"] == 0
+    assert report["roles"]["chunk"]["moved"] >= report["roles"]["chunk"]["least"] > 0
     assert cluster.map.epoch == 1
 
 
@@ -288,15 +288,15 @@ def test_the_plan_counts_copies_that_are_lost_together(cluster):
     assert f"with two copies in one failure domain, of {PARTITIONS}: " in text
     assert " in one zone" in text
     assert "WARNING: 3 metadata replicas but 2 zones (zone1, zone2)" in text
-    told = json.loads(run("cluster", "plan", "--json"))
-    assert told["roles"]["metadata"]["partitions_sharing_zone"] > 0
-    assert any("3 chunk replicas but 2 zones" in warning for warning in told["warnings"])
+    report = json.loads(run("cluster", "plan", "--json"))
+    assert report["roles"]["metadata"]["partitions_sharing_zone"] > 0
+    assert any("3 chunk replicas but 2 zones" in warning for warning in report["warnings"])
 
 
 # ------------------------------------------------------------------------------------------ apply
 
 
-def test_apply_begins_a_change_that_goes_on_by_itself(cluster):
+def test_apply_begins_a_change_that_continues_by_itself(cluster):
     cluster.moves = False
     node("drain", "node1")
     assert run("cluster", "apply", "--epoch", 2) == (
@@ -316,11 +316,11 @@ def test_apply_waits_if_asked(cluster):
 
 
 def test_apply_is_refused_for_another_epoch_and_without_edits(cluster):
-    told = run("cluster", "apply", "--epoch", 2, fails=ConfigError)
-    assert told == "nothing to change: add, drain, remove or replace a node first"
+    message = run("cluster", "apply", "--epoch", 2, fails=ConfigError)
+    assert message == "nothing to change: add, drain, remove or replace a node first"
     node("drain", "node1")
-    told = run("cluster", "apply", "--epoch", 3, fails=StaleEpoch)
-    assert told == (
+    message = run("cluster", "apply", "--epoch", 3, fails=StaleEpoch)
+    assert message == (
         "the cluster map has epoch 1, so the next epoch is 2, not 3: run `dfs cluster plan` again"
     )
     cluster.answers["map.propose"] = NoQuorum("1 of 3 voters answered")
@@ -347,14 +347,14 @@ def test_a_new_node_elsewhere_joins_and_takes_its_share_once_it_answers(cluster)
 def test_nothing_moves_to_a_node_that_does_not_answer(cluster):
     cluster.down.add(FAR[3])
     node("add", "far", *FAR)
-    told = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.2, fails=DfsError)
-    assert told == (
+    message = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.2, fails=DfsError)
+    assert message == (
         f"far does not answer: {FAR[3]}: connection refused. No data has moved yet; when the new nodes "
         "are running, run: dfs cluster apply --epoch 3"
     )
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     assert not any(5 in row for table in cluster.map.tables for row in table)
-    assert run("cluster", "apply", "--epoch", 3, "--start-timeout", 0.2, fails=DfsError) == told
+    assert run("cluster", "apply", "--epoch", 3, "--start-timeout", 0.2, fails=DfsError) == message
     assert (cluster.map.epoch, cluster.map.transition) == (2, None)
     cluster.down.clear()
     assert run("cluster", "apply", "--epoch", 3).startswith("epoch 3: the change has begun\n")
@@ -405,7 +405,7 @@ def test_wait_ends_when_nothing_is_under_way(cluster):
     assert run("cluster", "wait") == "done: epoch 1 is stable\n"
 
 
-def test_wait_goes_on_until_the_change_is_complete(cluster):
+def test_wait_continues_until_the_change_is_complete(cluster):
     cluster.moves = False
     node("drain", "node1")
     run("cluster", "apply", "--epoch", 2)
@@ -431,11 +431,11 @@ def test_wait_says_what_the_driver_waits_for(cluster):
     node("drain", "node1")
     run("cluster", "apply", "--epoch", 2)
 
-    def told():
+    def reported():
         return run("cluster", "wait", "--timeout", 0.02, fails=DfsError)
 
     end = "It continues in the background; `dfs cluster status` shows its progress"
-    assert told() == (
+    assert reported() == (
         f"after 0.02 s the change is still under way (epoch 2): no node reports a cause. {end}"
     )
     driver = cluster.address("node2")
@@ -444,12 +444,12 @@ def test_wait_says_what_the_driver_waits_for(cluster):
         if address == driver
         else (2, (1, 1), ("zzz: what a mere voter says",), False)
     )
-    assert told() == (
+    assert reported() == (
         "after 0.02 s the change is still under way (epoch 2): node4 has 7 partitions to get. "
         + end
     )
     cluster.down.add(driver)  # falls back to another voter
-    assert "(epoch 2): zzz: what a mere voter says. " in told()
+    assert "(epoch 2): zzz: what a mere voter says. " in reported()
 
 
 def test_wait_names_nodes_that_still_compare(cluster):
@@ -457,8 +457,8 @@ def test_wait_names_nodes_that_still_compare(cluster):
     cluster.answers["node.status"] = lambda address, _args: (
         {"sync": {"waiting_partitions": 1}} if address == behind else {},
     )
-    told = run("cluster", "wait", "--timeout", 0, fails=DfsError)
-    assert told == (
+    message = run("cluster", "wait", "--timeout", 0, fails=DfsError)
+    assert message == (
         "after 0 s the change is still under way (epoch 1): node2 is comparing 1 partition with the "
         "other replicas. It continues in the background; `dfs cluster status` shows its progress"
     )
@@ -478,12 +478,12 @@ def test_the_map_is_shown(cluster, tmp_path):
         f"     1  node1  zone zone1: {share} metadata partitions, "
         f"{sum(1 in row for row in cluster.map.tables[1])} chunk partitions"
     )
-    told = json.loads(run("cluster", "map", "--json"))
-    assert (told["epoch"], told["digest"]) == (1, cluster.map.digest.hex())
-    assert told["voters"] == ["node1", "node2", "node3", "node4"]
-    assert (told["transition"], told["banned"]) == ("", [])
-    assert told["nodes"][0]["partitions"]["metadata"] == share
-    assert told["nodes"][0]["addresses"]["metadata"] == cluster.address("node1")
+    report = json.loads(run("cluster", "map", "--json"))
+    assert (report["epoch"], report["digest"]) == (1, cluster.map.digest.hex())
+    assert report["voters"] == ["node1", "node2", "node3", "node4"]
+    assert (report["transition"], report["banned"]) == ("", [])
+    assert report["nodes"][0]["partitions"]["metadata"] == share
+    assert report["nodes"][0]["addresses"]["metadata"] == cluster.address("node1")
 
     file = tmp_path / "map"
     assert run("cluster", "map", "--output", file) == f"wrote the map of epoch 1 to {file}\n"
@@ -527,16 +527,16 @@ def test_any_voter_can_serve_the_map_history(cluster):
     assert lines[1].split()[1] == cluster.proposed[0][1].digest.hex()[:16]
     assert "2001-09-0" in lines[1]
     assert lines[2].endswith("  next phase")
-    told = json.loads(run("cluster", "map", "--history", "--json"))
-    assert [entry["note"] for entry in told] == [
+    report = json.loads(run("cluster", "map", "--history", "--json"))
+    assert [entry["note"] for entry in report] == [
         "the cluster was made",
         "set the chunk weight of node1 to 2",
         "",
     ]
-    assert told[1]["time_ns"] == 10**18
+    assert report[1]["time_ns"] == 10**18
     cluster.answers["map.history"] = Unreachable("gone")
-    told = run("cluster", "map", "--history", fails=Unreachable)
-    assert told == (
+    report = run("cluster", "map", "--history", fails=Unreachable)
+    assert report == (
         "no voter returned the history of the cluster map: node1: connection refused; node2, node3: gone"
     )
 
@@ -565,25 +565,25 @@ def test_members_as_a_node_sees_them(cluster):
                         "1.0", "GiB"]  # fmt: skip
     assert found[1] == ["node3", "chunkserver", "dead", "12", "s", "3", "1", "-", "-", "-", "-"]
     assert found[2][0] == "(77)", "a member that is not in the map"
-    told = json.loads(run("node", "members", "node3", "--json"))
-    assert told["witness"] == "node3"
-    assert [m["node"] for m in told["members"]] == ["node2", "node3", "?"]
-    assert told["members"][0]["load"] == 0.5
+    report = json.loads(run("node", "members", "node3", "--json"))
+    assert report["witness"] == "node3"
+    assert [m["node"] for m in report["members"]] == ["node2", "node3", "?"]
+    assert report["members"][0]["load"] == 0.5
 
 
 def test_members_are_listed_by_the_first_node_that_answers(cluster):
     cluster.answers["node.members"] = lambda _address, _args: ((),)
     cluster.down |= {cluster.address("node1"), cluster.address("node2")}
     assert run("node", "members").startswith("as node3 sees it:\n")
-    told = run("node", "members", "node2", fails=Unreachable)
-    assert told == "no node returned its list of live members: node2: connection refused"
-    told = run("node", "members", "node9", fails=ConfigError)
-    assert told == (
+    message = run("node", "members", "node2", fails=Unreachable)
+    assert message == "no node returned its list of live members: node2: connection refused"
+    message = run("node", "members", "node9", fails=ConfigError)
+    assert message == (
         "there is no metadata node node9; the metadata nodes are node1, node2, node3, node4"
     )
     cluster.answers["node.members"] = Unreachable("gone")
-    told = run("node", "members", fails=Unreachable)
-    assert told == (
+    message = run("node", "members", fails=Unreachable)
+    assert message == (
         "no node returned its list of live members: node1, node2: connection refused; node3, node4: gone"
     )
 
@@ -645,9 +645,9 @@ def test_status_uses_the_current_map(cluster, installed, monkeypatch):
     cluster.answers["node.status"] = lambda _address, _args: ({"map_epoch": cluster.map.epoch},)
     old = cluster.map
     cluster.map = old.successor([replace(n, name=f"new-{n.name}") for n in old.nodes])
-    told = json.loads(run("cluster", "status", "--json"))
-    assert [n["name"] for n in told["nodes"]] == [f"new-node{i}" for i in range(1, 5)]
-    assert told["map_epoch"] == 2
+    report = json.loads(run("cluster", "status", "--json"))
+    assert [n["name"] for n in report["nodes"]] == [f"new-node{i}" for i in range(1, 5)]
+    assert report["map_epoch"] == 2
 
     @contextlib.asynccontextmanager
     async def nobody(_file, **_options):
@@ -662,10 +662,10 @@ def test_status_uses_the_current_map(cluster, installed, monkeypatch):
     monkeypatch.setattr("dfs.admin.nodes.reached", nobody)
     monkeypatch.setattr("dfs.admin.nodes.connect", connect)
     result = CliRunner().invoke(cli, ["cluster", "status", "--json"])
-    told = json.loads(result.stdout)
+    report = json.loads(result.stdout)
     assert result.exit_code == 1
-    assert (told["map_epoch"], told["available"]) == (1, False)
-    assert "no node answers; showing the members of epoch 1" in told["errors"][-1]["text"]
+    assert (report["map_epoch"], report["available"]) == (1, False)
+    assert "no node answers; showing the members of epoch 1" in report["errors"][-1]["text"]
 
 
 # --------------------------------------------------------------------------------------- settings
@@ -729,9 +729,9 @@ def test_a_replacement_at_the_old_address_gets_a_join_command(cluster):
 def test_a_replacement_at_the_old_address_is_waited_for(cluster):
     cluster.down.add(SAME[3])
     node("replace", "node1", "new", *SAME)
-    told = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.1, fails=DfsError)
-    assert told.startswith("new does not answer")
-    assert told.endswith("when the new nodes are running, run: dfs cluster wait")
+    message = run("cluster", "apply", "--epoch", 2, "--start-timeout", 0.1, fails=DfsError)
+    assert message.startswith("new does not answer")
+    assert message.endswith("when the new nodes are running, run: dfs cluster wait")
 
 
 def test_a_replacement_with_the_same_name_is_a_new_node(cluster):

@@ -53,7 +53,7 @@ def test_read_only_and_the_usual_cluster(called, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "expected"),
     [
         (["v", "/m", "-o", "exclusiv"], "no option exclusiv"),
         (["v", "/m", "-o", "exclusive=1"], "takes no value"),
@@ -64,9 +64,9 @@ def test_read_only_and_the_usual_cluster(called, monkeypatch):
         (["/root/v", "/m"], "write it as VOLUME:"),
     ],
 )
-def test_invalid_arguments_are_reported(called, capsys, argv, said):
+def test_invalid_arguments_are_reported(called, capsys, argv, expected):
     assert ends(mount_main, *argv) == USAGE
-    assert said in capsys.readouterr().err
+    assert expected in capsys.readouterr().err
     assert not called
 
 

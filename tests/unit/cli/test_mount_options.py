@@ -7,7 +7,7 @@ from dfs.cli.volumes.mount_cmd import mount
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         (["--map-uid", "alice:1"], "'alice:1' is not a mapping FROM:TO[:COUNT]"),
         (["--map-gid", "1:2", "--map-gid", "3:2"], "2 is mapped twice"),
@@ -16,7 +16,7 @@ from dfs.cli.volumes.mount_cmd import mount
         (["--root-squash", "--exclusive"], "cannot be used together"),
     ],
 )
-def test_invalid_options_are_reported(options, said, tmp_path):
+def test_invalid_options_are_reported(options, expected, tmp_path):
     done = CliRunner().invoke(mount, [*options, "photos", str(tmp_path)])
     assert done.exit_code == 2
-    assert said in done.output
+    assert expected in done.output

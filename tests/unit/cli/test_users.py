@@ -48,8 +48,8 @@ def record(cluster, who=ALICE):
 
 
 def test_each_command_prints_the_new_state_and_the_next_step(cluster):
-    said = run("add", "alice", "--grant", "v:rw", "--grant", "w:ro")
-    assert "dfs --cluster alice.dfs mount v DIR" in said
+    output = run("add", "alice", "--grant", "v:rw", "--grant", "w:ro")
+    assert "dfs --cluster alice.dfs mount v DIR" in output
     assert "mount --read-only w DIR" in run("add", "bob", "--grant", "w:ro")
     assert "`dfs user grant carl VOLUME:rw`" in run("add", "carl")
     assert run("grant", "alice", "w:rw", "--keys", "a/") == "alice  v:rw w:rw keys a/*\n"

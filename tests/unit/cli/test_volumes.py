@@ -69,10 +69,10 @@ class Refusing:
     session = SimpleNamespace(volume=b"v" * 16)
 
     def __init__(self):
-        self.told = []
+        self.notified = []
 
     def refuse(self, *why, coming=False):
-        self.told.append(why)
+        self.notified.append(why)
 
 
 async def test_a_capacity_watch_reports_full_disks_from_its_start():
@@ -81,12 +81,12 @@ async def test_a_capacity_watch_reports_full_disks_from_its_start():
         nodes.status[server]["disk_room"] = MIN_FREE_BYTES - 1
     async with watching(cluster_of(nodes, [Map(2)])) as watch:
         await watch.tell_now(fs.session.volume, fs.refuse)
-        ((everything, data),) = fs.told
+        ((everything, data),) = fs.notified
         assert everything == ""
         assert "1 of 3 chunkservers have free space, but 2 must" in data
         nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES
         await trio.sleep(60)
-        assert fs.told[1:] == [("", "")]
+        assert fs.notified[1:] == [("", "")]
 
 
 async def test_a_capacity_watch_skips_unresponsive_servers_and_propagates_errors_of_its_body():
@@ -113,7 +113,7 @@ def write_back_error():
 
 
 @pytest.mark.parametrize(
-    ("error", "told"),
+    ("error", "expected"),
     [
         (fs_error(28, "any other reason"), "v:/x: no space left: any other reason"),
         (
@@ -130,10 +130,10 @@ def write_back_error():
         ),
     ],
 )
-def test_lack_of_space_is_reported_once_with_its_cause(error, told):
+def test_lack_of_space_is_reported_once_with_its_cause(error, expected):
     with pytest.raises(FsError) as raised, prefix_errors("v:/x"):
         raise error
-    assert str(raised.value).startswith(told)
+    assert str(raised.value).startswith(expected)
     assert str(raised.value).count("pace left") == 1
     assert raised.value.errno == 28
 

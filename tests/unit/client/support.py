@@ -15,22 +15,22 @@ PARAMS = {"salt": b"s" * 16, "n": 3, "w": 2, "class": "strict", "name": "test"}
 
 
 def new_home(**params):
-    home = FakeLeader()
-    home.create(VOLUME, {**PARAMS, **params})
-    return home
+    leader = FakeLeader()
+    leader.create(VOLUME, {**PARAMS, **params})
+    return leader
 
 
-def revoke_and_change(home, *inos):
+def revoke_and_change(leader, *inos):
     """Revoke the write lease, and let another client touch these files, so that they conflict."""
-    home.revoke(VOLUME)
+    leader.revoke(VOLUME)
     touch = ((items.F_CTIME, effects.ADD, 7),)
     changes = tuple((effects.PATCH, items.inode_key(ino), touch) for ino in inos)
-    home.volumes[VOLUME].append(entries.DATA, ((1, 1, (True,), changes),))
+    leader.volumes[VOLUME].append(entries.DATA, ((1, 1, (True,), changes),))
 
 
 @contextlib.asynccontextmanager
 async def filesystem(
-    home,
+    leader,
     *,
     seed=0,
     mode="rw",
@@ -41,7 +41,7 @@ async def filesystem(
     **options,
 ):
     """A FileSystem with `.rpc` (the knobs of its network) and `.chunks`."""
-    cluster = home.client(seed=seed, name=f"client{seed}")
+    cluster = leader.client(seed=seed, name=f"client{seed}")
     async with trio.open_nursery() as nursery:
         session = Session(
             *(cluster, VOLUME),
@@ -55,7 +55,7 @@ async def filesystem(
         nursery.start_soon(session.keep_warm)
         if mode != "ro":
             await session.transact(lambda txn: make_root(txn, 1))
-        fs = FileSystem(session, home.chunk_client(), **options)
+        fs = FileSystem(session, leader.chunk_client(), **options)
         fs.rpc = cluster.rpc
         await nursery.start(fs.run)
         yield fs

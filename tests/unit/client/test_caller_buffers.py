@@ -78,10 +78,10 @@ async def test_a_source_may_return_the_same_buffer_from_every_read():
 
 
 async def test_attribute_values_and_link_targets_are_copied():
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True) as fs:
-        for i in range(10):  # the later rounds run under the delegation
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True) as fs:
+        for i in range(10):  # the later rounds run under the write lease
             memory = bytearray(b"old!")
             link = await fs.symlink(ROOT_INO, b"link%d" % i, memory)
             await fs.setxattr(ROOT_INO, b"user.a", memoryview(memory).cast("I"))

@@ -42,51 +42,53 @@ async def test_space_used_only_by_history_counts_as_free():
 
 
 async def test_a_shortage_of_servers_with_space_is_reported_and_so_is_its_end():
-    nodes, told = Nodes(), []
+    nodes, reported = Nodes(), []
     watch = ClusterWatch(cluster_of(nodes, [Map(1)]))
-    watch.tell(b"v" * 16, lambda *why, coming: told.append((*why, coming)))
+    watch.tell(b"v" * 16, lambda *why, coming: reported.append((*why, coming)))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
         await trio.sleep(1)
         nodes.status["c1"]["disk_room"] = MIN_FREE_BYTES - 1  # another and the silent one are left
         nodes.status["m1"]["disk_level"] = "full"
         await trio.sleep(SPACE_INTERVAL)
-        assert told == []
+        assert reported == []
         nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES - 1
         await trio.sleep(2 * NEAR_INTERVAL)
-        (full, data, coming) = told.pop()
-        assert (full, coming, told) == ("", False, [])
+        (full, data, coming) = reported.pop()
+        assert (full, coming, reported) == ("", False, [])
         assert "1 of 3 chunkservers have free space, but 2 must" in data
         assert "node1 /data, node2 /data" in data
         nodes.status["m2"]["disk_level"] = "full"
         await trio.sleep(2 * NEAR_INTERVAL)
-        assert "1 of 3 metadata nodes of the volume have free space, but 2 must" in told.pop()[0]
+        assert (
+            "1 of 3 metadata nodes of the volume have free space, but 2 must" in reported.pop()[0]
+        )
         nodes.status["c2"]["disk_room"] = MIN_FREE_BYTES
         nodes.status["m2"]["disk_level"] = "ok"
         await trio.sleep(2 * NEAR_INTERVAL)
-        assert told == [("", "", False)]
+        assert reported == [("", "", False)]
         nodes.status["m1"]["gives_back"] = True
         watch.look()
         await trio.sleep(0.1)
-        assert told.pop() == ("", "", True)
-        for said, coming in ((False, False), (None, True)):  # None: a successor is yet to come
-            nodes.status["m1"]["gives_back"] = said
+        assert reported.pop() == ("", "", True)
+        for verdict, coming in ((False, False), (None, True)):  # None: a successor is yet to come
+            nodes.status["m1"]["gives_back"] = verdict
             watch.look()
             await trio.sleep(0.1)
-            assert told.pop() == ("", "", coming)
+            assert reported.pop() == ("", "", coming)
         nursery.cancel_scope.cancel()
 
 
 async def test_only_a_gc_cycle_started_after_the_shortage_can_declare_it_permanent():
-    nodes, told = Nodes(), [(False, False)]
+    nodes, reported = Nodes(), [(False, False)]
     watch = ClusterWatch(cluster_of(nodes, [Map(1)]))
-    watch.tell(b"v" * 16, lambda *why, coming: told.append((any(why), coming)))
+    watch.tell(b"v" * 16, lambda *why, coming: reported.append((any(why), coming)))
 
     async def look(node, begun, in_vain):
         nodes.status[node] |= {"gives_back": not in_vain, "searched": (begun, in_vain)}
         watch.look()
         await trio.sleep(0.1)
-        return told[-1]
+        return reported[-1]
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch.run)
@@ -100,7 +102,7 @@ async def test_only_a_gc_cycle_started_after_the_shortage_can_declare_it_permane
         assert await look("m1", 8, 8) == (True, False)
         assert nodes.wanted == ["m1", "m1"]
         watch.freed()
-        assert told[-1] == (True, True)
+        assert reported[-1] == (True, True)
         assert await look("m1", 9, 8) == (True, True)
         assert await look("m1", 9, 9) == (True, True)  # may have begun before
         assert await look("m1", 10, 0) == (True, True)
@@ -113,5 +115,5 @@ async def test_only_a_gc_cycle_started_after_the_shortage_can_declare_it_permane
         nodes.status["m2"]["gives_back"] = False  # paused
         watch.look()
         await trio.sleep(0.1)
-        assert told[-1] == (True, False)
+        assert reported[-1] == (True, False)
         nursery.cancel_scope.cancel()

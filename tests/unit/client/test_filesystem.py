@@ -21,8 +21,8 @@ async def fails(code, call):
 
 @pytest.mark.parametrize("bits", [63, 4])
 async def test_a_listing_returns_each_unchanged_name_once_despite_concurrent_changes(bits):
-    home = new_home()
-    async with filesystem(home, hash_bits=bits) as fs:
+    leader = new_home()
+    async with filesystem(leader, hash_bits=bits) as fs:
         for n in range(60):
             await fs.mknod(1, b"keep%d" % n, 0o100644)
             await fs.mknod(1, b"go%d" % n, 0o100644)
@@ -49,8 +49,8 @@ async def test_a_listing_returns_each_unchanged_name_once_despite_concurrent_cha
 
 @pytest.mark.parametrize("bits", [63, 4])
 async def test_names_are_those_of_the_listing_and_need_no_inodes(bits):
-    home = new_home()
-    async with filesystem(home, hash_bits=bits) as fs:
+    leader = new_home()
+    async with filesystem(leader, hash_bits=bits) as fs:
         kinds = {}
         for n in range(60):
             kinds[(await fs.mknod(1, b"f%d" % n, 0o100644)).ino] = REG
@@ -70,41 +70,41 @@ async def test_names_are_those_of_the_listing_and_need_no_inodes(bits):
         await fails(errno.ENOENT, fs.readdir_names(fh))
 
 
-async def home_of_a_thousand():
+async def leader_with_1000_files():
     """A fake leader whose volume has a thousand files in its root, all of them checkpointed."""
-    home = new_home()
-    async with filesystem(home) as fs, trio.open_nursery() as nursery:
+    leader = new_home()
+    async with filesystem(leader) as fs, trio.open_nursery() as nursery:
         for n in range(1000):
             nursery.start_soon(fs.mknod, 1, b"f%d" % n, 0o100644)
-    home.checkpoint(VOLUME)
-    return home
+    leader.checkpoint(VOLUME)
+    return leader
 
 
 @pytest.mark.full
 async def test_names_of_a_cold_directory_are_fetched_without_its_inodes():
-    home = await home_of_a_thousand()
-    async with filesystem(home, seed=1, mode="ro") as cold:
+    leader = await leader_with_1000_files()
+    async with filesystem(leader, seed=1, mode="ro") as cold:
         cold.session.nodes.clear()
         fh, cookie, count = await cold.opendir(1), 0, 0
         while page := await cold.readdir_names(fh, cookie):
             count, cookie = count + len(page), page[-1][1]
         assert count == 1000
         nodes = cold.session.nodes
-        held = [nodes.get(name) for name in home.blobs.stored if name in nodes]
+        held = [nodes.get(name) for name in leader.blobs.stored if name in nodes]
         assert not any(n.level == 0 and items.inode_key(2) < n.keys[0] < n.keys[-1] for n in held)
 
 
 @pytest.mark.full
 async def test_listing_a_cold_directory_fetches_in_few_rounds():
-    home = await home_of_a_thousand()
-    async with filesystem(home, seed=1, mode="ro") as cold:
+    leader = await leader_with_1000_files()
+    async with filesystem(leader, seed=1, mode="ro") as cold:
         assert len(await names(cold, 1)) == 1000
-        assert home.blobs.gets < 25
+        assert leader.blobs.gets < 25
 
 
 async def test_times_owner_and_modes():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         d = await fs.mkdir(1, b"d", 0o2775, Caller(5, 6))
         sub = await fs.mkdir(d.ino, b"sub", 0o755, Caller(7, 8))
         assert (sub.uid, sub.gid, sub.mode) == (7, 6, 0o2755)
@@ -127,8 +127,8 @@ async def test_times_owner_and_modes():
 
 
 async def test_extended_attributes():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fails(errno.ENODATA, fs.getxattr(ino, b"user.a"))
         await fs.setxattr(ino, b"user.a", b"1")
@@ -146,8 +146,8 @@ async def test_extended_attributes():
 
 
 async def test_create_that_finds_the_name_taken():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"content")
         await fails(errno.EEXIST, fs.create(1, b"f", 0o644))
         attr, fh = await fs.create(1, b"f", 0o644, exclusive=False)
@@ -162,8 +162,8 @@ async def test_create_that_finds_the_name_taken():
 
 
 async def test_invalid_names_are_refused():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         await fails(errno.ENAMETOOLONG, fs.mkdir(1, b"x" * 256, 0o755))
         await fails(errno.EINVAL, fs.mkdir(1, b"a/b", 0o755))
         await fails(errno.ENOENT, fs.mkdir(1, b"", 0o755))
@@ -174,11 +174,11 @@ async def test_invalid_names_are_refused():
 
 
 async def test_a_read_only_file_system_refuses_every_change():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.files.writeback.flush_all()
-        async with filesystem(home, seed=1, mode="ro") as ro:
+        async with filesystem(leader, seed=1, mode="ro") as ro:
             assert await read_file(ro, ino) == b"x"
             await fails(errno.EROFS, ro.mkdir(1, b"d", 0o755))
             await fails(errno.EROFS, ro.unlink(1, b"f"))
@@ -188,8 +188,8 @@ async def test_a_read_only_file_system_refuses_every_change():
 
 
 async def test_of_two_exclusive_creators_one_wins():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             won = []
 
@@ -208,8 +208,8 @@ async def test_of_two_exclusive_creators_one_wins():
 
 
 async def test_two_clients_moving_directories_into_each_other_make_no_loop():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(10):
             x, y = b"x%d" % n, b"y%d" % n
             one, two = await a.mkdir(1, x, 0o755), await a.mkdir(1, y, 0o755)
@@ -232,8 +232,8 @@ async def test_two_clients_moving_directories_into_each_other_make_no_loop():
 
 @pytest.mark.full
 async def test_directories_are_renamed_and_moved_at_any_depth():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         chain = [1]
         for _ in range(4200):  # deeper than any path, so it is reached step by step
             chain.append((await fs.mkdir(chain[-1], b"d", 0o755)).ino)
@@ -248,8 +248,8 @@ async def test_directories_are_renamed_and_moved_at_any_depth():
 
 
 async def test_removing_a_directory_races_with_creating_in_it():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             d = await a.mkdir(1, b"d%d" % n, 0o755)
             await b.session.refresh()
@@ -272,8 +272,8 @@ async def test_removing_a_directory_races_with_creating_in_it():
 
 
 async def test_two_clients_unlinking_two_names_of_a_file_free_it():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for _ in range(10):
             ino = await write_file(a, 1, b"f", b"x")
             await a.link(ino, 1, b"g")
@@ -281,15 +281,15 @@ async def test_two_clients_unlinking_two_names_of_a_file_free_it():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(a.unlink, 1, b"f")
                 nursery.start_soon(b.unlink, 1, b"g")
-        await trio.sleep(3)  # until both know that nobody has them open
+        await trio.sleep(3)  # until both know that no client has them open
         await a.session.refresh()
         assert (await a.statfs()).inodes == 1
         assert (await a.statfs()).used == 0
 
 
 async def test_creating_in_one_directory_from_two_clients_does_not_conflict():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         async with trio.open_nursery() as nursery:
             for n in range(50):
                 nursery.start_soon(a.mknod, 1, b"a%d" % n, 0o100644)
@@ -301,8 +301,8 @@ async def test_creating_in_one_directory_from_two_clients_does_not_conflict():
 
 
 async def test_a_name_that_another_client_made_is_found_at_once():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             made = await a.mkdir(1, b"d%d" % n, 0o755)
             assert (await b.lookup(1, b"d%d" % n)).ino == made.ino
@@ -319,8 +319,8 @@ def test_the_cache_of_name_hashes_is_bounded():
 
 
 async def test_a_removal_returns_the_attributes_of_the_removed_file():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 10)
         await fs.link(ino, 1, b"g")
         attr = await fs.unlink(1, b"f")
@@ -337,9 +337,9 @@ async def test_a_removal_returns_the_attributes_of_the_removed_file():
 
 async def test_a_lookup_shows_the_mode_that_another_client_has_just_set():
     """Its name is pushed here before its mode is: a copied program could not be run."""
-    home = new_home()
-    home.latency = 0.01
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    leader.latency = 0.01
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         for n in range(10):
             ino = await write_file(other, 1, b"f%d" % n, b"x")
             await fs.session.refresh()

@@ -52,10 +52,10 @@ async def test_a_retry_goes_to_another_replica_with_the_same_request_id() -> Non
         assert len(one[4]["request"]) == 16
 
 
-async def test_a_dead_home_is_asked_last_next_time() -> None:
+async def test_a_dead_replica_is_asked_last_next_time() -> None:
     async with world(lambda *_: ((), b"", {})) as w:
         first = w.homes(b"k")[0]
-        w.network.endpoint(f"n{first}")  # nobody serves there any more
+        w.network.endpoint(f"n{first}")  # no server listens there any more
         assert (await w.kv.get(b"k")).value is None
         assert [node for node, *_ in w.asked] == [w.homes(b"k")[1]]
         await w.kv.get(b"k")

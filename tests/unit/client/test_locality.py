@@ -7,7 +7,7 @@ from dfs.cluster.map import ClusterMap, ClusterNode
 
 
 def node(number, *, zone="z", host="elsewhere", metadata=None, chunk=None):
-    """A node at addresses that nobody has."""
+    """A node at unused addresses."""
     metadata = f"tcp://192.0.2.{number}:7400" if metadata is None else metadata
     chunk = f"tcp://192.0.2.{number}:7401" if chunk is None else chunk
     return ClusterNode(number, bytes([number]) * 16, f"n{number}", zone, "", host, metadata, chunk)

@@ -27,12 +27,12 @@ async def refused(number, work):
 
 
 async def test_an_exclusive_client_locks_without_requests():
-    home = new_home()
-    async with filesystem(home, mode="rwx") as fs:
+    leader = new_home()
+    async with filesystem(leader, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1))
         await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
-        assert "vol.lock" not in home.calls
+        assert "vol.lock" not in leader.calls
         await fs.release(one)
         await fs.release(two)
 
@@ -46,9 +46,9 @@ async def test_locks_are_local_if_the_leader_does_not_support_them():
         found = await fs.find_lock(two, LockClaim(2), shared=True)
         assert (found.start, found.end, found.owner[1]) == (0, 9, 1)
         await fs.lock(two, LockClaim(2, flock=True))  # the other family
-        with trio.move_on_after(5) as patience:
+        with trio.move_on_after(5) as scope:
             await fs.lock(two, LockClaim(2))
-        assert patience.cancelled_caught
+        assert scope.cancelled_caught
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.lock, two, LockClaim(2))
             await trio.sleep(1)
@@ -63,7 +63,7 @@ async def test_locks_are_local_if_the_leader_does_not_support_them():
 
 
 async def test_a_local_waiter_is_served_by_an_unlock_recorded_earlier():
-    """As while the lease of a holder of the delegation is over."""
+    """This happens while the write lease of the client has expired."""
     here, place = LocalLocks(), LockTarget(1, False)
     first, second = (RangeLock(0, 9, EXCLUSIVE, (0, owner)) for owner in (1, 2))
     here.submit(PendingLockRequest(make_request(TAKE, 1, place, first)))
@@ -78,41 +78,41 @@ async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored(
     """The leader forgets the grant, because the resent state does not include it."""
     async with filesystem(new_home()) as fs:
         handle, locks = await opened(fs), fs.session.locks
-        homes, telling, heard = fs.session._state.router, trio.Event(), trio.Event()
-        asked = homes.ask
+        router, resending, heard = fs.session._state.router, trio.Event(), trio.Event()
+        asked = router.ask
 
         async def ask(method, args, **kw):
             if method == "vol.granted":
                 await trio.sleep(0.1)
-                turns = tuple((ticket, True) for ticket in args[3]) if telling.is_set() else ()
+                turns = tuple((ticket, True) for ticket in args[3]) if resending.is_set() else ()
                 return turns, args[2], (), 1
             if method != "vol.lock":
                 return await asked(method, args, **kw)
             if args[4]:
-                telling.set()
+                resending.set()
                 await heard.wait()
                 return (), 0, args[3], (), 1
             return tuple(DONE if heard.is_set() else QUEUED for _ in args[5]), 0, args[3], (), 1
 
-        homes.ask = ask
+        router.ask = ask
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.lock, handle, LockClaim(1))
             await trio.sleep(1)
             locks._report_now()  # as by a watch
             await trio.sleep(2)
-            assert telling.is_set()
+            assert resending.is_set()
             assert not locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
             heard.set()
         assert locks.holds(LockTarget(fs.handles.file(handle).file.ino, False), 1)
-        homes.ask = asked
+        router.ask = asked
 
 
 async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
     """Otherwise another local program would get the same lock."""
     async with filesystem(new_home()) as fs:
         one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
-        homes = fs.session._state.router
-        asked = homes.ask
+        router = fs.session._state.router
+        asked = router.ask
 
         async def ask(method, args, **kw):
             if method == "vol.granted":
@@ -123,14 +123,14 @@ async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
             waits = any(each[2] == fs.handles.file(one).file.ino for each in args[5])
             return tuple(QUEUED if waits else DONE for _ in args[5]), 0 if waits else 9, 0, (), 1
 
-        homes.ask = ask
+        router.ask = ask
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.lock, one, LockClaim(1))
             await trio.sleep(1)
             await fs.lock(two, LockClaim(2))
             assert locks._mode is LockMode.REMOTE
             nursery.cancel_scope.cancel()
-        homes.ask = asked
+        router.ask = asked
 
 
 async def test_writes_are_committed_before_the_lock_is_released():
@@ -150,15 +150,15 @@ async def test_writes_are_committed_before_the_lock_is_released():
 
 
 async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs)
         await fs.lock(handle, LockClaim(1, start=0, end=9))
         await fs.lock(other, LockClaim(2, start=10, end=19))
         await fs.write(handle, 0, b"x" * 10_000)
-        home.chunks.full = True
+        leader.chunks.full = True
         await refused(errno.ENOSPC, fs.unlock(handle, LockClaim(1)))
-        home.chunks.full = False
+        leader.chunks.full = False
         await refused(errno.ENOSPC, fs.unlock(other, LockClaim(2)))  # it may have written, too
         await fs.fsync(handle)
         assert (await fs.getattr(fs.handles.file(handle).file.ino)).size == 0
@@ -167,13 +167,13 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
 
 
 async def test_files_that_were_locked_when_the_session_was_lost_are_refused_until_unlocked():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs, b"other")
         await fs.lock(handle, LockClaim(1))
         await fs.write(handle, 0, b"old bytes")
         await fs.write(other, 0, b"kept")
-        home.volumes[VOLUME].close(fs.session.sid)
+        leader.volumes[VOLUME].close(fs.session.sid)
         ino = fs.handles.file(handle).file.ino
         others = (
             fs.setattr(ino, size=9, through=handle),
@@ -202,12 +202,12 @@ async def test_files_that_were_locked_when_the_session_was_lost_are_refused_unti
 
 
 async def test_truncated_data_does_not_return_when_the_lock_is_lost():
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         handle = await opened(fs)
         await fs.lock(handle, LockClaim(1))
         await fs.write(handle, 0, b"old bytes")
-        home.volumes[VOLUME].close(fs.session.sid)
+        leader.volumes[VOLUME].close(fs.session.sid)
         ino = fs.handles.file(handle).file.ino
         await refused(errno.EIO, fs.setattr(ino, size=0, through=handle))
         theirs = await opened(other)

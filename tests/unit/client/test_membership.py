@@ -129,10 +129,10 @@ async def test_edits_staged_by_another_version_are_refused_until_a_reset(cluster
         (members.join, (2,)),
         (members.begin, (2,)),
     ):
-        with pytest.raises(Corrupt) as told:
+        with pytest.raises(Corrupt) as caught:
             await refused(*args)
-        assert why in str(told.value)
-        assert str(told.value).endswith(
+        assert why in str(caught.value)
+        assert str(caught.value).endswith(
             "upgrade dfs, or discard them with `dfs cluster node reset`"
         )
     assert cluster.registers[REGISTER] == (written(Drain("node2")), value)
@@ -148,7 +148,7 @@ async def test_reset_says_whether_there_was_anything(cluster):
     await members.stage([Drain("node1")])
     assert await members.reset() == 1
     assert await members.reset() == 0
-    # an emptied register may have a sibling that is not empty
+    # An emptied KV entry may have a sibling that is not empty.
     cluster.registers[REGISTER] = (written(), written(Drain("node1")))
     assert await members.reset() == 1
     assert (await members.staged()).edits == ()
@@ -317,9 +317,9 @@ async def test_a_step_is_refused_when_the_cluster_moved_on(cluster):
     await members.stage(edits)
     cluster.map = advanced(cluster)
     for step in (members.join, members.begin):
-        with pytest.raises(StaleEpoch) as told:
+        with pytest.raises(StaleEpoch) as caught:
             await step(2)
-        assert str(told.value) == (
+        assert str(caught.value) == (
             "the cluster map has epoch 2, so the next epoch is 3, not 2: "
             "run `dfs cluster plan` again"
         )
@@ -386,7 +386,7 @@ async def test_a_map_that_came_meanwhile_is_not_built_upon(cluster):
     assert cluster.proposed[-1][0] == "drain node1"
 
 
-async def test_the_map_is_proposed_after_the_register_is_empty(cluster):
+async def test_the_map_is_proposed_after_the_staging_entry_is_empty(cluster):
     members = members_of(cluster)
     await members.stage([Drain("node1")])
     seen = []

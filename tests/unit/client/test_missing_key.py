@@ -11,12 +11,12 @@ from tests.unit.client.support import filesystem, new_home, read_file, write_fil
 
 
 async def test_files_of_an_encrypted_volume_are_not_opened_for_writing_without_the_key():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, ROOT_INO, b"old", b"content")
         secret = items.encode_secret(bytes(16), 15, bytes(60))
         await fs.session.transact(lambda txn: txn.put(items.SECRET_KEY, secret))
-    async with filesystem(home, seed=1) as fs:
+    async with filesystem(leader, seed=1) as fs:
         for attempt in (
             lambda: fs.create(ROOT_INO, b"new", 0o644),
             lambda: fs.create_unnamed(ROOT_INO, 0o644),

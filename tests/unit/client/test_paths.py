@@ -19,7 +19,7 @@ async def fails(code, call):
     assert caught.value.errno == code
 
 
-async def test_resolving():
+async def test_paths_are_resolved():
     async with filesystem(new_home()) as fs:
         d = await paths.make_directories(fs, b"/a/b/c")
         assert (await paths.make_directories(fs, b"a/b/c")).ino == d.ino
@@ -70,11 +70,11 @@ async def test_removing_goes_deeper_than_the_recursion_limit():
         assert await remove_tree(fs, b"/d") == depth
 
 
-async def test_removing_goes_on_after_an_error(monkeypatch):
+async def test_removing_continues_after_an_error(monkeypatch):
     async with filesystem(new_home()) as fs:
         for path in (b"/t/a/1", b"/t/b/stays", b"/t/b/gone", b"/t/c/3"):
             await paths.make_directories(fs, path)
-        real, told = fs.rmdir, []
+        real, reported = fs.rmdir, []
 
         async def rmdir(parent, name):
             if name == b"gone":
@@ -84,8 +84,8 @@ async def test_removing_goes_on_after_an_error(monkeypatch):
             return await real(parent, name)
 
         monkeypatch.setattr(fs, "rmdir", rmdir)
-        assert await remove_tree(fs, b"/t", lambda path, e: told.append((path, e.errno))) == 4
-        assert told == [(b"/t/b/stays", errno.EBUSY)]
+        assert await remove_tree(fs, b"/t", lambda path, e: reported.append((path, e.errno))) == 4
+        assert reported == [(b"/t/b/stays", errno.EBUSY)]
         root = await paths.resolve(fs, b"/t")
         assert [path async for path, _ in paths.walk(fs, b"/t", root)] == [
             b"/t", b"/t/b", b"/t/b/stays",

@@ -34,14 +34,14 @@ from tests.support.clusters.fakecluster import FakeCluster
 
 
 def new_home():
-    home = FakeLeader()
-    home.create(SYSTEM_VOLUME, {"salt": bytes(16), "name": "system"})
-    return home
+    leader = FakeLeader()
+    leader.create(SYSTEM_VOLUME, {"salt": bytes(16), "name": "system"})
+    return leader
 
 
 async def test_a_volume_is_created_listed_opened_and_deleted():
-    home = new_home()
-    cluster = home.client()
+    leader = new_home()
+    cluster = leader.client()
     async with open_registry(cluster) as registry:
         made = await registry.create("home", {"compress": False})
         assert made.state == "created"
@@ -51,7 +51,7 @@ async def test_a_volume_is_created_listed_opened_and_deleted():
         with pytest.raises(AlreadyExists, match="volume delete home"):
             await registry.create("home")
         async with open_session(cluster, made.volume_id) as session:
-            fs = FileSystem(session, home.chunk_client())
+            fs = FileSystem(session, leader.chunk_client())
             assert (await fs.getattr(ROOT_INO)).nlink == 2
             assert (await fs.statfs()).inodes == 1
         await registry.delete("home")
@@ -64,9 +64,9 @@ async def test_a_volume_is_created_listed_opened_and_deleted():
 
 
 async def test_an_interrupted_creation_resumes():
-    home = new_home()
-    cluster = home.client()
-    real = home.handle
+    leader = new_home()
+    cluster = leader.client()
+    real = leader.handle
 
     async def handle(method, args):
         if method == "jrnl.genesis":
@@ -74,14 +74,14 @@ async def test_an_interrupted_creation_resumes():
         return await real(method, args)
 
     async with open_registry(cluster) as registry:
-        home.handle = handle
+        leader.handle = handle
         with pytest.raises(NoQuorum, match="0 of 3 replicas"):
             await registry.create("v", {"compress": False})
         [half] = await registry.list()
         assert half.state == "creating"
         with pytest.raises(VolumeNotFound, match="volume create v"):
             await registry.find("v")
-        home.handle = real
+        leader.handle = real
         with pytest.raises(AlreadyExists, match="with other options"):
             await registry.create("v", {"quota_bytes": 5})
         done = await registry.create("v", {"compress": False})
@@ -90,11 +90,11 @@ async def test_an_interrupted_creation_resumes():
 
 @pytest.mark.parametrize("quotas", [(1, 1), (1, 2)])
 async def test_only_one_of_two_concurrent_creations_succeeds(quotas):
-    home = new_home()
+    leader = new_home()
     made, refused = [], []
 
     async def create(seed, quota):
-        async with open_registry(home.client(seed=seed)) as registry:
+        async with open_registry(leader.client(seed=seed)) as registry:
             try:
                 made.append(await registry.create("v", {"quota_bytes": quota}))
             except AlreadyExists:
@@ -104,13 +104,13 @@ async def test_only_one_of_two_concurrent_creations_succeeds(quotas):
         for seed, quota in enumerate(quotas):
             nursery.start_soon(create, seed, quota)
     assert sorted([made[0].params["quota_bytes"], *refused]) == list(quotas)
-    async with open_registry(home.client()) as registry:
+    async with open_registry(leader.client()) as registry:
         assert await registry.list() == made
 
 
 async def test_a_volume_in_use_is_deleted_by_force_only():
-    home = new_home()
-    cluster = home.client()
+    leader = new_home()
+    cluster = leader.client()
     async with open_registry(cluster) as registry:
         made = await registry.create("v")
         async with open_session(cluster, made.volume_id):
@@ -125,17 +125,17 @@ async def test_a_volume_in_use_is_deleted_by_force_only():
 
 
 async def test_only_one_of_two_concurrent_deletions_succeeds():
-    home = new_home()
+    leader = new_home()
     outcomes = []
 
     async def delete(seed):
-        async with open_registry(home.client(seed=seed)) as registry:
+        async with open_registry(leader.client(seed=seed)) as registry:
             try:
                 outcomes.append((await registry.delete("v")).name)
             except VolumeNotFound:
                 outcomes.append("")
 
-    async with open_registry(home.client()) as registry:
+    async with open_registry(leader.client()) as registry:
         await registry.create("v")
     async with trio.open_nursery() as nursery:
         nursery.start_soon(delete, 1)
@@ -144,18 +144,18 @@ async def test_only_one_of_two_concurrent_deletions_succeeds():
 
 
 async def test_an_interrupted_deletion_resumes():
-    home = new_home()
-    async with open_registry(home.client()) as registry:
+    leader = new_home()
+    async with open_registry(leader.client()) as registry:
         made = await registry.create("v")
-        await home.handle("vol.delete", (made.volume_id, False, ""))
+        await leader.handle("vol.delete", (made.volume_id, False, ""))
         await registry.delete("v")
         assert await registry.list() == []
 
 
 async def test_older_replicas_still_protect_a_volume_with_a_writer_from_deletion():
-    home = new_home()
-    cluster = home.client()
-    home._delete = None  # as if it did not know the method
+    leader = new_home()
+    cluster = leader.client()
+    leader._delete = None  # as if it did not know the method
     async with open_registry(cluster) as registry:
         made = await registry.create("v")
         async with open_session(cluster, made.volume_id):
@@ -167,9 +167,9 @@ async def test_older_replicas_still_protect_a_volume_with_a_writer_from_deletion
 
 @pytest.mark.parametrize("force", [False, True])
 async def test_a_volume_whose_replicas_are_gone_is_deleted_only_by_force(force):
-    home = new_home()
-    cluster = home.client()
-    real = home.handle
+    leader = new_home()
+    cluster = leader.client()
+    real = leader.handle
 
     async def handle(method, args):
         if method == "vol.delete":
@@ -178,7 +178,7 @@ async def test_a_volume_whose_replicas_are_gone_is_deleted_only_by_force(force):
 
     async with open_registry(cluster, deadline=5) as registry:
         await registry.create("v")
-        home.handle = handle
+        leader.handle = handle
         if force:
             await registry.delete("v", force=True)
         else:

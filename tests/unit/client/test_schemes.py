@@ -112,8 +112,8 @@ async def test_a_client_with_an_old_map_enables_a_disabled_scheme_again(cluster)
 
 
 @pytest.mark.full
-async def test_a_server_does_not_leave_with_fragments_that_their_homes_may_lack(cluster):
-    members, home = Membership(cluster.client()), cluster.map.node(1).chunk_addr
+async def test_a_server_does_not_leave_with_fragments_that_their_assigned_servers_may_lack(cluster):
+    members, replica = Membership(cluster.client()), cluster.map.node(1).chunk_addr
     answers = {cluster.map.node(4).chunk_addr: ({"number": 4, "fragments_foreign": 2},)}
     cluster.answers["node.status"] = lambda address, _: answers.get(address, (CURRENT,))
     for answer in (
@@ -121,9 +121,9 @@ async def test_a_server_does_not_leave_with_fragments_that_their_homes_may_lack(
         ({"fragments_waiting": 1},),
         ({"fragments_unobtainable": 1},),
     ):
-        answers[home] = answer
+        answers[replica] = answer
         with pytest.raises(ConfigError, match=r"node4 has yet to hand over 2 fragments.*node1"):
             await members.change(cluster.map, [Remove("node4")])
-    del answers[home]
+    del answers[replica]
     await members.change(cluster.map, [Remove("node4")])
     assert len(cluster.map.nodes) == 3

@@ -30,7 +30,7 @@ from tests.unit.client.support import names
 
 
 def key(name):
-    """A SECRET item that nobody unwraps."""
+    """A SECRET item that is never unwrapped."""
     return items.encode_secret(name, 1, name)
 
 

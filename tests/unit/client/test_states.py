@@ -66,7 +66,7 @@ async def test_a_mark_has_all_that_was_committed_and_nothing_later():
         assert first.root != second.root
         assert (first.gc_cycle, second.gc_cycle) == (0, 1)
         assert first.seq < second.seq
-        assert [tells for _, tells in second.writers] == [True]
+        assert [reports for _, reports in second.writers] == [True]
 
 
 @pytest.mark.full

@@ -53,16 +53,16 @@ CHANGES = {
 @pytest.mark.parametrize("name", CHANGES)
 async def test_a_change_survives_the_end_of_the_program(name):
     change, expected = CHANGES[name]
-    home = delegating()
-    async with holder(home, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, flush=False) as fs:
         volume = Volume(fs, None)
         await volume.mkdir("d")
         await volume.write_bytes("d/old", b"old")
         await fs.session.commit_pending()
         await change(volume)
         fs.rpc.down = {1, 2, 3}  # the program sends nothing more
-        home.revoke(VOLUME)
-        async with filesystem(home, seed=2, mode="ro") as other:
+        leader.revoke(VOLUME)
+        async with filesystem(leader, seed=2, mode="ro") as other:
             found = {
                 path: await read_path(other, path) if attr.is_file else None
                 async for path, attr in walk(other, b"d", await other.lookup(ROOT_INO, b"d"))
@@ -71,13 +71,13 @@ async def test_a_change_survives_the_end_of_the_program(name):
 
 
 async def test_a_change_that_is_lost_before_the_sync_is_reported(monkeypatch):
-    home = delegating()
-    async with holder(home, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, flush=False) as fs:
         volume = Volume(fs, None)
         await volume.write_bytes("old", b"old")
 
         async def lose_the_session(ino):
-            revoke_and_change(home, ino)
+            revoke_and_change(leader, ino)
             await trio.sleep(3)
 
         monkeypatch.setattr(fs.files, "check_unlinked", lose_the_session)

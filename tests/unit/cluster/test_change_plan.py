@@ -92,21 +92,21 @@ def numbers(m):
     return [node.number for node in m.nodes]
 
 
-def homes(m):
+def replicas(m):
     return {x for role in ROLES for p in range(PARTITIONS) for x in m.replicas(role, p)}
 
 
-def test_add():
+def test_adding_a_node():
     m = apply_edits(MAP, [Add(new(7)), Add(new(8))])
     assert numbers(m) == [1, 2, 3, 4, 5, 6, 7, 8]
     assert m.node(7).name == "node7"
     assert m.phase(METADATA) == 1
-    assert homes(end(m)) == set(range(1, 9))
+    assert replicas(end(m)) == set(range(1, 9))
 
 
 def test_drain_and_undrain():
     drained = apply_edits(MAP, [Drain("node2")])
-    assert 2 not in homes(drained)
+    assert 2 not in replicas(drained)
     done = end(drained)
     assert done.node(2).name == "node2"
     again = apply_edits(done, [Undrain("node2")])
@@ -120,7 +120,7 @@ def test_drain_and_undrain():
 def test_a_removed_node_is_banned_permanently():
     m = apply_edits(MAP, [Remove("node2")])
     assert m.transition.leaving == (2,)
-    assert 2 not in homes(m)
+    assert 2 not in replicas(m)
     done = end(m)
     assert numbers(done) == [1, 3, 4, 5, 6]
     with pytest.raises(ConfigError, match="permanently banned"):
@@ -241,16 +241,16 @@ def test_a_plan_warns_of_nodes_without_space_for_incoming_data():
     used = {(role, x): size // 4 for role in ROLES for x in range(1, 7)}
     disks = dict.fromkeys(used, (size, size // 2))
 
-    def without_room(edit):
+    def without_space(edit):
         return [
             text for text in plan(MAP, [edit], used, disks).warnings if "lacks free space" in text
         ]
 
-    assert not without_room(Drain("node1"))
+    assert not without_space(Drain("node1"))
     disks["chunk", 4] = (size, size // 8)  # the other one in its zone
-    (text,) = without_room(Drain("node1"))
+    (text,) = without_space(Drain("node1"))
     assert text.startswith("node4 lacks free space for the chunk data that would move there")
-    assert not without_room(Add(new(7)))  # it takes from all of them
+    assert not without_space(Add(new(7)))  # it takes from all of them
 
 
 def test_no_warnings_for_a_sound_cluster():

@@ -31,7 +31,7 @@ def test_each_number_of_copies_is_spread_evenly():
         assert all(0.9 * ideal < n < 1.1 * ideal for n in held.values()), held
 
 
-def test_there_are_no_more_homes_than_servers_that_take_chunks():
+def test_there_are_no_more_replicas_than_servers_that_take_chunks():
     m = cluster_map(5)
     nodes = (replace(n, chunk_weight=0.0) if n.number == 2 else n for n in m.nodes)
     drained = m.begin(nodes)
@@ -60,9 +60,9 @@ def test_the_chunk_id_determines_replica_count_and_placement():
     for copies, quorum in ((1, 1), (2, 2), (4, 3), (5, 3)):
         chunk_id = with_copies(plain, copies)
         assert (len(chunk_id), copies_of(chunk_id)) == (32, copies)
-        homes, others = chunk_replicas.preference(m, chunk_id)
-        assert len(homes) == copies
-        assert sorted(homes + others) == [1, 2, 3, 4, 5]
+        replicas, others = chunk_replicas.preference(m, chunk_id)
+        assert len(replicas) == copies
+        assert sorted(replicas + others) == [1, 2, 3, 4, 5]
         assert chunk_replicas.quorum(m, chunk_id) == quorum
     assert copies_of(plain[:24] + b"\0copies" + bytes([200])) == 0
 

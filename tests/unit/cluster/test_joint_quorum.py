@@ -168,7 +168,7 @@ def test_a_new_chunk_epoch_needs_no_new_reports():
     assert missing_for_stable(m, {1: MetadataProgress(3), 2: MetadataProgress(3)}) == []
 
 
-def test_chunks_are_done_when_every_new_home_has_everything():
+def test_chunks_are_done_when_every_new_replica_has_everything():
     full = ChunkProgress(2, ALL)
     assert chunks_missing(ONE, {4: full, 5: full, 6: full}) == []
     part = ChunkProgress(2, bitmap(range(5, PARTITIONS)))
@@ -178,7 +178,7 @@ def test_chunks_are_done_when_every_new_home_has_everything():
     ]
     found = blockers_of(ONE, CHUNK, {4: full, 5: part, 6: full})
     assert found.partitions == (0, 1, 2, 3, 4)
-    # a node that was a home before needs nothing
+    # A node that was already a replica needs nothing.
     m = MAP.begin(map(member, (2, 3, 4)), leaving=[1])
     assert chunks_missing(m, {4: full}) == []
 

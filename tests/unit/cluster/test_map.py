@@ -74,11 +74,11 @@ def test_order_of_the_nodes_does_not_matter():
 def test_lookups():
     for role in (METADATA, CHUNK):
         for p in (0, 1, 77, PARTITIONS - 1):
-            homes = MAP.replicas(role, p)
-            assert len(set(homes)) == 3 == MAP.n
-            assert len({MAP.node(x).zone for x in homes}) == 3
+            replicas = MAP.replicas(role, p)
+            assert len(set(replicas)) == 3 == MAP.n
+            assert len({MAP.node(x).zone for x in replicas}) == 3
             preference = MAP.preference(role, p)
-            assert preference[:3] == homes
+            assert preference[:3] == replicas
             assert sorted(preference) == [1, 2, 3, 4, 5]
             assert MAP.preference(role, p) is preference
             assert MAP.last_change(role, p) == 1

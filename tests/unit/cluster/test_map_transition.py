@@ -77,7 +77,7 @@ def test_every_epoch_of_a_change_round_trips_and_is_chained():
         assert len(set(before.voters) ^ set(after.voters)) <= 1
 
 
-def test_phases():
+def test_a_transition_passes_through_its_phases():
     assert [m.phase(METADATA) for m in CHAIN] == [0, 1, 2, 0, 0]
     assert [m.phase(CHUNK) for m in CHAIN] == [0, 2, 2, 2, 0]
 

@@ -88,8 +88,8 @@ def test_a_transition_fences_and_locates_moving_fragments(coded, moving):
     stripe = with_scheme((p << 4).to_bytes(2) + bytes(30), SCHEME, 16)
     assert old_replicas_of(moving, stripe) == replicas_of(coded, stripe)
     for fragment in stored_ids(stripe):
-        homes, others = preference(moving, fragment)
-        assert replicas_of(coded, fragment) in (homes, others[:1])
+        replicas, others = preference(moving, fragment)
+        assert replicas_of(coded, fragment) in (replicas, others[:1])
     done = moving.finish_chunks()
     assert [m.last_change(CHUNK, p) for m in (moving, done)] == [moving.epoch, done.epoch]
     assert old_replicas_of(done, stripe) == ()
@@ -163,7 +163,7 @@ def test_a_recovered_cluster_keeps_its_fragments_and_can_grow_again(coded):
 
 
 @pytest.mark.full
-def test_recovery_during_a_transition_remembers_the_old_homes(coded, moving):
+def test_recovery_during_a_transition_remembers_the_old_servers(coded, moving):
     m = recovered(moving, 1, chunks_of=range(2, 11))
     assert m.stripes[0].old == coded.stripes[0].rows
 
@@ -204,7 +204,7 @@ def end_with_random_progress(m, rules):
 
 
 @pytest.mark.full
-def test_a_transition_ends_safely_and_despite_a_dead_new_home(moving):
+def test_a_transition_ends_safely_and_despite_a_dead_new_server(moving):
     end_with_random_progress(moving, TransitionRules())
     reports = dict.fromkeys(range(1, 10), ChunkProgress(moving.epoch, ALL, ALL))
     assert blockers_of(moving, CHUNK, reports)

@@ -104,7 +104,7 @@ def test_sizes_are_kept_to_the_byte():
         room(required_bytes=-1)
 
 
-def test_parameters():
+def test_class_parameters_are_parsed():
     kubernetes = {"csi.storage.k8s.io/pvc/name": "data", "csi.storage.k8s.io/pvc/namespace": "web"}
     given = {"copies": "2", "compress": "False", "history": "1h:1d", "files": "1000"}
     found = {"copies": 2, "compress": False, "history": "1h:1d", "quota_inodes": 1000}

@@ -42,7 +42,7 @@ def make_module(tmp_path, monkeypatch):
 
 @pytest.mark.full
 @pytest.mark.realtime
-async def test_jobs(tmp_path, monkeypatch):
+async def test_jobs_run_in_worker_processes(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
     monkeypatch.chdir("/")
     async with WorkerProcesses(count=1) as processes:
@@ -191,7 +191,7 @@ def test_children_die_with_their_parent(tmp_path, monkeypatch):
     pytest.fail(f"child {child} outlives its parent")
 
 
-async def test_simulated(tmp_path, monkeypatch):
+async def test_jobs_run_in_the_simulated_pool(tmp_path, monkeypatch):
     make_module(tmp_path, monkeypatch)
     processes = SimProcesses(Random(1), delay=5)
     start = trio.current_time()

@@ -54,7 +54,7 @@ async def test_rounds_come_at_the_interval_and_when_woken():
         nursery.cancel_scope.cancel()
 
 
-async def test_a_paused_worker_stops_between_steps_and_goes_on():
+async def test_a_paused_worker_stops_between_steps_and_resumes():
     w = Counter(first=0.0, steps=10, size=1000)
     w.bandwidth = BandwidthLimit(1000.0)
     async with trio.open_nursery() as nursery:

@@ -99,7 +99,7 @@ def test_every_module_is_in_the_wheel(image):
 @pytest.mark.full
 def test_the_wheel_installs_only_one_top_level_package(image):
     for name in ("metadata", "chunkserver", "fuse"):
-        said = run(
+        output = run(
             image / "python",
             "-P",
             "-c",
@@ -109,7 +109,7 @@ def test_the_wheel_installs_only_one_top_level_package(image):
             except ModuleNotFoundError as e:
                 print(e.name)""",
         )
-        assert said.split() == [name]
+        assert output.split() == [name]
 
 
 @pytest.mark.full
@@ -122,8 +122,8 @@ def test_foreign_modules_with_our_names_are_not_shadowed_and_units_start_ours(im
             module.write_text("print('theirs')")
         assert run(image / "python", "-P", "-c", "import metadata, fuse") == "theirs\ntheirs\n"
         for name in ("metadata", "fuse"):
-            said = run(image / "python", "-P", "-m", "dfs.launch", "-m", name, "--help")
-            assert f"python -m {name}" in said
+            output = run(image / "python", "-P", "-m", "dfs.launch", "-m", name, "--help")
+            assert f"python -m {name}" in output
     finally:
         for module in theirs:
             module.unlink(missing_ok=True)
@@ -131,8 +131,8 @@ def test_foreign_modules_with_our_names_are_not_shadowed_and_units_start_ours(im
 
 @pytest.mark.full
 def test_the_image_can_create_a_cluster(image, tmp_path):
-    said = run(image / "dfs", "cluster", "init", "--dir", tmp_path / "c", "--nodes", "3")
-    assert "made cluster" in said
+    output = run(image / "dfs", "cluster", "init", "--dir", tmp_path / "c", "--nodes", "3")
+    assert "made cluster" in output
 
 
 def test_the_build_context_contains_the_copied_files():

@@ -56,7 +56,7 @@ def test_kustomization_lists_every_file():
 
 
 @pytest.mark.parametrize("role", ["metadata", "chunkserver"])
-def test_stateful_sets_are_what_placement_assumes(role):
+def test_stateful_sets_match_the_assumptions_of_placement(role):
     by_kind = {d["kind"]: d for d in documents(BASE / f"{role}.yaml")}
     sts, svc = by_kind["StatefulSet"], by_kind["Service"]
     labels = sts["spec"]["template"]["metadata"]["labels"]

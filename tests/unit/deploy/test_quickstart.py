@@ -38,8 +38,8 @@ def test_down_removes_added_nodes_and_keeps_unrelated_files(demo):
 
 
 def test_down_says_where_it_found_nothing(tmp_path):
-    said, _ = down(tmp_path / "other")
-    assert said.startswith(f"== nothing to stop: there is no {tmp_path / 'other'} ")
+    output, _ = down(tmp_path / "other")
+    assert output.startswith(f"== nothing to stop: there is no {tmp_path / 'other'} ")
 
 
 @pytest.mark.parametrize("what", ["an error", "no end"])
@@ -51,8 +51,8 @@ def test_down_keeps_the_logs_when_something_went_wrong(demo, what):
             log.write("2026-01-01T00:00:01.000Z ERROR dfs.daemon: no\n")
     else:
         (demo / "copied").unlink()
-    said, left = down(demo)
-    assert f"the logs stay in {demo}/log" in said
+    output, left = down(demo)
+    assert f"the logs stay in {demo}/log" in output
     assert left == ["log"]
 
 

@@ -76,8 +76,8 @@ async def test_cancelled_waiters_do_not_stop_the_others():
     file, _, group = setup()
     log = []
 
-    async def impatient(at, patience):
-        with trio.move_on_after(patience):
+    async def impatient(at, timeout):
+        with trio.move_on_after(timeout):
             await write(file, group, at, [])
 
     async with trio.open_nursery() as nursery:

@@ -107,7 +107,7 @@ class TestFullRealDisk(FullDiskContract):
 @pytest.mark.parametrize(
     ("code", "kind"), [(28, DiskFull), (122, DiskFull), (2, NotFound), (24, Busy), (5, StoreFailed)]
 )
-def test_translate(code, kind):
+def test_os_errors_are_translated(code, kind):
     error = translate(OSError(code, os.strerror(code)), "append to /x")
     assert type(error) is kind
     assert "/x" in str(error)

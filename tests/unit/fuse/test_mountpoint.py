@@ -33,7 +33,7 @@ def mounted(monkeypatch):
 
 
 async def test_the_second_of_two_concurrent_mounts_fails_and_names_the_first(tmp_path, mounted):
-    told = []
+    reported = []
 
     async def mount():
         try:
@@ -42,14 +42,14 @@ async def test_the_second_of_two_concurrent_mounts_fails_and_names_the_first(tmp
                 await trio.sleep(0.5)  # longer than any mount takes
                 mounted.append(OURS)
         except ConfigError as e:
-            told.append(str(e))
+            reported.append(str(e))
 
     async with trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(mount)
     assert mounted == [OURS]
-    assert len(told) == 2
-    for text in told:
+    assert len(reported) == 2
+    for text in reported:
         assert f"{tmp_path} is busy: dfs:photos (fuse.dfs) is mounted there; `umount" in text
 
 

@@ -76,7 +76,7 @@ def message(kind, sender, serial=0, subject=0, claims=(), others=(), **more):
             tuple(encode(c) for c in claims), tuple(encode(v) for v in others))  # fmt: skip
 
 
-def tell(core, *claims, now=1.0, sender=4):
+def deliver(core, *claims, now=1.0, sender=4):
     return core.handle(message(GOSSIP, sender, claims=claims), now)
 
 
@@ -113,36 +113,36 @@ def test_claims_win_by_boot_then_incarnation_then_status():
     ]  # fmt: skip
     for i, held in enumerate(order):
         if held.status >= DEAD:
-            continue  # nobody takes over what it never knew
+            continue  # claims about unknown members are not adopted
         for j, new in enumerate(order):
             core = a_core()
-            tell(core, held)
-            tell(core, new)
+            deliver(core, held)
+            deliver(core, new)
             got = core.table.members[2].claim
             assert got == order[max(i, j)], (held, new)
 
 
 def test_the_death_of_an_unknown_member_is_ignored():
     core = a_core(3)
-    assert changes(tell(core, claim(9, DEAD), sender=1)) == [(1, "unknown", "alive")]
+    assert changes(deliver(core, claim(9, DEAD), sender=1)) == [(1, "unknown", "alive")]
     assert core.snapshot(18) is None
-    assert changes(tell(core, claim(9), sender=1)) == [(9, "unknown", "alive")]
+    assert changes(deliver(core, claim(9), sender=1)) == [(9, "unknown", "alive")]
 
 
 def test_a_banned_node_is_forgotten_and_refused():
     core = a_core()
-    tell(core, claim(2))
+    deliver(core, claim(2))
     core.configure([node(i) for i in (0, 1, 3, 4)], [(2, bytes([2]) * 16)], 1.0)
     assert core.snapshot(4) is None
-    assert tell(core, claim(2)) == []
+    assert deliver(core, claim(2)) == []
     assert core.handle(message(PING, 2, 1, 0), 1.0) == []
     assert core.counts["refused"] == 2
 
 
 def test_a_number_with_another_node_id_is_refused():
     core = a_core()
-    tell(core, claim(2))
-    tell(core, claim(2, boot=9, node_id=b"x" * 16))
+    deliver(core, claim(2))
+    deliver(core, claim(2, boot=9, node_id=b"x" * 16))
     assert core.snapshot(4).node_id == bytes([2]) * 16
     assert core.counts["refused"] == 1
 
@@ -153,7 +153,7 @@ def test_a_number_with_another_node_id_is_refused():
 def test_a_silent_peer_is_asked_through_others_then_suspected_then_dead():
     core = a_core()
     for i in (1, 2, 3, 4):
-        tell(core, now=0.0, sender=i)
+        deliver(core, now=0.0, sender=i)
     ping, now = first_ping(core)
     target = ping.message[5]
     asked = []
@@ -173,7 +173,7 @@ def test_a_silent_peer_is_asked_through_others_then_suspected_then_dead():
     suspicion = core._suspicions[target]
     assert suspicion.deadline - now == pytest.approx(24.0)
     for i in [i for i in (1, 2, 3, 4) if i * 2 != target]:
-        tell(core, claim(target // 2, SUSPECT, by=i * 2), now=now)
+        deliver(core, claim(target // 2, SUSPECT, by=i * 2), now=now)
     assert suspicion.deadline - now == pytest.approx(4.0)
     effects = []
     while core.status(target) == "suspect":
@@ -201,7 +201,7 @@ def test_a_relay_asks_and_passes_the_answer_on():
     (ack,) = sends(core.handle(message(ACK, 2, ping.message[4]), 1.1))
     assert (ack.address, ack.message[1], ack.message[4]) == ("tcp://10.0.0.1:1", ACK, 77)
     assert ack.message[6][0] == encode(claim(2)), (
-        "the news about the one who was silent comes first"
+        "the update about the unresponsive member comes first"
     )
 
 
@@ -251,13 +251,13 @@ def test_an_accusation_is_refuted():
     mine = decode_claim(ack.message[2])
     assert (mine.incarnation, mine.status) == (5, ALIVE)
     assert core.awareness == 1
-    told = [core.tick(1.0 + i / 4) for i in range(1, 20)]
-    assert len([e for x in told for e in sends(x, GOSSIP)]) >= core.rule_limit() - FANOUT
+    gossiped = [core.tick(1.0 + i / 4) for i in range(1, 20)]
+    assert len([e for x in gossiped for e in sends(x, GOSSIP)]) >= core.rule_limit() - FANOUT
 
 
 def test_an_accusation_of_an_earlier_boot_is_ignored():
     core = a_core(boot=3)
-    tell(core, claim(0, DEAD, 4, boot=2))
+    deliver(core, claim(0, DEAD, 4, boot=2))
     assert core.me.incarnation == 0
 
 
@@ -265,7 +265,7 @@ def test_a_suspect_is_notified_first():
     accused = claim(2, SUSPECT, by=6)
     for mutant, first in ((None, True), ("nobuddy", False)):
         core = a_core(mutant=mutant)
-        tell(core, accused)
+        deliver(core, accused)
         core._claims = Rumours()
         for i in range(30):
             pings = [e for e in sends(core.tick(1.0 + i), PING) if e.message[5] == 4]
@@ -276,11 +276,11 @@ def test_a_suspect_is_notified_first():
 
 def test_a_sender_with_an_outdated_claim_gets_the_current_one():
     core = a_core()
-    tell(core, claim(2, DEAD))
+    deliver(core, claim(2, DEAD))
     (ack,) = sends(core.handle(message(PING, 2, 5, 0), 1.0))
     assert ack.message[6][0] == encode(claim(2, DEAD)) or not ack.message[6]
-    tell(core, claim(3))
-    tell(core, claim(3, DEAD))
+    deliver(core, claim(3))
+    deliver(core, claim(3, DEAD))
     (ack,) = sends(core.handle(message(PING, 3, 5, 0), 1.0))
     assert ack.message[6][0] == encode(claim(3, DEAD))
 
@@ -288,7 +288,7 @@ def test_a_sender_with_an_outdated_claim_gets_the_current_one():
 @pytest.mark.parametrize("other", [claim(0, boot=4), claim(0, boot=3, address="tcp://10.9.9.9:1")])
 def test_a_second_process_with_this_identity_ends_this_one(other):
     core = a_core(boot=3)
-    (effect,) = [e for e in tell(core, other) if isinstance(e, DuplicateNodeSeen)]
+    (effect,) = [e for e in deliver(core, other) if isinstance(e, DuplicateNodeSeen)]
     assert "another process runs as metadata 0" in effect.reason
     assert core.stopped
     assert core.next_deadline() == float("inf")
@@ -319,7 +319,7 @@ def test_a_member_that_was_paused_suspects_no_peer():
 
 def test_a_suspicion_is_extended_by_a_pause_of_the_observer():
     core = a_core()
-    tell(core, claim(2, SUSPECT, by=6), now=0.5)
+    deliver(core, claim(2, SUSPECT, by=6), now=0.5)
     core.tick(0.6)
     deadline = core._suspicions[4].deadline
     core.tick(100.0)
@@ -364,7 +364,7 @@ def test_a_newcomer_asks_for_tables_more_than_once():
 def test_messages_other_than_tables_are_small():
     core = a_core(5)
     for i in range(5, 200):
-        tell(core, claim(i), now=0.1)
+        deliver(core, claim(i), now=0.1)
         core.handle(message(GOSSIP, 4, others=[vitals(i)]), 0.1)
     for effect in sends(core.tick(1.5)) + sends(core.handle(message(PING, 1, 5, 0), 1.6)):
         size = len(codec.pack(effect.message))
@@ -376,8 +376,8 @@ def test_messages_other_than_tables_are_small():
 def test_dead_members_of_the_map_are_kept_and_others_eventually_forgotten():
     core = a_core()
     for i in (2, 9):
-        tell(core, claim(i))
-        tell(core, claim(i, DEAD))
+        deliver(core, claim(i))
+        deliver(core, claim(i, DEAD))
     now = 1.0
     while now < m.DEAD_KEEP + 100:
         now = max(now + 0.25, core.next_deadline())
@@ -432,7 +432,7 @@ def test_a_suspicion_is_shorter_for_every_new_accuser():
     assert seen[2] == seen[3] == pytest.approx(24.0)
     assert seen[4] < seen[3]
     assert seen[5] == seen[6] == 14.0
-    assert Suspicion(0.0, 1, 4.0, 2).deadline == 4.0, "nobody is there to confirm"
+    assert Suspicion(0.0, 1, 4.0, 2).deadline == 4.0, "no other member can confirm"
     assert [shortest(n) for n in (2, 10, 100, 1000)] == [4.0, 4.0, 8.0, pytest.approx(12.0)]
 
 
@@ -470,18 +470,18 @@ def golden():
     """(name, value) of everything that travels, in its first version."""
     buckets = bytes(range(256)) * 2
     accused = MemberClaim(9, bytes(range(16)), "unix:///run/dfs/c4", 1 << 40, 3, SUSPECT, 14)
-    told = [claim(1), accused, claim(2, LEFT, 2, 7)]
+    gossiped = [claim(1), accused, claim(2, LEFT, 2, 7)]
     return [
         ("claim", claim(1)),
         ("accusation", accused),
         ("vitals", Vitals(9, 3, 70000, 12, bytes(range(32)), 1 << 42, 1 << 41, 0.25)),
-        ("ping", message(PING, 1, 300, 9, told, [vitals(2)])),
-        ("ack", message(ACK, 1, 300, 0, told)),
+        ("ping", message(PING, 1, 300, 9, gossiped, [vitals(2)])),
+        ("ack", message(ACK, 1, 300, 0, gossiped)),
         ("nack", message(NACK, 1, 300)),
         ("ping_req", message(PING_REQ, 1, 301, (9, "unix:///run/dfs/c4"))),
-        ("gossip", message(GOSSIP, 1, claims=told)),
+        ("gossip", message(GOSSIP, 1, claims=gossiped)),
         ("sync", message(SYNC, 1, 0, buckets)),
-        ("table", message(TABLE, 1, 0, ((1 << 63) | 5, True), told, [vitals(2)])),
+        ("table", message(TABLE, 1, 0, ((1 << 63) | 5, True), gossiped, [vitals(2)])),
     ]
 
 

@@ -225,7 +225,7 @@ async def test_a_volume_that_could_never_be_mounted_is_not_created(serving, mach
     assert not machine.volumes
 
 
-def test_options():
+def test_volume_options_are_parsed():
     wanted = parse(
         "photos", {"size": "10GiB", "files": "100", "noexec": "", "gid": "7", "acls": "false"}
     )
@@ -238,7 +238,7 @@ def test_options():
 
 
 @pytest.mark.parametrize(
-    ("name", "options", "said"),
+    ("name", "options", "expected"),
     [
         ("../etc", {}, "not a valid volume name"),
         ("photos", {"size": "much"}, "not a size: write a size such as"),
@@ -250,8 +250,8 @@ def test_options():
         ),
     ],
 )
-def test_invalid_input_is_reported(name, options, said):
-    with pytest.raises(InvalidArgument, match=said):
+def test_invalid_input_is_reported(name, options, expected):
+    with pytest.raises(InvalidArgument, match=expected):
         parse(name, options)
 
 

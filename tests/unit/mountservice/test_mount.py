@@ -29,7 +29,7 @@ def test_a_credential_is_in_no_log():
 
 
 @pytest.mark.parametrize(
-    ("value", "said"),
+    ("value", "expected"),
     [
         ({"volume": "photos"}, "target"),
         ({"volume": "", "target": "/mnt"}, "needs a volume"),
@@ -44,8 +44,8 @@ def test_a_credential_is_in_no_log():
         ([], "JSON object"),
     ],
 )
-def test_an_invalid_mount_description_is_refused(value, said):
-    with pytest.raises(InvalidArgument, match=said):
+def test_an_invalid_mount_description_is_refused(value, expected):
+    with pytest.raises(InvalidArgument, match=expected):
         MountRequest.from_json(value)
 
 

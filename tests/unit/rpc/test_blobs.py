@@ -100,7 +100,7 @@ async def world(count=5, **knobs):
 BLOBS = [b"blob %d" % i for i in range(200)]
 
 
-async def test_put_reaches_all_homes_with_one_request_each():
+async def test_put_reaches_all_replicas_with_one_request_each():
     async with world() as w:
         names = await w.client.put_many(BLOBS)
         assert names == [digest(b) for b in BLOBS]
@@ -135,7 +135,7 @@ async def test_large_puts_are_split(monkeypatch):
         assert w.nodes[1].requests > 4
 
 
-async def test_put_with_one_home_down_and_with_two():
+async def test_put_with_one_replica_down_and_with_two():
     async with world(3) as w:
         w.nodes[1].endpoint.close()
         names = await w.client.put_many(BLOBS)
@@ -157,7 +157,7 @@ async def test_put_tries_again():
         assert 0.1 < trio.current_time() < 3
 
 
-async def test_put_fails_at_once_when_homes_refuse_for_good():
+async def test_put_fails_at_once_when_replicas_refuse_permanently():
     async with world(3) as w:
         w.nodes[1].error = DiskFull("disk full on n1")
         await w.client.put_many(BLOBS)
@@ -168,7 +168,7 @@ async def test_put_fails_at_once_when_homes_refuse_for_good():
         assert trio.current_time() < start + 0.5
 
 
-async def test_get_falls_back_to_other_homes():
+async def test_get_falls_back_to_other_replicas():
     async with world() as w:
         names = await w.client.put_many(BLOBS)
         await trio.sleep(1)
@@ -201,7 +201,7 @@ async def test_missing_blobs_are_named():
         assert trio.current_time() < 1
 
 
-async def test_missing_is_not_claimed_while_a_home_is_silent():
+async def test_a_blob_is_not_reported_missing_while_a_replica_is_unresponsive():
     async with world(3) as w:
         w.nodes[2].endpoint.close()
         with pytest.raises(NoQuorum, match="n2: "):
@@ -209,7 +209,7 @@ async def test_missing_is_not_claimed_while_a_home_is_silent():
         assert trio.current_time() == pytest.approx(2, abs=0.1)
 
 
-async def test_a_home_that_comes_back_is_asked_again():
+async def test_a_replica_that_comes_back_is_asked_again():
     async with world(3) as w:
         (name,) = await w.client.put_many([b"blob"])
         await trio.sleep(1)
@@ -309,7 +309,7 @@ async def test_puts_wait_while_too_much_is_in_flight_and_fail_with_a_reason():
         assert [len(s.blobs) for s in w.nodes.values()] == [1, 1, 1]
 
 
-async def test_a_slow_home_is_left_out_of_puts():
+async def test_a_slow_replica_is_left_out_of_puts():
     async with world(3) as w:
         w.client.inflight = inflight = WriteBudget(per_peer=1000)
         busy = w.nodes[1]

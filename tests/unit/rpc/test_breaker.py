@@ -93,7 +93,7 @@ class Never(CircuitBreaker):
         pass
 
 
-class DeafToAnswers(CircuitBreaker):
+class IgnoresAnswers(CircuitBreaker):
     def failed(self, now):
         self.answers = 0
         super().failed(now)
@@ -121,7 +121,7 @@ class TrustsPings(CircuitBreaker):
         super().answered(now, urgent=False)
 
 
-class DeafToPings(CircuitBreaker):
+class IgnoresPings(CircuitBreaker):
     def answered(self, now, *, urgent):
         if not urgent:
             super().answered(now, urgent=urgent)
@@ -137,12 +137,12 @@ class NoJitter(CircuitBreaker):
     ("mutant", "violation"),
     [
         (Never, "assert b.state == OPEN"),
-        (DeafToAnswers, "check_opens: assert b.state == CLOSED"),
+        (IgnoresAnswers, "check_opens: assert b.state == CLOSED"),
         (NoWindow, "check_opens: assert b.state == CLOSED"),
         (Eager, "check_opens: assert b.state == CLOSED"),
         (AllProbe, "assert b.refuse(late + 0.1)"),
         (TrustsPings, "check_urgent: assert b.state != CLOSED"),
-        (DeafToPings, "check_urgent: assert not b.refuse(0.1)"),
+        (IgnoresPings, "check_urgent: assert not b.refuse(0.1)"),
         (NoJitter, "assert len(ends) > 10"),
     ],
 )

@@ -31,7 +31,7 @@ class Inline(SimEndpoint):
         on_reply(Unreachable("at once"))
 
 
-class Patient(SimEndpoint):
+class IgnoresTimeout(SimEndpoint):
     """Ignores the timeout."""
 
     def _send(self, to, method, args, data, timeout, *rest):
@@ -69,7 +69,7 @@ class Copying(SimEndpoint):
     [
         (Twice, "test_request_calls_back_once_and_later", '((result, _),) = got["answer"]'),
         (Inline, "test_request_calls_back_once_and_later", "assert not got[name]"),
-        (Patient, "test_deadline", "DID NOT RAISE DeadlineExceeded"),
+        (IgnoresTimeout, "test_deadline", "DID NOT RAISE DeadlineExceeded"),
         (Forgetful, "test_errors_cross_the_wire", "DfsError: something"),
         (Mixed, "test_answers_find_their_callers", "assert result[-1] == i"),
         (Copying, "test_values_and_data_round_trip", "assert isinstance(back, memoryview)"),

@@ -41,7 +41,7 @@ def check_a_peer_is_slow_once_full_for_long(cls):
     assert budget.slow(1, 5.0)
     assert not budget.slow(2, 5.0)
     assert budget.statistics(5.0)["slow"] == (1,)
-    assert not budget.slow(1, 10.1)  # nobody tried for long: try again
+    assert not budget.slow(1, 10.1)  # no attempt for a long time, so try again
     assert not budget.has_room(1, 1, 10.1)
     assert not budget.slow(1, 10.2)  # its clock began anew
     flight.close()
@@ -87,7 +87,7 @@ class Early(WriteBudget):
         return EarlyFlight(self, size)
 
 
-class Patient(WriteBudget):
+class IgnoresTimeout(WriteBudget):
     def slow(self, peer, now):
         return False
 
@@ -111,7 +111,7 @@ class Stuck(WriteBudget):
     ("mutant", "violation"),
     [
         (Early, "assert budget.used == 40"),
-        (Patient, "assert budget.slow(1, 5.0)"),
+        (IgnoresTimeout, "assert budget.slow(1, 5.0)"),
         (Unforgiving, "assert not budget.slow(1, 10.1)"),
         (NoPeerLimit, "assert not budget.has_room("),
         (Stuck, "assert budget.slow(1, 5.0)"),

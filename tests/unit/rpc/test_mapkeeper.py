@@ -37,7 +37,7 @@ def chain(length=3, extra=None):
 
 
 def changed_and_not(new):
-    """(a partition whose homes changed in the map's epoch, one whose did not)."""
+    """Return a partition whose replicas changed in the map's epoch, and an unchanged one."""
     changes = [new.last_change(METADATA, p) for p in range(4096)]
     return changes.index(new.epoch), next(p for p, e in enumerate(changes) if e < new.epoch)
 

@@ -86,7 +86,7 @@ def test_flags_override_the_environment_which_overrides_the_file(write, tmp_path
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("[daemon]\nmetrcs = 1", r"line 2: \[daemon\] metrcs: there is no such option; did you mean metrics"),
         ("[daemon]\n\nmetrics = 'x'", r"line 3: \[daemon\] metrics: .* write PORT or HOST:PORT"),
@@ -108,13 +108,13 @@ def test_flags_override_the_environment_which_overrides_the_file(write, tmp_path
         ("[mount\n\n", r"cannot be parsed: .*at line 1"),
     ],
 )  # fmt: skip
-def test_an_error_is_reported_with_its_location(write, tmp_path, text, said):
+def test_an_error_is_reported_with_its_location(write, tmp_path, text, expected):
     write(text)
     done = check(tmp_path)
     assert done.exit_code == 1
     errors = getattr(done.exception, "exceptions", [done.exception])
     assert len(errors) == 1
-    assert re.search(said, str(errors[0])), str(errors[0])
+    assert re.search(expected, str(errors[0])), str(errors[0])
     assert str(errors[0]).startswith(str(tmp_path / FILE))
 
 
@@ -148,7 +148,7 @@ def test_volume_options_override_general_mount_options(write, mounted, monkeypat
     assert mounted(volume="other") == {"relatime", "root_squash", "1:2"}
     assert "DFS_KEY_FILE" not in os.environ
     monkeypatch.setenv("DFS_KEY_COMMAND", "mine")
-    assert mounted() == {"relatime", "exclusive", "1:2"}, "an exclusive mount squashes nobody"
+    assert mounted() == {"relatime", "exclusive", "1:2"}, "an exclusive mount squashes no user"
     assert "DFS_KEY_FILE" not in os.environ
     monkeypatch.setenv("DFS_KEY_COMMAND", "")
     monkeypatch.setenv("DFS_KEY_FILE", "")

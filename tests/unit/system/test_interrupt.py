@@ -27,7 +27,7 @@ def start(program, module, error, *args):
 
 
 @pytest.mark.parametrize(
-    ("program", "module", "told"),
+    ("program", "module", "expected"),
     [
         ("dfs.cli.main", "click", "dfs: interrupted\n"),
         ("dfs.cli.main", "dfs.cli.files.file_cmd", "dfs: interrupted\n"),
@@ -37,6 +37,6 @@ def start(program, module, error, *args):
         ("dfs.fuse", "pyfuse3", ""),
     ],
 )
-def test_an_interrupt_while_loading(program, module, told):
+def test_an_interrupt_while_loading(program, module, expected):
     ended = start(program, module, "KeyboardInterrupt", "ls", "v:/")
-    assert ended == (130, "", told)
+    assert ended == (130, "", expected)

@@ -12,7 +12,7 @@ from trio.lowlevel import current_task
 from dfs.system.poller import STREAK, WATCHED, current_poller
 
 pytestmark = pytest.mark.realtime
-PATIENCE = 20  # seconds after which a leader that has missed something is stopped
+TIMEOUT = 20  # seconds after which a leader that has missed something is stopped
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ async def rally(poller, ends, strokes):
 
     trio.lowlevel.add_instrument(passes := Passes())
     ends[0].send(b"x")
-    with trio.fail_after(PATIENCE):
+    with trio.fail_after(TIMEOUT):
         async with trio.open_nursery() as nursery:
             for end in ends:
                 nursery.start_soon(player, end)
@@ -100,7 +100,7 @@ async def test_the_leader_yields_to_other_tasks(pair, wait, busy):
         ours, theirs = pair()
         if busy:
             theirs.send(b"never read")
-        with trio.fail_after(PATIENCE) as scope:
+        with trio.fail_after(TIMEOUT) as scope:
             async with trio.open_nursery() as nursery:
                 await trio.lowlevel.checkpoint()
                 nursery.start_soon(lead_again_and_again, poller, ours)
@@ -146,7 +146,7 @@ async def test_an_error_is_raised_in_the_reader_that_it_belongs_to(pair):
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(lead, name="leader")
-        with trio.fail_after(PATIENCE), pytest.raises(EOFError):
+        with trio.fail_after(TIMEOUT), pytest.raises(EOFError):
             await poller.serve(ours.fileno(), read)
         nursery.cancel_scope.cancel()
     assert called_in == ["leader"]

@@ -36,7 +36,7 @@ def test_window_answers_for_keys_groups_and_ranges():
     assert w.changed_since(11, [EXTENT])
     assert w.changed_since(11, [], [EXTENTS])
     assert not w.changed_since(12, [EXTENT, A, B], [EXTENTS, DIR])
-    assert w.changed_since(9, [], [])  # nobody knows
+    assert w.changed_since(9, [], [])  # unknown
 
 
 def test_an_item_without_a_suffix_is_its_group_and_takes_one_place():
@@ -112,7 +112,7 @@ def test_cache_keeps_its_budget_and_the_nodes_used_last():
     assert (len(cache), cache.used) == (0, 0)
 
 
-def test_cache_says_what_is_missing_and_refuses_wrong_bytes():
+def test_cache_names_missing_nodes_and_refuses_wrong_bytes():
     root, blobs = nodes(10)
     cache = NodeCache()
     with pytest.raises(Missing) as e:

@@ -37,7 +37,7 @@ def repaired(state):
 
 
 def without_orphan(state):
-    """`sound` as a repair leaves it: nobody has the orphan open."""
+    """`sound` as a repair leaves it: no client has the orphan open."""
     for key in (items.inode_key(14), items.orphan_key(14)):
         del state[key]
     state[items.USAGE_KEY] = items.encode_usage(70_100, 5)

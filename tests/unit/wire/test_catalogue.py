@@ -65,8 +65,8 @@ def test_invalid_requests_are_refused_with_a_reason(method, args, words):
 
 
 def test_the_catalogue_has_exactly_the_methods_that_daemons_use():
-    rooms = {name.partition(".")[0] for name in CHECKS if "." in name}
-    named = re.compile(rf'"((?:{"|".join(rooms)})\.[a-z]+)"')
+    free_space = {name.partition(".")[0] for name in CHECKS if "." in name}
+    named = re.compile(rf'"((?:{"|".join(free_space)})\.[a-z]+)"')
     found = {"ping", "jrnl"}
     for folder in ("metadata", "chunkserver", "dfs"):
         for file in (ROOT / folder).rglob("*.py"):

@@ -91,15 +91,15 @@ async def test_frames_that_are_left_out_or_exchanged_are_found():
 
 
 @pytest.mark.parametrize(
-    ("data", "told"),
+    ("data", "expected"),
     [
         (b"", "it is empty"),
         (b"PK\3\4" + bytes(100), "not a `dfs send` stream"),
         (two_parts().replace(b"\n", b"\r\n"), "ssh -T"),
     ],
 )
-async def test_input_that_is_not_a_stream_is_refused(data, told):
-    with pytest.raises(Corrupt, match=told):
+async def test_input_that_is_not_a_stream_is_refused(data, expected):
+    with pytest.raises(Corrupt, match=expected):
         await frames(data)
 
 

@@ -500,10 +500,12 @@ async def test_an_incompletely_received_volume_cannot_be_finished():
                 await volumes.create("copy")
             info = next(v for v in await volumes.list() if v.name == "copy")
             # as the released version asks for it
-            homes = tuple(world.map.volume_replicas(info.volume_id))
-            entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
-            for home in homes:
-                address = world.map.address(METADATA, home)
+            replicas = tuple(world.map.volume_replicas(info.volume_id))
+            entry = entries.encode(
+                entries.GENESIS, info.params["created"], info.params, 1, replicas
+            )
+            for replica in replicas:
+                address = world.map.address(METADATA, replica)
                 with pytest.raises(DfsError, match="another genesis"):
                     await volumes.cluster.rpc.call(
                         address, "jrnl.genesis", (info.volume_id, entry), timeout=5

@@ -64,7 +64,7 @@ def connect(cluster, name="client", kind=ChunkClient, node_map=None):
 
 @asynccontextmanager
 async def written(count=6, per_host=2, sealer=None):
-    """A cluster, a client, and the ID and the homes of a stripe that contains `DATA`."""
+    """A cluster, a client, and the ID and the servers of a stripe that contains `DATA`."""
     async with stripe_cluster(SCHEME, count, per_host=per_host) as cluster:
         await trio.sleep(30)  # the first catch-up would repair what the tests damage
         client = connect(cluster)
@@ -88,12 +88,12 @@ async def test_large_chunks_take_half_as_much_again_and_small_ones_are_replicate
         assert copies_of(await client.put(bytes(MIN_STRIPE - 1))) == 3
 
 
-async def test_a_block_costs_one_request_and_k_if_its_home_is_down():
-    async with written() as (cluster, client, stripe_id, homes):
+async def test_a_block_costs_one_request_and_k_if_its_server_is_down():
+    async with written() as (cluster, client, stripe_id, replicas):
         at, names = 7 * BLOCK + 5, stored_ids(stripe_id)
         assert await client.read(stripe_id, at, 100) == DATA[at : at + 100]
         assert client.rpc.take("chunk.get") == [(names[1], 7, 1)]
-        cluster.crash(homes[1])
+        cluster.crash(replicas[1])
         for requests in (5, 4):  # the second read avoids the server
             assert await client.read(stripe_id, at, 100) == DATA[at : at + 100]
             assert [count for _, _, count in client.rpc.take("chunk.get")] == [1] * requests
@@ -103,9 +103,9 @@ async def test_a_block_costs_one_request_and_k_if_its_home_is_down():
 @pytest.mark.full
 @pytest.mark.parametrize("sealer", [None, SEALER], ids=["plain", "sealed"])
 async def test_ranges_are_read_promptly_while_any_two_servers_are_silent(sealer):
-    async with written(sealer=sealer) as (cluster, client, stripe_id, homes):
+    async with written(sealer=sealer) as (cluster, client, stripe_id, replicas):
         whole = b"".join(chunks.encode(DATA, SALT, sealer=sealer)[1])
-        for silent in [(), *combinations(homes, 2)]:
+        for silent in [(), *combinations(replicas, 2)]:
             for number in silent:
                 cluster.network.isolate(f"n{number}")
             at = cluster.random.randrange(SIZE)
@@ -121,24 +121,24 @@ async def test_ranges_are_read_promptly_while_any_two_servers_are_silent(sealer)
 
 
 async def test_a_damaged_fragment_is_decoded_and_repaired():
-    async with written() as (cluster, client, stripe_id, homes):
-        cluster.flip(homes[0], stored_ids(stripe_id)[0])
+    async with written() as (cluster, client, stripe_id, replicas):
+        cluster.flip(replicas[0], stored_ids(stripe_id)[0])
         assert await client.read(stripe_id, 0, SIZE) == DATA
         await trio.sleep(10)
         assert not await cluster.misplaced([stripe_id])
 
 
 async def test_errors_distinguish_an_outage_from_a_loss():
-    async with written() as (cluster, client, stripe_id, homes):
-        for number in homes[:3]:
+    async with written() as (cluster, client, stripe_id, replicas):
+        for number in replicas[:3]:
             cluster.crash(number)
         with pytest.raises(NoQuorum, match=r"needs 4 of its 4\+2 fragments, and has 3"):
             await client.read(stripe_id, 0, SIZE)
         assert await client.read(stripe_id, SIZE - 9, 9) == DATA[-9:]
-        await cluster.replace_disks(homes[:3])
+        await cluster.replace_disks(replicas[:3])
         with pytest.raises(NotFound):
             await client.read_encoded(stripe_id)
-        cluster.flip(homes[3], stored_ids(stripe_id)[3])
+        cluster.flip(replicas[3], stored_ids(stripe_id)[3])
         with pytest.raises(Corrupt):
             await client.read_encoded(stripe_id)
 
@@ -262,17 +262,17 @@ async def test_a_silent_server_delays_only_the_first_received_stripe():
 
 
 async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments():
-    async with written() as (cluster, _, stripe_id, homes):
+    async with written() as (cluster, _, stripe_id, replicas):
         client = connect(cluster, "second", DedupChunkClient)
         assert await client.put(DATA) == stripe_id
-        cluster.crash(homes[0])
-        cluster.crash(homes[1])
+        cluster.crash(replicas[0])
+        cluster.crash(replicas[1])
         before = {i: cluster.stamp(i) for i in stored_ids(stripe_id)[2:]}
         await renew_chunks(client, cluster.clock, {stripe_id: SIZE})
         assert all(cluster.stamp(i) > stamp for i, stamp in before.items())
         assert not client.rpc.take("chunk.put")
         assert copies_of(await client.put(DATA)) == 3
-        cluster.crash(homes[2])
+        cluster.crash(replicas[2])
         with pytest.raises(NoQuorum):
             await renew_chunks(client, cluster.clock, {stripe_id: SIZE})
 
@@ -291,12 +291,12 @@ async def test_misplaced_fragments_are_found_and_renewed():
 
 
 async def test_only_an_unreadable_stripe_counts_as_lost_in_a_renewal():
-    async with written() as (cluster, client, stripe_id, homes):
+    async with written() as (cluster, client, stripe_id, replicas):
         lost, sizes = {}, {stripe_id: SIZE}
         with pytest.raises(NoQuorum, match="not written"):
             await renew_chunks(client, cluster.clock, sizes, least=gc_epoch_of(5), lost=lost)
         assert not lost
-        for number in homes[:3]:
+        for number in replicas[:3]:
             cluster.crash(number)
         await renew_chunks(client, cluster.clock, sizes, lost=lost)
         assert list(lost) == [stripe_id]
@@ -320,9 +320,9 @@ async def test_the_gc_epoch_is_that_of_a_quorum():
 
 @pytest.mark.full
 async def test_clients_with_old_maps_read_and_write_during_and_after_a_transition():
-    async with written(7, per_host=1) as (cluster, writer, stripe_id, homes):
+    async with written(7, per_host=1) as (cluster, writer, stripe_id, replicas):
         late = connect(cluster, "late")
-        cluster.reweigh(homes[0], 0.0)
+        cluster.reweigh(replicas[0], 0.0)
         assert old_replicas_of(cluster.map, stored_ids(stripe_id)[0])
         reader = connect(cluster, "reader")
         assert await reader.read(stripe_id, 0, SIZE) == DATA
@@ -347,11 +347,11 @@ async def test_a_client_fetches_the_map_that_has_the_scheme(monkeypatch):
 
 
 async def test_the_replica_check_counts_repairs_and_misses_fragments():
-    async with written() as (cluster, client, stripe_id, homes):
+    async with written() as (cluster, client, stripe_id, replicas):
         connection = SimpleNamespace(rpc=client.rpc, get_map=client.get_map)
         short, lost = await cluster.plant(range(2, 6)), await cluster.plant(range(3))
         stripes = [stripe_id, short, lost]
-        cluster.flip(homes[5], stored_ids(stripe_id)[5])
+        cluster.flip(replicas[5], stored_ids(stripe_id)[5])
         assert await find_missing(connection, stripes) == {lost: ()}
         found = await check_replicas(connection, stripes)
         assert [(found[i].good, found[i].lost) for i in stripes] == [

@@ -27,14 +27,14 @@ def judge(content, wanted, *, excused=()):
 @pytest.mark.parametrize("size", [1, 700, 3000])
 @pytest.mark.parametrize("sync", [True, False])
 async def test_concurrent_appends_lose_nothing_and_all_finish(size, sync):
-    home = new_home()
+    leader = new_home()
     wanted = [lines(who, 40, size) for who in range(4)]
-    async with filesystem(home, seed=9) as fs:
+    async with filesystem(leader, seed=9) as fs:
         ino = await write_file(fs, 1, b"log", b"")
 
         async def write(who):
             rnd = random.Random(who)
-            async with filesystem(home, seed=who) as own:
+            async with filesystem(leader, seed=who) as own:
                 handle = await own.open(ino, writable=True)
                 for line in wanted[who]:
                     await own.append(handle, line)
@@ -52,8 +52,8 @@ async def test_concurrent_appends_lose_nothing_and_all_finish(size, sync):
 
 
 async def test_an_append_lands_after_the_earlier_appends_of_other_clients():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"0")
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
         assert await a.append(one, b"a") == 1
@@ -81,8 +81,8 @@ async def test_an_append_lands_after_the_earlier_appends_of_other_clients():
 
 async def test_an_append_split_into_two_requests_stays_contiguous():
     """The kernel splits a write at a page boundary, and a commit may happen between the parts."""
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"")
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
 
@@ -99,7 +99,7 @@ async def test_an_append_split_into_two_requests_stays_contiguous():
         await a.fsync(one)
         assert await read_file(b, ino) in (b"begin endother", b"otherbegin end")
         began = trio.current_time()
-        await a.append(one, b"whole", more=True)  # which nobody can know
+        await a.append(one, b"whole", more=True)  # which the client cannot know
         await a.fsync(one)
         assert trio.current_time() - began < 0.1
         await a.append(one, b"!", more=True)
@@ -110,9 +110,9 @@ async def test_an_append_split_into_two_requests_stays_contiguous():
 
 
 async def test_large_appends_are_whole():
-    home = new_home()
+    leader = new_home()
     parts = [bytes([65 + n]) * 3_000_001 for n in range(4)]
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"")
 
         async def write(fs, mine):
@@ -133,13 +133,13 @@ async def test_large_appends_are_whole():
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_lost_answer_doubles_nothing(seed):
     """Sessions end during commits. The line of a writer that gets EIO appears at most once."""
-    home, rnd = new_home(), random.Random(seed)
+    leader, rnd = new_home(), random.Random(seed)
     wanted, excused = [lines(who, 60) for who in range(2)], set()
-    async with filesystem(home, seed=9) as fs:
+    async with filesystem(leader, seed=9) as fs:
         ino = await write_file(fs, 1, b"log", b"")
 
         async def write(who):
-            async with filesystem(home, seed=who, deadline=3.0) as own:
+            async with filesystem(leader, seed=who, deadline=3.0) as own:
                 handle = await own.open(ino, writable=True)
                 for line in wanted[who]:
                     own.rpc.lose_answer = 0.4
@@ -151,7 +151,7 @@ async def test_a_lost_answer_doubles_nothing(seed):
                     except FsError:
                         excused.add(line)
                     if rnd.random() < 0.05:
-                        home.fence(VOLUME, own.session.sid)
+                        leader.fence(VOLUME, own.session.sid)
                 own.rpc.lose_answer = 0.0
                 for _ in range(5):
                     try:
@@ -168,8 +168,8 @@ async def test_a_lost_answer_doubles_nothing(seed):
 
 
 async def test_an_unknown_outcome_is_reported_to_every_appender():
-    home = new_home()
-    async with filesystem(home, seed=9) as fs, filesystem(home, deadline=3.0) as own:
+    leader = new_home()
+    async with filesystem(leader, seed=9) as fs, filesystem(leader, deadline=3.0) as own:
         ino = await write_file(fs, 1, b"log", b"")
         handles = [await own.open(ino, writable=True) for _ in range(4)]
         for n, handle in enumerate(handles):
@@ -177,7 +177,7 @@ async def test_an_unknown_outcome_is_reported_to_every_appender():
         own.rpc.lose_answer = 1.0  # the commit is executed, but its reply is lost
         with pytest.raises(FsError):  # it may be there, or come yet
             await own.fsync(handles[0])
-        home.fence(VOLUME, own.session.sid)
+        leader.fence(VOLUME, own.session.sid)
         own.rpc.lose_answer = 0.0
         await trio.sleep(5)
         asks = own.fsync, own.flush, own.flush, own.fsync

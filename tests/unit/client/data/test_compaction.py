@@ -27,8 +27,8 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
     monkeypatch.setattr(
         compaction, "SESSION_IDLE_TIMEOUT", 0.3
     )  # often, although the writes never pause
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         data = random.Random(1).randbytes(700 * PAGE)
         attr, fh = await fs.create(1, b"log", 0o644)
         for at in range(0, len(data), PAGE):
@@ -37,7 +37,7 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
             await trio.sleep(0.01)
         await trio.sleep(5)
         assert fs.files.statistics()["compacted"] > 400
-        written = sum(len(chunk) for chunk in home.chunks.stored.values())
+        written = sum(len(chunk) for chunk in leader.chunks.stored.values())
         assert written < limit * len(data)
         _, seen = await fs.session.read(lambda t: find_overwritten(t, attr.ino, [(0, len(data))]))
         assert seen < 2 * contents.FRAGMENTED * 2
@@ -54,9 +54,9 @@ async def test_a_compaction_that_joins_everything_is_detected(monkeypatch):
 
 @pytest.mark.full
 async def test_the_extents_of_a_range_are_found_among_many():
-    home = new_home()
+    leader = new_home()
     rng = random.Random(2)
-    async with filesystem(home) as fs:
+    async with filesystem(leader) as fs:
         attr = await fs.mknod(1, b"a", 0o100644)
         at, placed = 0, []
         while len(placed) < 200:
@@ -91,9 +91,9 @@ async def test_the_extents_of_a_range_are_found_among_many():
 
 @pytest.mark.full
 async def test_compaction_only_briefly_delays_a_writer_that_syncs_constantly():
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True) as fs:
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True) as fs:
         while not fs.session.commits_locally:
             await fs.mkdir(1, b"%d" % trio.current_time(), 0o755)
             await trio.sleep(1)
@@ -127,8 +127,8 @@ async def test_files_that_are_written_together_are_compacted_one_after_the_other
         return await rewrite(self, ino, *args)
 
     monkeypatch.setattr(compaction.Compactor, "_rewrite", watched)
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         made = [await fs.create(1, b"%d" % n, 0o644) for n in range(4)]
         data = random.Random(5).randbytes(1000 * PAGE)
         for at in range(0, len(data), PAGE):
@@ -141,7 +141,7 @@ async def test_files_that_are_written_together_are_compacted_one_after_the_other
             await fs.release(fh)
 
 
-async def write_here_and_there(fs, seconds, low, high):
+async def write_scattered(fs, seconds, low, high):
     """Write pages of a file for a while; returns it, its content, and when it was compacted."""
     rng = random.Random(4)
     attr, fh = await fs.create(1, b"a", 0o644)
@@ -165,9 +165,7 @@ async def write_here_and_there(fs, seconds, low, high):
 async def test_scattered_writes_are_compacted_after_they_end():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
-        attr, fh, content, at = await write_here_and_there(
-            fs, compaction.FILE_IDLE_TIMEOUT - 2, 0, size
-        )
+        attr, fh, content, at = await write_scattered(fs, compaction.FILE_IDLE_TIMEOUT - 2, 0, size)
         assert at is None
         assert len(await fs.session.read(lambda t: scan_extents(t, attr.ino, 0, size))) > 1000
         await trio.sleep(compaction.FILE_IDLE + 3)
@@ -180,9 +178,7 @@ async def test_scattered_writes_are_compacted_after_they_end():
 async def test_a_continuously_written_file_is_compacted_meanwhile():
     async with filesystem(new_home()) as fs:
         size = 2 * items.MAX_EXTENT
-        attr, fh, content, at = await write_here_and_there(
-            fs, compaction.FILE_IDLE_TIMEOUT + 4, 0, size
-        )
+        attr, fh, content, at = await write_scattered(fs, compaction.FILE_IDLE_TIMEOUT + 4, 0, size)
         assert at is not None
         assert compaction.FILE_IDLE_TIMEOUT < at < compaction.FILE_IDLE_TIMEOUT + 4
         assert await read_file(fs, attr.ino) == content
@@ -225,7 +221,7 @@ async def test_mutants_of_the_compaction_timing_are_detected(monkeypatch, mutant
 async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too():
     async with filesystem(new_home()) as fs:
         size = 12 * items.MAX_EXTENT
-        attr, fh, content, at = await write_here_and_there(fs, 3, size - items.MAX_EXTENT, size)
+        attr, fh, content, at = await write_scattered(fs, 3, size - items.MAX_EXTENT, size)
         for page in range(0, items.MAX_EXTENT, 2 * PAGE):
             content[page : page + PAGE] = bytes(PAGE)
             await fs.write(fh, page, bytes(PAGE))
@@ -242,7 +238,7 @@ async def test_compaction_only_briefly_delays_other_changes(monkeypatch):
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     async with filesystem(new_home()) as fs:
         size = 8 * items.MAX_EXTENT
-        attr, fh, content, _ = await write_here_and_there(fs, 3, 0, size)
+        attr, fh, content, _ = await write_scattered(fs, 3, 0, size)
         began, joined = trio.current_time() + compaction.FILE_IDLE, []
         while trio.current_time() < began + 3 * compaction.SESSION_IDLE_TIMEOUT:
             await fs.mkdir(1, b"%d" % len(joined), 0o755)

@@ -30,21 +30,21 @@ async def extents_of(fs, ino):
 
 
 async def test_a_small_file_is_inline_and_costs_two_commits():
-    home = new_home()
-    async with filesystem(home) as fs:
-        before = home.calls["vol.commit"]
+    leader = new_home()
+    async with filesystem(leader) as fs:
+        before = leader.calls["vol.commit"]
         ino = await write_file(fs, 1, b"a", b"x" * 4096)
         await fs.files.writeback.flush_all()
-        assert home.calls["vol.commit"] - before == 2
-        assert home.chunks.puts == 0
+        assert leader.calls["vol.commit"] - before == 2
+        assert leader.chunks.puts == 0
         assert await read_file(fs, ino) == b"x" * 4096
         [extent] = await extents_of(fs, ino)
         assert extent.data == b"x" * 4096
 
 
 async def test_small_appends_do_not_pile_up_as_items():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"log", 0o644)
         for n in range(200):
             await fs.write(fh, n * 100, b"%0100d" % n)
@@ -56,25 +56,25 @@ async def test_small_appends_do_not_pile_up_as_items():
 
 
 async def test_whole_windows_are_uploaded_before_a_sync():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         for n in range(13):
             await fs.write(fh, n * MIB, bytes([n]) * MIB)
         await trio.sleep(0.1)
-        assert home.chunks.puts == 3
+        assert leader.chunks.puts == 3
         assert (await fs.getattr((await fs.lookup(1, b"a")).ino)).size == 13 * MIB
         await fs.fsync(fh)
-        assert home.chunks.puts == 4
-        assert home.chunks.durable == set(home.chunks.stored)
+        assert leader.chunks.puts == 4
+        assert leader.chunks.durable == set(leader.chunks.stored)
         await fs.release(fh)
 
 
 async def test_a_commit_never_names_a_chunk_that_is_not_durable():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         seen = []
-        real = home.handle
+        real = leader.handle
 
         async def handle(method, args):
             if method == "vol.commit":
@@ -82,10 +82,10 @@ async def test_a_commit_never_names_a_chunk_that_is_not_durable():
                     for effect in effects:
                         if effect[0] == 0 and effect[1][8] == items.EXTENT:
                             fields = items.decode_extent(effect[2])
-                            seen.append(fields[2] in home.chunks.durable if fields[1] else True)
+                            seen.append(fields[2] in leader.chunks.durable if fields[1] else True)
             return await real(method, args)
 
-        home.handle = handle
+        leader.handle = handle
         for n in range(5):
             await write_file(fs, 1, b"f%d" % n, bytes([n]) * (5 * MIB + n * 1000))
         assert seen
@@ -93,12 +93,12 @@ async def test_a_commit_never_names_a_chunk_that_is_not_durable():
 
 
 async def test_scattered_writes_share_chunks_and_read_back():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         rng = random.Random(1)
         whole = bytearray(rng.randbytes(6 * MIB))
         ino = await write_file(fs, 1, b"a", bytes(whole))
-        puts = home.chunks.puts
+        puts = leader.chunks.puts
         fh = await fs.open(ino, writable=True)
         for _ in range(100):
             at, data = rng.randrange(6 * MIB - 9000), rng.randbytes(rng.randrange(1, 9000))
@@ -108,15 +108,15 @@ async def test_scattered_writes_share_chunks_and_read_back():
             begin = at - 50 if at > 50 else 0
             assert bytes(got) == bytes(whole[begin : begin + 10_000])
         await fs.fsync(fh)
-        assert home.chunks.puts - puts == 1
+        assert leader.chunks.puts - puts == 1
         assert await read_file(fs, ino) == bytes(whole)
         await fs.release(fh)
 
 
 async def test_writes_during_a_commit_are_kept():
-    home = new_home()
-    home.chunks.delay = 0.05
-    async with filesystem(home) as fs:
+    leader = new_home()
+    leader.chunks.delay = 0.05
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100_000)
         async with trio.open_nursery() as nursery:
@@ -127,23 +127,23 @@ async def test_writes_during_a_commit_are_kept():
         assert bytes(await fs.read(fh, 0, 200_000)) == want
         await fs.fsync(fh)
         await fs.release(fh)
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             assert await read_file(other, attr.ino) == want
 
 
 @pytest.mark.parametrize("over", [(0, 100_000), (0, 200_000), (10, 99_980)])
 async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_form(over):
     """A file that changes faster than its chunks are stored is durable after fsync nevertheless."""
-    home = new_home()
-    home.chunks.delay = 0.05
-    async with filesystem(home) as fs:
+    leader = new_home()
+    leader.chunks.delay = 0.05
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100_000)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(fs.fsync, fh)
             await trio.sleep(0.02)
             await fs.write(fh, over[0], b"b" * over[1])
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             assert await read_file(other, attr.ino) == b"a" * 100_000
         await fs.release(fh)
         want = b"a" * over[0] + b"b" * over[1] + b"a" * (100_000 - over[0] - over[1])
@@ -151,10 +151,10 @@ async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_fo
 
 
 async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
-    home = new_home()
-    home.chunks.delay = 0.05
+    leader = new_home()
+    leader.chunks.delay = 0.05
     data = b"abcd" * 2000
-    async with filesystem(home) as fs:
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, data)
         async with trio.open_nursery() as nursery:
@@ -166,8 +166,8 @@ async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
 
 
 async def test_dirty_data_is_committed_after_a_second():
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
         await trio.sleep(2)
@@ -176,10 +176,10 @@ async def test_dirty_data_is_committed_after_a_second():
 
 
 async def test_an_error_of_the_write_back_comes_once_and_the_data_is_kept():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
-        home.chunks.broken = True
+        leader.chunks.broken = True
         await fs.write(fh, 0, b"x" * 10_000)
         await trio.sleep(3)
         with pytest.raises(FsError) as caught:
@@ -187,29 +187,29 @@ async def test_an_error_of_the_write_back_comes_once_and_the_data_is_kept():
         assert caught.value.errno == errno.EIO
         with pytest.raises(FsError):
             await fs.fsync(fh)
-        home.chunks.broken = False
+        leader.chunks.broken = False
         await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 10_000
 
 
 async def test_a_full_cluster_is_enospc_at_close():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
-        home.chunks.full = True
+        leader.chunks.full = True
         await fs.write(fh, 0, b"x" * 10_000)
         with pytest.raises(FsError) as caught:
             await fs.flush(fh)
         assert caught.value.errno == errno.ENOSPC
-        home.chunks.full = False
+        leader.chunks.full = False
         await fs.release(fh)
         assert await read_file(fs, attr.ino) == b"x" * 10_000
 
 
 async def test_holes_read_as_zeros_and_truncation_forgets():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"end", at=9 * MIB)
         assert (await fs.getattr(ino)).size == 9 * MIB + 3
         assert await read_file(fs, ino) == bytes(9 * MIB) + b"end"
@@ -226,8 +226,8 @@ async def test_holes_read_as_zeros_and_truncation_forgets():
 
 
 async def test_a_deleted_open_file_is_readable_until_its_last_close():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         one, two = await fs.open(ino, writable=True), await fs.open(ino)
         await fs.unlink(1, b"a")
@@ -243,51 +243,51 @@ async def test_a_deleted_open_file_is_readable_until_its_last_close():
 
 
 async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
-    home = new_home()
-    async with filesystem(home, flush=False) as fs:
+    leader = new_home()
+    async with filesystem(leader, flush=False) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         await fs.open(ino)
         await fs.unlink(1, b"a")
-        home.fence(VOLUME, fs.session.sid)
+        leader.fence(VOLUME, fs.session.sid)
         fs.rpc.down = {1, 2, 3}
-    async with filesystem(home, seed=1) as other:
+    async with filesystem(leader, seed=1) as other:
         await trio.sleep(1)
         assert (await other.statfs()).inodes == 1
 
 
 async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", random.Random(1).randbytes(20 * MIB))
-    home.chunks.delay = 0.010
-    async with filesystem(home, seed=1) as fs:
+    leader.chunks.delay = 0.010
+    async with filesystem(leader, seed=1) as fs:
         fh = await fs.open(ino)
         began = trio.current_time()
         for at in range(0, 20 * MIB, 128 << 10):
             assert len(await fs.read(fh, at, 128 << 10)) == 128 << 10
-        assert home.chunks.reads <= 10  # several MiB at a time
+        assert leader.chunks.reads <= 10  # several MiB at a time
         assert fs.files.statistics()["cache"]["used"] == 20 * MIB
         assert trio.current_time() - began < 20 * 0.010 / 2
         await fs.release(fh)
 
 
 async def test_readers_of_one_chunk_share_a_fetch():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"z" * MIB)
         fh = await fs.open(ino)
         async with trio.open_nursery() as nursery:
             for n in range(8):
                 nursery.start_soon(fs.read, fh, n * 1000, 1000)
-        assert home.chunks.reads == 1
+        assert leader.chunks.reads == 1
         await fs.release(fh)
 
 
 async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", bytes(64 * MIB))
-    async with filesystem(home, seed=1, cache_bytes=8 * MIB) as fs:
+    async with filesystem(leader, seed=1, cache_bytes=8 * MIB) as fs:
         lengths = []
         real = fs.files.cache._chunks.read
 
@@ -307,8 +307,8 @@ async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
 
 
 async def test_close_to_open_between_two_clients():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"0" * 100_000)
         for n in range(1, 10):
             writer, reader = (a, b) if n % 2 else (b, a)
@@ -321,11 +321,11 @@ async def test_close_to_open_between_two_clients():
 
 
 async def test_a_lost_session_fails_dirty_files_once_and_keeps_their_data():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
-        home.fence(VOLUME, fs.session.sid)
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(0.05)
         with pytest.raises(FsError) as caught:
             await fs.flush(fh)
@@ -343,8 +343,8 @@ async def remove_at_once(fs, name):
 
 
 async def test_a_file_that_an_older_program_removed_is_stale():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"0")
         fh = await a.open(ino, writable=True)
         await remove_at_once(b, b"f")
@@ -359,9 +359,9 @@ async def test_a_file_that_an_older_program_removed_is_stale():
 
 
 async def test_a_writer_that_is_faster_than_the_cluster_waits():
-    home = new_home()
-    home.chunks.delay = 0.5
-    async with filesystem(home) as fs:
+    leader = new_home()
+    leader.chunks.delay = 0.5
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         data = bytes(MIB)
         for n in range(200):
@@ -372,8 +372,8 @@ async def test_a_writer_that_is_faster_than_the_cluster_waits():
 
 
 async def test_a_fragmented_file_is_compacted_without_changing_its_content():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         rng = random.Random(2)
         whole = bytearray(rng.randbytes(6 * MIB))
         ino = await write_file(fs, 1, b"a", bytes(whole))
@@ -395,14 +395,14 @@ async def test_a_fragmented_file_is_compacted_without_changing_its_content():
 
 
 async def test_compaction_never_undoes_concurrent_writes(monkeypatch):
-    monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it waits for nobody
+    monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it does not wait
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"a", bytes(MIB))
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
         whole, rng = bytearray(MIB), random.Random(3)
-        home.chunks.delay = 0.02  # compaction takes long
+        leader.chunks.delay = 0.02  # compaction takes long
         for n in range(150):
             fs, fh = ((a, one), (b, two))[n % 2]
             at, data = rng.randrange(MIB - 100), bytes([n]) * 100
@@ -430,8 +430,8 @@ async def test_a_compaction_that_does_not_recheck_is_detected(monkeypatch):
 
 async def test_two_first_contents_of_a_file_conflict():
     """The first write to a file reads no extents, and relies on being the first."""
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.release(fh)
         content = contents.FileContents(fs.namespace, clear_privileges=True)
@@ -461,8 +461,8 @@ async def meanwhile(first, *others, after=0.02):
 
 async def test_a_file_is_never_seen_half_truncated():
     """The committed and the uncommitted data are truncated together."""
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"b" * 10_000)
@@ -485,8 +485,8 @@ async def test_a_file_is_never_seen_half_truncated():
 
 
 async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         fs.rpc.delay = 0.1
@@ -505,8 +505,8 @@ async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
 @pytest.mark.parametrize(("append", "size"), [(False, 3), (False, 9), (True, 3)])
 async def test_data_below_a_truncation_is_committed_with_it(append, size):
     """Zeros in its place would be neither what was there before nor after."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         attr, handle = await fs.create(1, b"f", 0o644)
         await (fs.append(handle, b"abcdef") if append else fs.write(handle, 0, b"abcdef"))
         await fs.setattr(attr.ino, size=size)
@@ -516,8 +516,8 @@ async def test_data_below_a_truncation_is_committed_with_it(append, size):
 
 
 async def test_a_failed_truncation_keeps_the_written_data():
-    home = new_home()
-    async with filesystem(home, deadline=2.0) as fs:
+    leader = new_home()
+    async with filesystem(leader, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 50, b"b" * 100)
@@ -538,7 +538,7 @@ async def test_a_failed_truncation_keeps_the_written_data():
         assert await read_file(fs, ino) == want
 
 
-async def test_the_mutant_that_keeps_what_a_failed_truncation_cut_is_found(monkeypatch):
+async def test_a_mutant_that_loses_data_in_a_failed_truncation_is_detected(monkeypatch):
     monkeypatch.setattr(WriteBuffer, "restore", lambda *_: None)
     with violates('["uncommitted"] == 100'):
         await test_a_failed_truncation_keeps_the_written_data()
@@ -546,13 +546,13 @@ async def test_the_mutant_that_keeps_what_a_failed_truncation_cut_is_found(monke
 
 async def test_fsync_beside_a_truncation_waits_for_it():
     """What was written before is durable then, or durably cut."""
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
         await fs.write(fh, 0, b"b" * 20_000)
         fs.rpc.delay = 0.1
-        async with filesystem(home, seed=1, mode="ro") as other:
+        async with filesystem(leader, seed=1, mode="ro") as other:
             _, _, found = await meanwhile(
                 lambda: fs.setattr(ino, size=0),
                 lambda: fs.fsync(fh),
@@ -565,8 +565,8 @@ async def test_fsync_beside_a_truncation_waits_for_it():
 
 
 async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fs.rpc.delay = 0.1
         opened = []
@@ -588,8 +588,8 @@ async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later()
 
 
 async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100)
         await fs.setattr(attr.ino, size=50)
@@ -600,10 +600,10 @@ async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
 
 
 async def test_data_discarded_during_its_upload_is_not_committed():
-    """The session was lost with the delegation: others may have changed the file since."""
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True) as fs:
+    """The session was lost with the write lease: others may have changed the file since."""
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 50_000)
         for n in range(5):
             await write_file(fs, 1, b"f%d" % n, b"")
@@ -611,7 +611,7 @@ async def test_data_discarded_during_its_upload_is_not_committed():
         assert fs.session.commits_locally
         fh = await fs.open(ino, writable=True)
         await fs.session.commit_pending()
-        home.chunks.delay = 3.0
+        leader.chunks.delay = 3.0
         await fs.write(fh, 0, b"b" * 50_000)
 
         async def sync():
@@ -620,25 +620,25 @@ async def test_data_discarded_during_its_upload_is_not_committed():
             assert caught.value.errno == errno.EIO
 
         async def lose():
-            revoke_and_change(home, ino)
+            revoke_and_change(leader, ino)
 
         await meanwhile(sync, lose)
-        home.chunks.delay = 0.0
+        leader.chunks.delay = 0.0
         await fs.fsync(fh)
         await fs.release(fh)
         assert await read_file(fs, ino) == b"a" * 50_000
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             assert await read_file(other, ino) == b"a" * 50_000
 
 
 @pytest.mark.parametrize("how", ["close", "chmod", "utimes"])
 async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(how):
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         other = await fs.open(attr.ino, writable=True)
         await fs.write(fh, 0, b"hello")
-        home.fence(VOLUME, fs.session.sid)
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(0.05)
         if how == "close":
             await fs.release(other)
@@ -654,8 +654,8 @@ async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(h
 
 
 async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         fh = await fs.open(ino)
         fs.rpc.delay = 0.1
@@ -666,8 +666,8 @@ async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
 
 
 async def test_an_unmount_commits_all_files_though_one_cannot_be():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         stale = await write_file(a, 1, b"gone", b"0")
         fh = await a.open(stale, writable=True)
         await remove_at_once(b, b"gone")
@@ -688,9 +688,9 @@ async def test_an_unmount_commits_all_files_though_one_cannot_be():
 
 
 async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
-    home = new_home()
-    home.chunks.delay = 0.5
-    async with filesystem(home) as fs:
+    leader = new_home()
+    leader.chunks.delay = 0.5
+    async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         data = bytes(4 * MIB)
         for _ in range(60):
@@ -702,8 +702,8 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
 async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(monkeypatch):
     for module in ("dirty", "writeback"):
         monkeypatch.setattr(f"dfs.client.data.{module}.MAX_DIRTY", 100_000)
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         stale = await write_file(a, 1, b"gone", b"0")
         one = await a.open(stale, writable=True)
         _, two = await a.create(1, b"b", 0o644)
@@ -722,8 +722,8 @@ async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(mon
 
 
 async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         real = fs._chunks.put_prepared
         broken = trio.Event()
@@ -768,10 +768,10 @@ async def test_many_pieces_are_committed_early(many):
 
 @pytest.mark.full
 async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
-        home.chunks.full = True
+        leader.chunks.full = True
         tried = []
         real = fs.files.commits.commit
 
@@ -784,7 +784,7 @@ async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
             await fs.write(fh, n * 9000, b"%d" % n)
         await trio.sleep(10 * writeback.MAX_AGE)
         assert 2 <= len(tried) <= 11
-        home.chunks.full = False
+        leader.chunks.full = False
         await fs.fsync(fh)
         await fs.release(fh)
 
@@ -793,8 +793,8 @@ LAST = items.MAX_OFFSET
 
 
 async def test_offsets_at_the_limits():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         for at, length, code in [
             (-1, 1, errno.EINVAL),
@@ -835,8 +835,8 @@ async def test_offsets_at_the_limits():
 
 
 async def test_an_open_that_cannot_truncate_leaves_nothing_open():
-    home = new_home()
-    async with filesystem(home, deadline=2.0) as fs:
+    leader = new_home()
+    async with filesystem(leader, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
         real = fs.files.truncator.truncate
 
@@ -857,8 +857,8 @@ async def test_an_open_that_cannot_truncate_leaves_nothing_open():
 async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(monkeypatch):
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     monkeypatch.setattr(contents, "FRAGMENTED", 2)
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * MIB)
         for _ in range(3):
             fh = await fs.open(ino, writable=True)
@@ -877,8 +877,8 @@ async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(mon
 
 @pytest.mark.parametrize("length", [100_000, 3 * MIB])
 async def test_a_reader_gets_no_less_when_a_fetch_has_a_defect(length):
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * length)
         fh = await fs.open(ino)
         cache = fs.files.cache

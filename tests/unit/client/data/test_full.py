@@ -49,95 +49,95 @@ async def dirty(fs, name, data):
 
 @pytest.mark.parametrize("size", [100, 100_000])
 async def test_fsync_under_the_delegation_reports_enospc_and_the_next_one_succeeds(size):
-    home = delegating()
-    async with holder(home) as fs:
+    leader = delegating()
+    async with holder(leader) as fs:
         sid = fs.session.sid
         ino, fh = await dirty(fs, b"f", b"x" * size)
-        home.full = {1, 2, 3}
+        leader.full = {1, 2, 3}
         for _ in range(2):
-            told = await outcome(fs.fsync, fh)
-            assert told.code == errno.ENOSPC
-            assert told.seconds < SOON
+            result = await outcome(fs.fsync, fh)
+            assert result.code == errno.ENOSPC
+            assert result.seconds < SOON
         assert "write because their disks are full: node1 /disk1" in fs.session.disk_full_reason
         handle = await fs.opendir(ROOT_INO)
         assert (await outcome(fs.fsyncdir, handle)).code == errno.ENOSPC
         await fs.rename(ROOT_INO, b"f", ROOT_INO, b"g")  # acknowledged: it must not be lost
         assert await read_file(fs, ino) == b"x" * size
 
-        home.full = set()
+        leader.full = set()
         assert await outcome(fs.fsync, fh) == Outcome(0, pytest.approx(0.5, abs=0.5))
         assert fs.session.disk_full_reason == ""
         assert fs.session.sid == sid
         await fs.release(fh)
-        async with filesystem(home, seed=2) as other:
+        async with filesystem(leader, seed=2) as other:
             assert b"g" in await names(other, ROOT_INO)
             assert await read_file(other, ino) == b"x" * size
 
 
 @pytest.mark.parametrize("size", [100, 100_000])
 async def test_fsync_without_the_delegation_reports_enospc_and_the_next_one_succeeds(size):
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         sid = fs.session.sid
         ino, fh = await dirty(fs, b"f", b"x" * size)
-        home.full = {1, 3}
+        leader.full = {1, 3}
         for _ in range(2):
-            told = await outcome(fs.fsync, fh)
-            assert told.code == errno.ENOSPC
-            assert told.seconds < SOON
+            result = await outcome(fs.fsync, fh)
+            assert result.code == errno.ENOSPC
+            assert result.seconds < SOON
         assert await read_file(fs, ino) == b"x" * size
-        home.full = set()
+        leader.full = set()
         await trio.sleep(0.6)
         assert (await outcome(fs.fsync, fh)).code == 0
         assert fs.session.sid == sid
         await fs.release(fh)
-    async with filesystem(home, seed=2) as other:
+    async with filesystem(leader, seed=2) as other:
         assert await read_file(other, ino) == b"x" * size
 
 
 async def test_a_change_accepted_before_the_disks_filled_takes_effect_once():
     """The request's outcome is unknown: its answer was lost."""
-    home = new_home()
-    async with filesystem(home, deadline=20.0) as fs:
+    leader = new_home()
+    async with filesystem(leader, deadline=20.0) as fs:
         ino, fh = await dirty(fs, b"f", b"old" * 10)
         fs.rpc.lose_answer = 1.0
         with trio.move_on_after(0.1):
             await fs.fsync(fh)
         fs.rpc.lose_answer = 0.0
-        home.full = {1, 2, 3}
+        leader.full = {1, 2, 3}
         await fs.write(fh, 0, b"new" * 10)
         assert (await outcome(fs.fsync, fh)).code == errno.ENOSPC
-        home.full = set()
+        leader.full = set()
         await trio.sleep(1)
         await fs.fsync(fh)
         await fs.release(fh)
-    async with filesystem(home, seed=2) as other:
+    async with filesystem(leader, seed=2) as other:
         assert await read_file(other, ino) == b"new" * 10
 
 
 async def test_an_unsent_operation_is_definitely_refused():
     """The operation in flight is not refused: it waits, keeps its session and has one outcome."""
-    home = new_home()
-    async with filesystem(home, deadline=10.0) as fs:
+    leader = new_home()
+    async with filesystem(leader, deadline=10.0) as fs:
         sid = fs.session.sid
-        home.full = {1, 2}
-        told = {}
+        leader.full = {1, 2}
+        result = {}
 
         async def run(name):
-            told[name] = await outcome(fs.mkdir, ROOT_INO, name, 0o755)
+            result[name] = await outcome(fs.mkdir, ROOT_INO, name, 0o755)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run, b"sent")
             await trio.sleep(0.1)
             nursery.start_soon(run, b"queued")
             await trio.sleep(SOON)
-            assert told.keys() == {b"queued"}
-            assert told[b"queued"].code == errno.ENOSPC
-        assert told[b"sent"].code == errno.EIO
-        assert 10 <= told[b"sent"].seconds < 12
+            assert result.keys() == {b"queued"}
+            assert result[b"queued"].code == errno.ENOSPC
+        assert result[b"sent"].code == errno.EIO
+        assert 10 <= result[b"sent"].seconds < 12
         assert fs.session.sid == sid
         assert await names(fs, ROOT_INO) == []  # reads need no disk space
-        home.full = set()
+        leader.full = set()
         await trio.sleep(1)
         assert await names(fs, ROOT_INO) == [b"sent"]
         await fs.mkdir(ROOT_INO, b"later", 0o755)
@@ -146,35 +146,35 @@ async def test_an_unsent_operation_is_definitely_refused():
 
 @pytest.mark.full
 async def test_too_many_pending_changes_are_refused_without_waiting():
-    home = delegating()
-    async with holder(home) as fs:
-        home.full = {1, 2, 3}
-        told = Outcome(0, 0.0)
+    leader = delegating()
+    async with holder(leader) as fs:
+        leader.full = {1, 2, 3}
+        result = Outcome(0, 0.0)
         count = 0
-        while not told.code:
-            told = await outcome(fs.mkdir, ROOT_INO, b"%d" % count + b"y" * 200, 0o755)
+        while not result.code:
+            result = await outcome(fs.mkdir, ROOT_INO, b"%d" % count + b"y" * 200, 0o755)
             count += 1
             if count % 100 == 0:
                 await trio.lowlevel.checkpoint()
-        assert told.code == errno.ENOSPC
-        assert told.seconds < SOON
-        home.full = set()
+        assert result.code == errno.ENOSPC
+        assert result.seconds < SOON
+        leader.full = set()
         await fs.session.commit_pending()
         assert len([n for n in await names(fs, ROOT_INO) if b"y" in n]) == count - 1
 
 
 @pytest.mark.parametrize("delegate", [True, False])
 async def test_an_unmount_waits_for_free_space(delegate):
-    home = delegating() if delegate else new_home()
-    opened = holder(home) if delegate else filesystem(home)
+    leader = delegating() if delegate else new_home()
+    opened = holder(leader) if delegate else filesystem(leader)
     async with opened as fs:
         await write_file(fs, ROOT_INO, b"before", b"1")
         ino, fh = await dirty(fs, b"f", b"2")
-        home.full = {1, 2, 3}
+        leader.full = {1, 2, 3}
 
         async def make_room():
             await trio.sleep(5)
-            home.full = set()
+            leader.full = set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(make_room)
@@ -182,33 +182,33 @@ async def test_an_unmount_waits_for_free_space(delegate):
             await fs.shut_down()
             assert 5 <= trio.current_time() - began < 7
         await fs.release(fh)
-        async with filesystem(home, seed=2) as other:
+        async with filesystem(leader, seed=2) as other:
             assert await read_file(other, ino) == b"2"
 
 
 async def test_an_unmount_gives_up_when_no_space_is_freed():
-    home = delegating()
-    async with holder(home, deadline=8.0, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, deadline=8.0, flush=False) as fs:
         await dirty(fs, b"f", b"2")
-        home.full = {1, 2, 3}
-        told = await outcome(fs.shut_down)
-        assert told.code == errno.ENOSPC
-        assert 8 <= told.seconds < 10
+        leader.full = {1, 2, 3}
+        result = await outcome(fs.shut_down)
+        assert result.code == errno.ENOSPC
+        assert 8 <= result.seconds < 10
 
 
 async def test_neither_one_full_disk_nor_unresponsive_replicas_cause_enospc():
-    home = new_home()
-    async with filesystem(home, deadline=5.0, flush=False) as fs:
-        home.full = {2}
+    leader = new_home()
+    async with filesystem(leader, deadline=5.0, flush=False) as fs:
+        leader.full = {2}
         assert await stalled_by_disks(fs.session.cluster, VOLUME) == ""
         assert (await outcome(fs.mkdir, ROOT_INO, b"d", 0o755)).code == 0
-        home.full = {1, 2, 3}
+        leader.full = {1, 2, 3}
         fs.rpc.down = {1, 2, 3}
         assert await stalled_by_disks(fs.session.cluster, VOLUME) == ""
         _, fh = await dirty_without_create(fs)
-        told = await outcome(fs.fsync, fh)
-        assert told.code == errno.EIO
-        assert 5 <= told.seconds < 7
+        result = await outcome(fs.fsync, fh)
+        assert result.code == errno.EIO
+        assert 5 <= result.seconds < 7
 
 
 async def dirty_without_create(fs):
@@ -219,36 +219,36 @@ async def dirty_without_create(fs):
 
 
 async def test_disks_are_not_probed_while_commits_succeed():
-    home = delegating()
-    async with holder(home) as fs:
-        before = home.calls.get("node.space", 0)
+    leader = delegating()
+    async with holder(leader) as fs:
+        before = leader.calls.get("node.space", 0)
         for i in range(20):
             await write_file(fs, ROOT_INO, b"f%d" % i, b"x")
             await fs.session.commit_pending()
             await trio.sleep(stall.STALLED / 3)
         await trio.sleep(60)
-        assert home.calls.get("node.space", 0) == before
+        assert leader.calls.get("node.space", 0) == before
 
 
 @pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
 async def test_opening_a_session_on_full_disks_fails_without_waiting(mode):
-    home = new_home()
-    home.full = {1, 2}
-    session = Session(home.client(), VOLUME, mode=mode)
-    told = await outcome(session.run)
-    assert told.code == errno.ENOSPC
-    assert told.seconds < SOON
+    leader = new_home()
+    leader.full = {1, 2}
+    session = Session(leader.client(), VOLUME, mode=mode)
+    result = await outcome(session.run)
+    assert result.code == errno.ENOSPC
+    assert result.seconds < SOON
 
 
 async def test_a_lost_session_is_opened_again_when_there_is_free_space():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         await write_file(fs, ROOT_INO, b"f", b"x")
-        home.full = {1, 2, 3}
-        home.fence(VOLUME, fs.session.sid)
+        leader.full = {1, 2, 3}
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(10)
         assert fs.session.over
-        home.full = set()
+        leader.full = set()
         await trio.sleep(5)
         assert await names(fs, ROOT_INO) == [b"f"]
 
@@ -292,10 +292,10 @@ def for_certain(monkeypatch):
 @pytest.mark.parametrize(
     ("mutant", "violation"),
     [
-        (late, "assert told.seconds < SOON"),
-        (any_reason, "assert told.code == errno.EIO"),
-        (gives_up, "assert told.code == errno.ENOSPC"),
-        (for_certain, 'assert told.keys() == {b"queued"}'),
+        (late, "assert result.seconds < SOON"),
+        (any_reason, "assert result.code == errno.EIO"),
+        (gives_up, "assert result.code == errno.ENOSPC"),
+        (for_certain, 'assert result.keys() == {b"queued"}'),
     ],
 )
 async def test_mutants_of_the_full_disk_handling_are_detected(mutant, monkeypatch, violation):
@@ -305,12 +305,12 @@ async def test_mutants_of_the_full_disk_handling_are_detected(mutant, monkeypatc
 
 async def test_a_failed_shutdown_is_not_retried():
     """An unmount waits for a quorum only once."""
-    home = delegating()
-    cluster = home.client(seed=3)
+    leader = delegating()
+    cluster = leader.client(seed=3)
     began = []
 
     async def session():
-        async with open_filesystem(cluster, VOLUME, lambda _: home.chunk_client()) as fs:
+        async with open_filesystem(cluster, VOLUME, lambda _: leader.chunk_client()) as fs:
             await fs.session.transact(lambda txn: make_root(txn, 1))
             await hold(fs)
             await fs.mkdir(ROOT_INO, b"last", 0o755)

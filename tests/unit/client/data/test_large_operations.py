@@ -1,4 +1,4 @@
-"""Operations that are larger than one commit, with and without the delegation.
+"""Operations that are larger than one commit, with and without the write lease.
 
 The limits of a commit are lowered, for the client and for the fake leader, so that small files
 reach them.
@@ -19,7 +19,7 @@ from dfs.volume.commitsize import TooLarge
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
 
 BYTES, EFFECTS = 256 << 10, 1000
-PIECE = 4000  # bytes that are stored inline with and without the delegation
+PIECE = 4000  # bytes that are stored inline with and without the write lease
 
 both = pytest.mark.parametrize("delegated", [False, True])
 
@@ -37,9 +37,9 @@ def low_limits(monkeypatch):
 @contextlib.asynccontextmanager
 async def volume(delegated):
     """(file system, expected contents by inode); a second client compares them at the end."""
-    home, expected = new_home(), {}
-    home.delegates = delegated
-    async with filesystem(home, delegate=delegated) as fs:
+    leader, expected = new_home(), {}
+    leader.delegates = delegated
+    async with filesystem(leader, delegate=delegated) as fs:
         for number in range(20):
             await fs.mkdir(1, b"warm-%d" % number, 0o755)
         await trio.sleep(1)
@@ -48,7 +48,7 @@ async def volume(delegated):
         yield fs, expected
         await fs.shut_down()
         assert fs.session.generation == 1, "the session was lost"
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             for ino, data in expected.items():
                 assert await read_file(other, ino) == data
 
@@ -106,7 +106,7 @@ async def test_a_hole_over_many_extents_is_complete(delegated):
 
 
 @both
-async def test_more_writes_than_a_commit_holds_are_synced_with_what_was_appended(delegated):
+async def test_more_writes_than_a_commit_holds_are_synced_with_the_appends(delegated):
     async with volume(delegated) as (fs, expected):
         attr, handle = await fs.create(1, b"file", 0o644)
         data = expected[attr.ino] = bytearray()

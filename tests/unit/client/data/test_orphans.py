@@ -31,8 +31,8 @@ async def read(fs, handle):
 @pytest.mark.parametrize("how", ["unlink", "replace"])
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, mode):
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1, mode=mode) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1, mode=mode) as b:
         ino = await write_file(a, 1, b"f", b"old")
         one, two = await b.open(ino), await b.open(ino, writable=mode == "rw")
         if how == "unlink":
@@ -58,25 +58,25 @@ async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, 
 
 @pytest.mark.full
 async def test_unused_orphans_are_purged_soon_and_in_batches():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(300):
             await write_file(a, 1, b"%d" % n, b"x")
         await b.session.refresh()
         for n in range(300):
             await (a, b)[n % 2].unlink(1, b"%d" % n)
-        commits = home.calls["vol.commit"]
+        commits = leader.calls["vol.commit"]
         await trio.sleep(SOON)
         assert await inodes(a) == 1
-        assert home.calls["vol.commit"] - commits < 8
-        assert home.calls["vol.held"] < 12
+        assert leader.calls["vol.commit"] - commits < 8
+        assert leader.calls["vol.held"] < 12
 
 
 @pytest.mark.full
 async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypatch):
     monkeypatch.setattr(orphans, "MAX_TRACKED", 30)
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         handles = []
         for n in range(200):
             await write_file(a, 1, b"%d" % n, b"x")
@@ -94,41 +94,41 @@ async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypat
 
 
 async def test_short_sessions_do_not_postpone_the_scan_forever():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1, mode="ro") as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1, mode="ro") as b:
         handle = await b.open(await write_file(a, 1, b"f", b"x"))
         await a.unlink(1, b"f")
         await trio.sleep(SOON)
         await b.release(handle)  # A read-only client purges nothing, so only a scan finds the file.
         for seed in range(2, 25):
-            async with filesystem(home, seed=seed, mode="ro", flush=False) as command:
+            async with filesystem(leader, seed=seed, mode="ro", flush=False) as command:
                 await trio.sleep(orphans.SCAN_DELAY - 2)
                 await command.session.close()
         assert await inodes(a) == 1
 
 
 async def test_a_lone_client_purges_without_extra_requests():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.unlink(1, b"f")
         with pytest.raises(FsError) as caught:
             await fs.getattr(ino)
         assert caught.value.errno == errno.ESTALE
         await trio.sleep(60)
-        assert not {"vol.held", "vol.follow"} & home.calls.keys()
+        assert not {"vol.held", "vol.follow"} & leader.calls.keys()
 
 
 async def test_a_client_that_joins_during_a_removal_can_keep_the_file_open():
     """The removing client prepared the removal while it believed that it was alone."""
-    home = new_home()
-    async with filesystem(home) as a:
+    leader = new_home()
+    async with filesystem(leader) as a:
         ino = await write_file(a, 1, b"f", b"x")
         a.rpc.delay = 1.0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(a.unlink, 1, b"f")
             await trio.sleep(0.5)
-            async with filesystem(home, seed=1) as b:
+            async with filesystem(leader, seed=1) as b:
                 handle = await b.open(ino)
                 await trio.sleep(20)
                 assert b"f" not in [name for name, *_ in await b.list(1)]
@@ -137,8 +137,8 @@ async def test_a_client_that_joins_during_a_removal_can_keep_the_file_open():
 
 
 async def test_a_file_without_a_name_is_not_opened_again():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x")
         handle = await a.open(ino)
         await a.unlink(1, b"f")
@@ -152,10 +152,10 @@ async def test_a_file_without_a_name_is_not_opened_again():
 
 
 async def test_a_dead_client_holds_nothing_for_long():
-    home = new_home()
-    async with filesystem(home) as a:
+    leader = new_home()
+    async with filesystem(leader) as a:
         ino = await write_file(a, 1, b"f", b"x")
-        async with filesystem(home, seed=1, flush=False) as b:
+        async with filesystem(leader, seed=1, flush=False) as b:
             await b.open(ino)
             await write_file(b, 1, b"g", b"x")
             await b.open((await b.lookup(1, b"g")).ino)
@@ -164,21 +164,21 @@ async def test_a_dead_client_holds_nothing_for_long():
         await a.unlink(1, b"f")
         await trio.sleep(60)
         assert await inodes(a) == 3
-        home.silent.add(sid)
+        leader.silent.add(sid)
         await trio.sleep(60)
         assert await inodes(a) == 1
 
 
 async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
-    home = new_home(quota_bytes=100_000, quota_inodes=10)
-    async with filesystem(home) as a, filesystem(home, seed=1):
+    leader = new_home(quota_bytes=100_000, quota_inodes=10)
+    async with filesystem(leader) as a, filesystem(leader, seed=1):
         for size, names in ((90_000, [b"f"]), (1, [b"%d" % n for n in range(9)])):
             for _ in range(3):
                 for name in names:
                     await write_file(a, 1, name, b"x" * size)
                 for name in names:
                     await a.unlink(1, name)
-        async with filesystem(home, seed=2) as c:
+        async with filesystem(leader, seed=2) as c:
             ino = await write_file(a, 1, b"held", b"x" * 90_000)
             handle = await c.open(ino)
             await a.unlink(1, b"held")
@@ -196,9 +196,9 @@ async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
 
 @pytest.mark.full
 async def test_removal_works_with_replicas_of_an_older_version():
-    home = new_home()
-    home.older = True
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    leader.older = True
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x")
         handle = await b.open(ino)
         await a.unlink(1, b"f")
@@ -213,12 +213,12 @@ async def test_removal_works_with_replicas_of_an_older_version():
 
 
 async def test_after_a_lost_session_purged_files_are_reported_and_the_others_stay_open():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         gone, kept = [await write_file(a, 1, name, b"x") for name in (b"gone", b"kept")]
         handles = [await b.open(gone), await b.open(kept)]
         b.rpc.down = {1, 2, 3}
-        home.fence(VOLUME, b.session.sid)
+        leader.fence(VOLUME, b.session.sid)
         await a.unlink(1, b"gone")
         await trio.sleep(10)
         b.rpc.down = set()
@@ -235,8 +235,8 @@ async def test_after_a_lost_session_purged_files_are_reported_and_the_others_sta
 
 
 async def test_a_new_file_stays_open_if_another_client_removes_it_at_once():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             name = b"%d" % n
 
@@ -260,8 +260,8 @@ async def test_a_new_file_stays_open_if_another_client_removes_it_at_once():
 
 
 async def test_a_removed_file_is_readable_by_all_clients_that_have_it_open():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x" * 10_000)
         one, two = await a.open(ino, writable=True), await b.open(ino)
         await b.unlink(1, b"f")
@@ -280,8 +280,8 @@ async def test_a_removed_file_is_readable_by_all_clients_that_have_it_open():
 
 
 async def test_an_unnamed_file_is_purged_at_close_unless_it_was_linked():
-    home = new_home()
-    async with filesystem(home) as a, filesystem(home, seed=1) as b:
+    leader = new_home()
+    async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         before = await inodes(b)
         attr, kept = await a.create_unnamed(1, 0o640)
         _, dropped = await a.create_unnamed(1, 0o600)

@@ -48,11 +48,11 @@ class Image:
 
 
 async def test_a_window_is_rewritten_only_after_many_overwrites():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         image = await Image().create(fs, 1)
         await image.overwrite(syncs=30, writes=25, pause=5)
-        written = sum(map(len, home.chunks.stored.values())) - len(image.content)
+        written = sum(map(len, leader.chunks.stored.values())) - len(image.content)
         assert written < 4 * 750 * PAGE
         assert fs.files.statistics()["compacted"] > 500
         assert len(await image.extents()) <= extents.MAX_PATCHED + compaction.RECHECK
@@ -67,13 +67,13 @@ async def test_an_eager_compaction_is_detected(monkeypatch):
 
 
 async def test_inline_overwrites_leave_the_metadata_without_a_rewrite_of_their_window():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         image = await Image().create(fs, 1)
         await image.overwrite(syncs=190, writes=1, pause=1, page=4096)
         inline = sum(len(e.data or b"") for e in await image.extents())
         assert inline <= compaction.MAX_INLINE + compaction.RECHECK * 4096
-        assert sum(map(len, home.chunks.stored.values())) <= len(image.content) + 190 * 4096
+        assert sum(map(len, leader.chunks.stored.values())) <= len(image.content) + 190 * 4096
         await image.check(fs)
 
 
@@ -94,11 +94,11 @@ async def test_a_rewrite_is_not_wasted_if_its_window_changes_meanwhile(monkeypat
 
 
 async def test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         image = await Image().create(fs, 4)
         await image.overwrite(syncs=5, writes=100, pause=0)
-    async with filesystem(home, seed=1) as fs:
+    async with filesystem(leader, seed=1) as fs:
         await image.check(fs, 128 << 10)  # with 1 MiB of read-ahead
         await trio.sleep(1)
         fetched = fs.files.statistics()["cache"]["used"]

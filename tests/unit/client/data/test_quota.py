@@ -32,9 +32,9 @@ async def set_quota(fs, size, inodes):
 
 @pytest.mark.parametrize("delegates", [False, True])
 async def test_a_write_over_the_quota_is_refused_at_once_and_accepted_data_is_kept(delegates):
-    home = new_home(quota_bytes=100_000)
-    home.delegates = delegates
-    async with filesystem(home, delegate=delegates) as fs:
+    leader = new_home(quota_bytes=100_000)
+    leader.delegates = delegates
+    async with filesystem(leader, delegate=delegates) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         for at in range(0, 100_000, 10_000):
             await fs.write(fh, at, b"x" * 10_000)
@@ -49,8 +49,8 @@ async def test_a_write_over_the_quota_is_refused_at_once_and_accepted_data_is_ke
 
 
 async def test_data_of_other_files_counts_against_the_quota():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs:
         one, two = [(await fs.create(1, name, 0o644))[1] for name in (b"a", b"b")]
         await fs.write(one, 0, b"x" * 70_000)
         with over_quota():
@@ -65,8 +65,8 @@ async def test_data_of_other_files_counts_against_the_quota():
 
 
 async def test_deleting_and_truncating_release_quota():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs:
         await write_file(fs, 1, b"a", b"x" * 60_000)
         ino = await write_file(fs, 1, b"b", b"x" * 40_000)
         await fs.setattr(ino, size=10_000)
@@ -82,8 +82,8 @@ async def test_deleting_and_truncating_release_quota():
 
 
 async def test_discarded_dirty_data_releases_its_quota():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 90_000)
         await fs.unlink(1, b"a")
@@ -102,8 +102,8 @@ async def test_discarded_dirty_data_releases_its_quota():
 
 
 async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 60_000)
         with over_quota():
@@ -116,8 +116,8 @@ async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
 
 
 async def test_holes_count_by_their_size():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         with over_quota():
             await fs.write(fh, 100_000, b"end")
@@ -127,8 +127,8 @@ async def test_holes_count_by_their_size():
 
 
 async def test_inodes_are_counted_too_the_root_among_them():
-    home = new_home(quota_inodes=3)
-    async with filesystem(home) as fs:
+    leader = new_home(quota_inodes=3)
+    async with filesystem(leader) as fs:
         await fs.mkdir(1, b"a", 0o755)
         await fs.symlink(1, b"b", b"target")
         for make in (fs.create(1, b"c", 0o644), fs.mkdir(1, b"c", 0o755)):
@@ -141,8 +141,8 @@ async def test_inodes_are_counted_too_the_root_among_them():
 
 
 async def test_a_new_quota_reaches_every_client_and_overrides_the_first():
-    home = new_home(quota_bytes=10_000)
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home(quota_bytes=10_000)
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         await write_file(fs, 1, b"a", b"x" * 10_000)
         await set_quota(other, 20_000, 0)
         await fs.session.refresh()
@@ -163,11 +163,11 @@ async def test_a_new_quota_reaches_every_client_and_overrides_the_first():
 
 
 async def test_the_quota_is_read_from_a_checkpoint():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         await set_quota(fs, 10_000, 0)
-        home.checkpoint(VOLUME)
-    async with filesystem(home, seed=1) as fs:
+        leader.checkpoint(VOLUME)
+    async with filesystem(leader, seed=1) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         with over_quota():
             await fs.write(fh, 0, b"x" * 10_001)
@@ -175,8 +175,8 @@ async def test_the_quota_is_read_from_a_checkpoint():
 
 
 async def test_several_clients_exceed_the_quota_only_by_their_buffers_and_lose_nothing():
-    home = new_home(quota_bytes=100_000)
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home(quota_bytes=100_000)
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         written = []
         for each, name in ((fs, b"a"), (other, b"b")):
             attr, fh = await each.create(1, name, 0o644)
@@ -251,7 +251,7 @@ async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
         assert not fs.namespace.quota.limited
 
 
-async def test_writes_wait_while_the_collector_makes_room():
+async def test_writes_wait_while_the_collector_frees_space():
     async with filesystem(new_home()) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         fs.refuse("", "3 disks are full", coming=True)
@@ -272,19 +272,19 @@ async def test_writes_wait_while_the_collector_makes_room():
 
 
 async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_free_space():
-    home = new_home()
+    leader = new_home()
     looks = []
-    async with filesystem(home) as fs:
+    async with filesystem(leader) as fs:
         fs.quota.use_cluster_watch(SimpleNamespace(look=lambda: looks.append(1)))
         _, fh = await fs.create(1, b"a", 0o644)
-        home.chunks.full = True
+        leader.chunks.full = True
         async with trio.open_nursery() as nursery:
             await fs.write(fh, 0, b"x" * 10 * KIB)
             nursery.start_soon(fs.fsync, fh)
             await trio.sleep(1)
             fs.refuse("", "3 disks are full", coming=True)
             await trio.sleep(5)
-            home.chunks.full = False
+            leader.chunks.full = False
             fs.refuse("", "")
         assert looks == [1]
         await fs.release(fh)
@@ -292,13 +292,13 @@ async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_free_spa
 
 async def test_lack_of_space_for_a_chunk_is_reported_although_some_servers_have_space():
     """A server is full, one is down, and the collector says that it makes room."""
-    home = new_home()
+    leader = new_home()
     watch = SimpleNamespace(look=lambda: None)
-    async with filesystem(home, flush=False) as fs:
+    async with filesystem(leader, flush=False) as fs:
         fs.quota.use_cluster_watch(watch)
         _, fh = await fs.create(1, b"a", 0o644)
         fs.refuse("", "", coming=True)
-        home.chunks.full = True
+        leader.chunks.full = True
         await fs.write(fh, 0, b"x" * 10 * KIB)
         began = trio.current_time()
         with pytest.raises(FsError) as caught:
@@ -308,9 +308,9 @@ async def test_lack_of_space_for_a_chunk_is_reported_although_some_servers_have_
 
 
 async def test_fsync_returns_enospc_when_the_metadata_replicas_are_full():
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True, deadline=3.0) as fs:
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True, deadline=3.0) as fs:
         for i in range(4):
             ino = await write_file(fs, 1, b"%d" % i, b"x")
         assert fs.session.commits_locally

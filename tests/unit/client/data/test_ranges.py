@@ -46,16 +46,16 @@ async def test_holes_are_found():
 
 
 async def test_a_copy_costs_no_chunks_and_outlives_its_source():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         data = random.Random(1).randbytes(9 * MIB + 5)
         ino = await write_file(fs, 1, b"f", data)
-        stored = home.chunks.puts
+        stored = leader.chunks.puts
         attr, to = await fs.create(1, b"g", 0o644)
         fh = await fs.open(ino)
         assert await fs.copy(fh, 0, to, 0, 1 << 40) == len(data)
         assert await fs.copy(fh, len(data), to, 0, 5) == 0
-        assert home.chunks.puts == stored > 0
+        assert leader.chunks.puts == stored > 0
         for handle in (fh, to):
             await fs.release(handle)
         await fs.unlink(1, b"f")

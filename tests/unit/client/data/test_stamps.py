@@ -33,7 +33,7 @@ class SkewedClock(SimClock):
         return super().time_ns() + int(self.ahead * 1e9)
 
 
-class Stand:
+class Harness:
     """A file system on simulated chunkservers, with a record of its commits."""
 
     def __init__(self, fs, servers, chunks):
@@ -69,10 +69,10 @@ class Stand:
 
 @contextlib.asynccontextmanager
 async def on_chunkservers(*, client_class=ChunkClient, skew=0.0):
-    """A `Stand`; wall clocks follow the virtual one, the client's is `skew` seconds ahead."""
-    rng, clock, home = random.Random(1), SimClock(), new_home()
+    """A `Harness`; wall clocks follow the virtual one, the client's is `skew` seconds ahead."""
+    rng, clock, leader = random.Random(1), SimClock(), new_home()
     wrong = SkewedClock(skew)
-    cluster = home.client(clock=wrong)
+    cluster = leader.client(clock=wrong)
     async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:
         servers = ChunkCluster(rng, network, clock, nursery, 3)
         await servers.start_all()
@@ -83,9 +83,9 @@ async def on_chunkservers(*, client_class=ChunkClient, skew=0.0):
         await session.transact(lambda txn: make_root(txn, 1))
         fs = FileSystem(session, chunks)
         await nursery.start(fs.run)
-        stand = Stand(fs, servers, chunks)
-        home.handle = partial(stand.watched, home.handle)
-        yield stand
+        harness = Harness(fs, servers, chunks)
+        leader.handle = partial(harness.watched, leader.handle)
+        yield harness
         nursery.cancel_scope.cancel()
 
 
@@ -104,19 +104,19 @@ async def fsynced(fs, fh):
 @pytest.mark.full
 @pytest.mark.parametrize("delay", [1.0, 240.0])
 async def test_a_commit_carries_the_stamp_of_its_oldest_chunk_however_late_it_comes(delay):
-    async with on_chunkservers() as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers() as harness:
+        fs, servers = harness.fs, harness.servers
         fh = await make(fs, b"late")
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await trio.sleep(0.3)
-        await stand.chunks.sync()  # as barriers in the background do
-        stand.crash()
+        await harness.chunks.sync()  # as barriers in the background do
+        harness.crash()
         await fs.write(fh, WINDOW, servers.random.randbytes(50_000))
         await trio.sleep(delay)
-        assert not stand.commits
-        await stand.restart()
+        assert not harness.commits
+        await harness.restart()
         await fsynced(fs, fh)
-        [(age, named)] = stand.commits
+        [(age, named)] = harness.commits
         assert len(named) == 2
         assert delay < age < delay + 60
         await fs.release(fh)
@@ -124,19 +124,20 @@ async def test_a_commit_carries_the_stamp_of_its_oldest_chunk_however_late_it_co
 
 @pytest.mark.parametrize("hours", [-500_000, -13, -1, 1, 13])
 async def test_a_client_with_a_wrong_clock_commits_chunks_with_the_right_age(hours):
-    async with on_chunkservers(skew=hours * 3600.0) as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers(skew=hours * 3600.0) as harness:
+        fs, servers = harness.fs, harness.servers
         fh = await make(fs, b"skewed")
         began = servers.clock.time_ns()
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await fs.fsync(fh)
-        [(age, named)] = stand.commits
+        [(age, named)] = harness.commits
         assert age < 10
-        for chunk_id in named:  # else a collector would take it for forgotten, or keep it for ever
+        # otherwise a collector would delete it as abandoned, or keep it forever
+        for chunk_id in named:
             for node in servers.nodes.values():
                 entry = node.store.index.get(chunk_id)
                 assert entry is None or began <= entry.stamp <= servers.clock.time_ns()
-        await stand.chunks.touch(named)
+        await harness.chunks.touch(named)
         assert (
             max(n.store.index.get(c).stamp for n in servers.nodes.values() for c in named) > began
         )
@@ -145,87 +146,87 @@ async def test_a_client_with_a_wrong_clock_commits_chunks_with_the_right_age(hou
 
 @pytest.mark.parametrize("step", [-13 * 3600.0, 13 * 3600.0])
 async def test_a_clock_that_is_set_while_a_chunk_waits_changes_nothing(step):
-    async with on_chunkservers() as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers() as harness:
+        fs, servers = harness.fs, harness.servers
         fh = await make(fs, b"late")
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await trio.sleep(0.3)
-        await stand.chunks.sync()
-        stand.crash()
+        await harness.chunks.sync()
+        harness.crash()
         await fs.write(fh, WINDOW, servers.random.randbytes(50_000))
-        stand.chunks.clock.ahead = step
+        harness.chunks.clock.ahead = step
         await trio.sleep(100)
-        await stand.restart()
+        await harness.restart()
         await fsynced(fs, fh)
-        [(age, _)] = stand.commits
+        [(age, _)] = harness.commits
         assert 100 < age < 160
         await fs.release(fh)
 
 
 @pytest.mark.full
 async def test_chunks_that_waited_too_long_for_their_commit_are_put_again():
-    async with on_chunkservers() as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers() as harness:
+        fs, servers = harness.fs, harness.servers
         fh = await make(fs, b"late")
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await trio.sleep(0.3)
-        await stand.chunks.sync()
+        await harness.chunks.sync()
         [file] = fs.files.table.files.values()
         [upload] = {segment.source for segment in file.buffer}
-        stand.crash()
+        harness.crash()
         await fs.write(fh, WINDOW, servers.random.randbytes(50_000))
         await trio.sleep(60)
         upload.gc_epoch -= int(uploads.RENEW * 1e9)  # stands for a day of trying
-        await stand.restart()
+        await harness.restart()
         await fsynced(fs, fh)
-        [(age, named)] = stand.commits
+        [(age, named)] = harness.commits
         assert len(named) == 2
         assert age < 60
         await fs.release(fh)
 
 
 async def test_a_server_that_restarted_before_the_barrier_has_the_chunk_again_and_not_older():
-    async with on_chunkservers() as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers() as harness:
+        fs, servers = harness.fs, harness.servers
         fh = await make(fs, b"lost")
         await fs.write(fh, 0, servers.random.randbytes(WINDOW))
         await trio.sleep(0.3)
-        stand.crash()  # what was not synced is gone
-        await stand.restart()
+        harness.crash()  # what was not synced is gone
+        await harness.restart()
         await fsynced(fs, fh)
-        assert stand.chunks.statistics()["reputs"] == 1
-        [(_, named)] = stand.commits
+        assert harness.chunks.statistics()["reputs"] == 1
+        [(_, named)] = harness.commits
         assert len(named) == 1
         await fs.release(fh)
 
 
 @pytest.mark.full
 async def test_equal_data_of_two_files_each_with_its_own_stamp():
-    async with on_chunkservers() as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers() as harness:
+        fs, servers = harness.fs, harness.servers
         data = servers.random.randbytes(WINDOW)
         first, second = await make(fs, b"first"), await make(fs, b"second")
         await fs.write(first, 0, data)
         await trio.sleep(0.3)
-        await stand.chunks.sync()
-        stand.crash()
+        await harness.chunks.sync()
+        harness.crash()
         await fs.write(first, WINDOW, servers.random.randbytes(50_000))
         await trio.sleep(200)
-        await stand.restart()
+        await harness.restart()
         await fs.write(second, 0, data)
         await fs.fsync(second)
         await fsynced(fs, first)
-        ages = [age for age, _ in stand.commits]
+        ages = [age for age, _ in harness.commits]
         assert min(ages) < 60
         assert max(ages) > 200
-        assert len(set().union(*(named for _, named in stand.commits))) == 2
+        assert len(set().union(*(named for _, named in harness.commits))) == 2
         for fh in (first, second):
             await fs.release(fh)
 
 
 async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
-    async with on_chunkservers(client_class=DedupChunkClient) as stand:
-        fs, servers = stand.fs, stand.servers
+    async with on_chunkservers(client_class=DedupChunkClient) as harness:
+        fs, servers = harness.fs, harness.servers
         data = servers.random.randbytes(WINDOW)
         for name in (b"first", b"second"):
             fh = await make(fs, name)
@@ -233,8 +234,8 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
             await fs.fsync(fh)
             await fs.release(fh)
             await trio.sleep(100)
-        assert stand.chunks.known_bytes == WINDOW
-        assert [age < 1 for age, _ in stand.commits] == [True, True]
+        assert harness.chunks.known_bytes == WINDOW
+        assert [age < 1 for age, _ in harness.commits] == [True, True]
 
 
 @pytest.mark.full
@@ -259,11 +260,11 @@ async def test_the_fake_leader_detects_a_commit_that_understates_the_age_of_its_
 
 
 async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches():
-    async with on_chunkservers() as stand:
-        client, servers = stand.chunks, stand.servers
+    async with on_chunkservers() as harness:
+        client, servers = harness.chunks, harness.servers
         ids = [await client.put(servers.random.randbytes(3000)) for _ in range(30)]
-        stand.crash()
-        await stand.restart()
+        harness.crash()
+        await harness.restart()
         under_way, most = 0, 0
         send = client._send
 
@@ -281,21 +282,21 @@ async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches()
         assert client.statistics()["reputs"] == len(ids)
         assert client.statistics()["unsynced"] == client.statistics()["unsynced_bytes"] == 0
         assert most == chunkio.PARALLEL_RESENDS
-        stand.crash()
-        await stand.restart()  # what the barrier proved survives that
+        harness.crash()
+        await harness.restart()  # what the barrier proved survives that
         for chunk_id in ids:
             assert len(await client.read(chunk_id, 0, 3000)) == 3000
 
 
 @pytest.mark.full
 async def test_a_failed_barrier_keeps_unconfirmed_chunks_and_retries_them_all():
-    async with on_chunkservers() as stand:
-        client, servers = stand.chunks, stand.servers
+    async with on_chunkservers() as harness:
+        client, servers = harness.chunks, harness.servers
         ids = [await client.put(servers.random.randbytes(3000)) for _ in range(30)]
-        stand.crash()
+        harness.crash()
         with pytest.raises(NoQuorum):
             await client.sync()
         assert client.statistics()["unsynced"] == len(ids)
-        await stand.restart()
+        await harness.restart()
         await client.sync()
         assert client.statistics()["unsynced"] == client.statistics()["unsynced_bytes"] == 0

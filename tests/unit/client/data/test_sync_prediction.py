@@ -72,11 +72,11 @@ def test_new_files_may_have_two_intervals_in_common():
 
 
 async def test_the_commit_is_on_its_way_before_the_sync():
-    home = delegating()
-    async with holder(home) as fs:
+    leader = delegating()
+    async with holder(leader) as fs:
         _, fh = await fs.create(ROOT_INO, b"log", 0o644)
         await fs.session.commit_pending()
-        home.latency = 0.1
+        leader.latency = 0.1
         times = []
         for at in range(5):
             await fs.write(fh, at, b"x")
@@ -96,13 +96,13 @@ async def test_the_commit_is_on_its_way_before_the_sync():
 
 
 async def test_a_sync_that_comes_early_waits_for_the_same_commit():
-    home = delegating()
-    async with holder(home) as fs:
+    leader = delegating()
+    async with holder(leader) as fs:
         _, fh = await fs.create(ROOT_INO, b"log", 0o644)
         for at in range(2):
             await fs.write(fh, at, b"x")
             await fs.fsync(fh)
-        home.latency = 0.1
+        leader.latency = 0.1
         commits = fs.session.statistics()["commits"]
         await fs.write(fh, 2, b"x")
         fs.files.writeback.start_predicted_commits()
@@ -113,11 +113,11 @@ async def test_a_sync_that_comes_early_waits_for_the_same_commit():
 
 async def test_a_sync_behind_a_kernel_that_keeps_writes_back_is_one_commit():
     """The kernel sends the data, the times and then the sync."""
-    home = delegating()
-    async with holder(home, kernel_times=True) as fs:
+    leader = delegating()
+    async with holder(leader, kernel_times=True) as fs:
         attr, fh = await fs.create(ROOT_INO, b"log", 0o644)
         await fs.session.commit_pending()
-        home.latency = 0.1
+        leader.latency = 0.1
         commits, times = [], []
         for at in range(6):
             before = fs.session.statistics()["commits"]

@@ -40,7 +40,7 @@ def test_the_changes_of_a_healthy_site_stay():
         ("", "mv f g", "d/ g=0"),
     ],
 )
-def test_what_the_volume_has_lost_comes_back(author, lost, afterwards, result):
+def test_files_that_the_volume_has_lost_come_back(author, lost, afterwards, result):
     a, b = sites = make_sites("mkdir d; write f 0")
     old, next_ino = b.volume.checkpoint(), b.volume.new_ino() + 1
     sites[author].do(lost)

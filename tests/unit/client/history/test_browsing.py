@@ -135,8 +135,8 @@ async def test_a_restore_point_is_kept_while_it_is_browsed():
         info = await open_volume_by_name(p.cluster, "v")
         # as when the previous restore point expires
         async with open_registry(p.cluster) as volumes:
-            heir = state._replace(made_by=("somebody",))
-            await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, heir))
+            successor = state._replace(made_by=("somebody",))
+            await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, successor))
         await trio.sleep(pool.LIST_TTL + 1)
         assert (await v.stat(place)).ino == ino
         counts = RefCounts(":memory:")

@@ -16,7 +16,7 @@ def text(names):
     return None if names is None else "/" + b"/".join(names).decode()
 
 
-async def told(p, old, new):
+async def change_summaries(p, old, new):
     found = await changes_between(await p.session(), old.root, new.root)
     return [(c.what, text(c.path), *([text(c.before)] if c.before else [])) for c in found]
 
@@ -41,7 +41,7 @@ async def test_every_kind_of_change():
         await v.rename("x", "y")
         await v.fs.setxattr((await v.stat("e")).ino, b"user.a", b"1")
         second = await p.keep()
-        assert await told(p, first, second) == [
+        assert await change_summaries(p, first, second) == [
             (CHANGED, "/b"),
             (ATTRIBUTES, "/c"),
             (CHANGED, "/d"),
@@ -55,8 +55,8 @@ async def test_every_kind_of_change():
             (CHANGED, "/moved/f"),
             (RENAMED, "/y", "/x"),
         ]
-        assert await told(p, second, second) == []
-        back = await told(p, second, first)
+        assert await change_summaries(p, second, second) == []
+        back = await change_summaries(p, second, first)
         assert (RENAMED, "/a", "/moved") in back
         assert (CREATED, "/gone/file") in back
 
@@ -65,7 +65,7 @@ async def test_the_root_has_attributes_too():
     async with past() as p, p.open() as v:
         first = await p.keep()
         await v.fs.setattr(ROOT_INO, mode=0o700)
-        assert await told(p, first, await p.keep()) == [(ATTRIBUTES, "/")]
+        assert await change_summaries(p, first, await p.keep()) == [(ATTRIBUTES, "/")]
 
 
 @pytest.mark.full
@@ -78,12 +78,21 @@ async def test_a_change_is_reported_once_under_an_earlier_name_of_the_file():
         await v.fs.link((await v.stat("b/file")).ino, (await v.stat("a")).ino, b"link")
         await v.write_bytes("b/file", b"other")
         linked = await p.keep()
-        assert await told(p, first, linked) == [(CREATED, "/a/link"), (CHANGED, "/b/file")]
+        assert await change_summaries(p, first, linked) == [
+            (CREATED, "/a/link"),
+            (CHANGED, "/b/file"),
+        ]
         await v.remove("b/file")  # now the file says that it is in a
         await v.write_bytes("a/link", b"and more")
         removed = await p.keep()
-        assert await told(p, linked, removed) == [(CHANGED, "/a/link"), (REMOVED, "/b/file")]
-        assert await told(p, removed, linked) == [(CHANGED, "/a/link"), (CREATED, "/b/file")]
+        assert await change_summaries(p, linked, removed) == [
+            (CHANGED, "/a/link"),
+            (REMOVED, "/b/file"),
+        ]
+        assert await change_summaries(p, removed, linked) == [
+            (CHANGED, "/a/link"),
+            (CREATED, "/b/file"),
+        ]
 
 
 async def paths(v):
@@ -127,9 +136,9 @@ async def test_the_changes_turn_the_first_state_into_the_second(seed):
         second, after = await p.keep(), await paths(v)
         changes = await changes_between(await p.session(), first.root, second.root)
         known = {path for path, was in before.items() if after.get(path) == was}
-        told_of = {text(c.path) for c in changes}
-        told_inodes = {after[path][0] for path in told_of & after.keys()}
-        assert {after[path][0] for path in after if path not in known} <= told_inodes
+        reported_paths = {text(c.path) for c in changes}
+        reported_inodes = {after[path][0] for path in reported_paths & after.keys()}
+        assert {after[path][0] for path in after if path not in known} <= reported_inodes
         twice = [text(c.path) for c in changes if c.what != RENAMED]
         assert len(twice) == len({*twice})
         gone = {text(c.path) for c in changes if c.what == REMOVED}

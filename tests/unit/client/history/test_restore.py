@@ -182,10 +182,10 @@ async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
         before = await described(v, "a")
         state = await p.keep()
         await lose(p, v, "a/b/big")
-        told = {}
-        done = await restore(p, v, state, "a", "copy", unreadable=told.__setitem__)
-        assert sorted(told) == [b"/b/big", b"/second name"]
-        assert all("its data cannot be read" in str(e) for e in told.values())
+        reported = {}
+        done = await restore(p, v, state, "a", "copy", unreadable=reported.__setitem__)
+        assert sorted(reported) == [b"/b/big", b"/second name"]
+        assert all("its data cannot be read" in str(e) for e in reported.values())
         for path in ("/b/big", "/second name"):
             del before[path]
         after = await described(v, "copy")
@@ -196,7 +196,7 @@ async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
         assert [name for name in await v.list() if name.startswith(".")] == []
         # An incomplete tree does not replace an existing one, and a single lost file fails.
         with pytest.raises(FsError, match="unchanged, because 1 file cannot be restored"):
-            await restore(p, v, state, "a", force=True, unreadable=told.__setitem__)
+            await restore(p, v, state, "a", force=True, unreadable=reported.__setitem__)
         with pytest.raises(FsError, match="its data cannot be read"):
             await restore(p, v, state, "a/b/big", "alone")
         assert sorted(await v.list()) == ["a", "copy"]
@@ -217,9 +217,9 @@ async def test_a_file_that_was_begun_is_removed_when_the_rest_of_it_is_lost(monk
         await v.write_bytes("a/whole", BIG)
         state = await p.keep()
         await lose(p, v, "a/pieces", -1)
-        told = {}
-        done = await restore(p, v, state, "a", "copy", unreadable=told.__setitem__)
-        assert list(told) == [b"/pieces"]
+        reported = {}
+        done = await restore(p, v, state, "a", "copy", unreadable=reported.__setitem__)
+        assert list(reported) == [b"/pieces"]
         assert (done.files, done.directories, done.bytes) == (1, 1, len(BIG))
         assert await v.list("copy") == ["whole"]
         await v.remove("a", recursive=True)

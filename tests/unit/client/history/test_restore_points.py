@@ -52,7 +52,7 @@ def test_a_reference_resolves_to_its_restore_point():
 
 
 @pytest.mark.parametrize(
-    ("when", "error", "told"),
+    ("when", "error", "expected"),
     [
         ("2023-11-14 22:13:19", NotFound, "volume photos has no restore point at or before"),
         ("now+", InvalidArgument, "neither a time .* nor a snapshot .* it has 6 restore points from .*; snap"),
@@ -62,8 +62,8 @@ def test_a_reference_resolves_to_its_restore_point():
         ("monday", InvalidArgument, "write 'time:monday' or 'snapshot:monday'"),
     ],
 )  # fmt: skip
-def test_a_failed_lookup_describes_the_available_restore_points(when, error, told):
-    with pytest.raises(error, match=told):
+def test_a_failed_lookup_describes_the_available_restore_points(when, error, expected):
+    with pytest.raises(error, match=expected):
         KEPT.find(when, NOW, UTC)
 
 
@@ -74,7 +74,7 @@ def test_without_history_nothing_is_found():
 
 async def test_the_current_state_includes_files_closed_under_a_write_lease():
     async with past() as p, p.open() as volume:
-        for i in range(10):  # enough to be given the delegation
+        for i in range(10):  # enough to be given the write lease
             await volume.write_bytes(f"file{i}", b"data")
         assert volume.fs.session.commits_locally
         info = await open_volume_by_name(p.cluster, "v")

@@ -56,7 +56,7 @@ async def forget(p):
 
 
 async def lose(p, *nodes):
-    """Take tree nodes from every home that is up."""
+    """Delete tree nodes from every replica that is up."""
     for node in p.world.nodes(METADATA):
         await node.blobs.discard(nodes, lambda: True)
 
@@ -209,10 +209,10 @@ async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
                 await file.seek(20_000_000)
                 with pytest.raises(FsError):
                     await file.read(100)
-            told = "\n".join(text for _, text in done.repaired)
+            reported = "\n".join(text for _, text in done.repaired)
             assert after.keys() <= before.keys()
             for path in after.keys() - lost - {"d"}:
-                if f"(/{path}): recreated the inode of a file" in told:
+                if f"(/{path}): recreated the inode of a file" in reported:
                     assert after[path][-1] == before[path][-1]
                 else:
                     assert after[path] == before[path]
@@ -328,7 +328,7 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
     names = [f"{d}/{number}" for d in ("a", "a/b", "c") for number in range(60)]
     async with past(seed) as p:
 
-        def other():  # nobody has the delegation then, and entries hold patches
+        def other():  # no client has the write lease then, and entries hold patches
             return p.open() if seed % 2 else contextlib.nullcontext()
 
         async with p.open() as v, other():
@@ -357,7 +357,7 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
         # Neither version of bytes stored twice is chosen. The report of this is checked below.
         left = {kind for kind, text in again.problems if "overlapping extents" not in text}
         assert left <= {"C1"}
-        told = [x.path for x in (*done.older, *done.lost)] + [text for _, text in done.repaired]
+        reported = [x.path for x in (*done.older, *done.lost)] + [text for _, text in done.repaired]
         whole = tuple(
             older.path.rstrip("/") + "/" for older in done.older if older.what == "all of it"
         )
@@ -366,13 +366,13 @@ async def test_every_difference_after_a_salvage_is_reported(seed, monkeypatch):
             name = path.rpartition("/")[2]
             return f"/{path}".startswith(whole) or any(
                 f"/{path}" == text or f"/{path})" in text or f"{name.encode()}" in text
-                for text in told
+                for text in reported
             )
 
         async with p.open() as v:
             after = await contents(v)
         links = {seen[path][0] for seen in (now, after) for path in seen if named(path)}
-        some = "/" in [loss.path for loss in done.lost]  # nobody knows what else there was
+        some = "/" in [loss.path for loss in done.lost]  # the other contents are unknown
         silent = set()
         for path in now.keys() | after.keys():
             was, then = now.get(path), after.get(path)

@@ -26,7 +26,7 @@ def shown(moment):
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("now", NOW),
         ("2 hours ago", "2026-12-23 12:30:05"),
@@ -59,8 +59,8 @@ def shown(moment):
         ("@1766500000", "2025-12-23 15:26:40"),
     ],
 )
-def test_valid_times_are_parsed(text, told):
-    assert shown(parse(text, ns(NOW), BERLIN)) == told
+def test_valid_times_are_parsed(text, expected):
+    assert shown(parse(text, ns(NOW), BERLIN)) == expected
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_a_time_in_seconds_includes_the_whole_second():
 
 
 @pytest.mark.parametrize(
-    ("now", "text", "told"),
+    ("now", "text", "expected"),
     [
         ("2024-02-29 08:00:00", "1 year ago", "2023-02-28 08:00:00"),
         ("2025-02-28 08:00:00", "1 year ago", "2024-02-28 08:00:00"),
@@ -102,8 +102,8 @@ def test_a_time_in_seconds_includes_the_whole_second():
         ("2026-10-25 08:00:00", "1 day ago", "2026-10-24 08:00:00"),
     ],
 )
-def test_calendar_and_daylight_saving_edge_cases(now, text, told):
-    assert shown(parse(text, ns(now), BERLIN)) == told
+def test_calendar_and_daylight_saving_edge_cases(now, text, expected):
+    assert shown(parse(text, ns(now), BERLIN)) == expected
 
 
 def test_an_hour_that_comes_twice_is_the_first_unless_a_zone_says_more():

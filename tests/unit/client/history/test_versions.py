@@ -17,7 +17,7 @@ from dfs.client.history.versions import (
 from tests.unit.client.history.support import past
 
 
-async def told(p, path, states, **options):
+async def version_summaries(p, path, states, **options):
     """(which state, what happened, the other place) of each version."""
     names = tuple(path.encode().split(b"/"))
     found = await history_of(await p.session(), names, states, **options)
@@ -50,23 +50,23 @@ async def test_a_file_is_followed_through_everything():
         await keep()
         await v.remove("c/b/note")
         await keep()
-        assert await told(p, "c/b/note", states) == [
+        assert await version_summaries(p, "c/b/note", states) == [
             (6, (REMOVED,), None),
             (5, (REPLACED,), None),
             (4, (ATTRIBUTES,), None),
             (3, (RENAMED, CHANGED), "a/b/note"),
             (1, (CREATED,), None),
         ]
-        assert await told(p, "a/b/note", states) == [
+        assert await version_summaries(p, "a/b/note", states) == [
             (3, (REMOVED,), "c/b/note"),
             (1, (CREATED,), None),
         ]
-        assert await told(p, "c/b/note", states[2:5]) == [
+        assert await version_summaries(p, "c/b/note", states[2:5]) == [
             (4 - 2, (ATTRIBUTES,), None),
             (3 - 2, (RENAMED, CHANGED), "a/b/note"),
             (0, (OLDEST,), None),
         ]
-        assert await told(p, "none", states) == []
+        assert await version_summaries(p, "none", states) == []
         found = await history_of(await p.session(), (b"c", b"b", b"note"), states)
         assert [version.writers for version in found.versions[-2:]] == [("second",), ("first",)]
         assert [version.inode and version.inode.size for version in found.versions] == [
@@ -84,14 +84,17 @@ async def test_links_that_come_and_go_move_nothing():
         states.append(await p.keep())
         await v.remove("a")
         states.append(await p.keep())
-        assert await told(p, "a", states) == [
+        assert await version_summaries(p, "a", states) == [
             (3, (REMOVED,), None),
             (2, (CHANGED,), None),
             (0, (OLDEST,), None),
         ]
-        assert await told(p, "b", states) == [(2, (CHANGED,), None), (1, (CREATED,), None)]
+        assert await version_summaries(p, "b", states) == [
+            (2, (CHANGED,), None),
+            (1, (CREATED,), None),
+        ]
         # Comparing only the first and the last state cannot distinguish this from a rename.
-        assert await told(p, "b", [states[0], states[3]]) == [
+        assert await version_summaries(p, "b", [states[0], states[3]]) == [
             (1, (RENAMED, CHANGED), "a"),
             (0, (OLDEST,), None),
         ]
@@ -113,8 +116,11 @@ async def test_a_replaced_file_counts_as_changed_regardless_of_its_mtime():
             await v.fs.setattr((await v.stat(name, follow=False)).ino, mtime=before.mtime)
         states.append(await p.keep())
         for name in ("small", "large", "link"):
-            assert await told(p, name, states) == [(1, (REPLACED,), None), (0, (OLDEST,), None)]
-        assert await told(p, "same", states) == [(0, (OLDEST,), None)]
+            assert await version_summaries(p, name, states) == [
+                (1, (REPLACED,), None),
+                (0, (OLDEST,), None),
+            ]
+        assert await version_summaries(p, "same", states) == [(0, (OLDEST,), None)]
         changes = await changes_between(await p.session(), states[0].root, states[1].root)
         assert [c.path for c in changes] == [(b"large",), (b"link",), (b"small",)]
 
@@ -127,7 +133,10 @@ async def test_a_directory_changes_with_its_names():
         states.append(await p.keep())
         await v.write_bytes("d/name", b"1")
         states.append(await p.keep())
-        assert await told(p, "d", states) == [(2, (CHANGED,), None), (0, (OLDEST,), None)]
+        assert await version_summaries(p, "d", states) == [
+            (2, (CHANGED,), None),
+            (0, (OLDEST,), None),
+        ]
 
 
 async def test_a_former_name_in_a_large_directory_is_not_searched_for(monkeypatch):
@@ -142,7 +151,10 @@ async def test_a_former_name_in_a_large_directory_is_not_searched_for(monkeypatc
         found = await history_of(await p.session(), (b"new",), states, most=5)
         assert found.lost
         assert [version.what for version in found.versions] == [(RENAMED,)]
-        assert await told(p, "new", states) == [(2, (RENAMED,), last), (0, (OLDEST,), None)]
+        assert await version_summaries(p, "new", states) == [
+            (2, (RENAMED,), last),
+            (0, (OLDEST,), None),
+        ]
 
 
 async def test_writers_of_a_change_that_a_snapshot_shows_first():

@@ -19,9 +19,9 @@ CHANGES = {
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_removes_the_privileges_that_were_set_before_it(change, delegate):
-    home = new_home()
-    home.delegates = delegate
-    async with filesystem(home, delegate=delegate) as fs:
+    leader = new_home()
+    leader.delegates = delegate
+    async with filesystem(leader, delegate=delegate) as fs:
         attr, fh = await fs.create(ROOT_INO, b"program", 0o755)
         await fs.write(fh, 0, b"old")
         await fs.setxattr(attr.ino, CAPABILITY, b"all")

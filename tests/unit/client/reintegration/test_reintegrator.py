@@ -27,14 +27,14 @@ LARGE = b"x" * 50_000  # needs a chunk
 class Outage:
     """A holder that cannot reach the leader. It has committed the file /top/old."""
 
-    def __init__(self, home, fs, top, old):
-        self.home, self.fs, self.top, self.old = home, fs, top, old
+    def __init__(self, leader, fs, top, old):
+        self.leader, self.fs, self.top, self.old = leader, fs, top, old
 
     @contextlib.asynccontextmanager
     async def takeover(self):
         """Revoke the lease and yield another client. The holder returns afterwards."""
-        self.home.revoke(VOLUME)
-        async with filesystem(self.home, seed=2) as other:
+        self.leader.revoke(VOLUME)
+        async with filesystem(self.leader, seed=2) as other:
             yield other
             await other.session.close()
         self.fs.rpc.down = set()
@@ -56,13 +56,13 @@ class Outage:
 
 @contextlib.asynccontextmanager
 async def outage(**options):
-    home = delegating()
-    async with holder(home, flush=False, **options) as fs:
+    leader = delegating()
+    async with holder(leader, flush=False, **options) as fs:
         top = (await fs.mkdir(ROOT_INO, b"top", 0o750, Caller(7, 8))).ino
         old = await write_file(fs, top, b"old", b"old")
         await disconnect(fs)
-        yield Outage(home, fs, top, old)
-        disk = Disk(home)
+        yield Outage(leader, fs, top, old)
+        disk = Disk(leader)
         disk.look()
         assert not check(sorted(disk.items.items()), PARAMS["salt"]).problems
 
@@ -219,8 +219,8 @@ async def test_collected_chunks_are_reported_and_the_source_of_their_data_is_kep
         await put(o.fs, await write_file(o.fs, o.top, b"log", b"start"), LARGE)
         await write_file(o.fs, o.top, b"small", b"inline")
         async with o.takeover():
-            o.home.chunks.stored.clear()
-            o.home.chunks.durable.clear()
+            o.leader.chunks.stored.clear()
+            o.leader.chunks.durable.clear()
         partly = b"start" + bytes(len(LARGE))
         assert await o.files() == {"old": b"old", "small": b"inline", "log~": partly}
         assert "lost changes to /top/old.gz:" in caplog.text
@@ -233,9 +233,9 @@ async def test_unreachable_chunkservers_delay_the_client_for_a_limited_time(retu
     async with outage() as o:
         await write_file(o.fs, o.top, b"new", LARGE)
         async with o.takeover():
-            o.home.chunks.durable.clear()
-            o.home.chunks.broken = True
-        o.home.chunks.broken = not returns
+            o.leader.chunks.durable.clear()
+            o.leader.chunks.broken = True
+        o.leader.chunks.broken = not returns
         assert ("new" in await o.files()) == returns
         assert ("/top/new" in o.fs.files.errors.report.summary()) != returns
 
@@ -244,7 +244,7 @@ async def test_nothing_is_written_into_a_volume_that_was_rolled_back(caplog):
     async with outage() as o:
         await write_file(o.fs, o.top, b"new", b"new")
         async with o.takeover():
-            o.home.volumes[VOLUME].params[entries.TIMELINE] = 9
+            o.leader.volumes[VOLUME].params[entries.TIMELINE] = 9
         assert await o.files() == {"old": b"old"}
         assert "lost changes to /top/new: the volume was rolled back" in caplog.text
 
@@ -265,7 +265,7 @@ async def test_a_durable_close_waits_for_the_cluster_unless_the_file_was_only_re
             await put(o.fs, o.old, b"er")
         o.fs.rpc.down = set()
         ino = await write_file(o.fs, o.top, b"new", b"durable")
-        assert Disk(o.home).content(ino) == b"durable"
+        assert Disk(o.leader).content(ino) == b"durable"
 
 
 @pytest.mark.parametrize("staging", ["none", "kept", "removed"])
@@ -325,7 +325,7 @@ async def test_a_directory_that_is_renamed_during_the_replay_keeps_its_files(com
 
         async def rename_first(session, *args, **options):
             if next(calls) == commits:
-                async with filesystem(o.home, seed=3) as other:
+                async with filesystem(o.leader, seed=3) as other:
                     await other.rename(ROOT_INO, b"top", ROOT_INO, b"kept")
                     await other.session.close()
             return await transact(session, *args, **options)

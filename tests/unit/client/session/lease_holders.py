@@ -13,15 +13,15 @@ from tests.unit.client.support import (
 
 
 def delegating(**params):
-    home = new_home(**params)
-    home.delegates = True
-    return home
+    leader = new_home(**params)
+    leader.delegates = True
+    return leader
 
 
 @contextlib.asynccontextmanager
-async def holder(home, *, seed=1, **options):
-    """A file system that holds the delegation."""
-    async with filesystem(home, seed=seed, delegate=True, **options) as fs:
+async def holder(leader, *, seed=1, **options):
+    """A file system that holds the write lease."""
+    async with filesystem(leader, seed=seed, delegate=True, **options) as fs:
         await hold(fs)
         yield fs
 

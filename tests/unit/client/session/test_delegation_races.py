@@ -22,7 +22,7 @@ from tests.unit.client.support import (
 
 
 async def hold(fs, name=b"warm%d"):
-    """Work until the file system has the delegation."""
+    """Work until the file system has the write lease."""
     with trio.fail_after(30):
         i = 0
         while not fs.session.commits_locally:
@@ -33,9 +33,9 @@ async def hold(fs, name=b"warm%d"):
 
 
 def delegating():
-    home = new_home()
-    home.delegates = True
-    return home
+    leader = new_home()
+    leader.delegates = True
+    return leader
 
 
 def delay(fs, method, seconds):
@@ -56,11 +56,11 @@ def delay(fs, method, seconds):
 
 
 async def test_changes_of_other_clients_are_seen_before_the_lease_return_is_answered():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         returned = delay(fs, "vol.return", 1.0)
-        async with filesystem(home, seed=2) as other:
+        async with filesystem(leader, seed=2) as other:
             await returned.wait()
             await write_file(other, ROOT_INO, b"new", b"content")
             ino = (await other.lookup(ROOT_INO, b"warm0")).ino
@@ -70,15 +70,15 @@ async def test_changes_of_other_clients_are_seen_before_the_lease_return_is_answ
             await fs.lookup(ROOT_INO, b"new")
 
 
-async def test_a_return_that_arrives_late_does_not_take_the_next_delegation():
-    """A client asks for no delegation before its return is answered: late copies name an old epoch.
+async def test_a_late_return_does_not_end_the_next_lease():
+    """A client asks for no lease before its return is answered: late copies name an old epoch.
 
     `dfs.testing.leader.scenario_delegation` relies on it.
     """
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
-        volume, call = home.volumes[VOLUME], fs.rpc.call
+        volume, call = leader.volumes[VOLUME], fs.rpc.call
         epoch, asked, late = volume.epoch, [], []
 
         async def slow(to, method, args=(), *more, **options):
@@ -90,19 +90,19 @@ async def test_a_return_that_arrives_late_does_not_take_the_next_delegation():
             return await call(to, method, args, *more, **options)
 
         fs.rpc.call = slow
-        home.recall(VOLUME)
+        leader.recall(VOLUME)
         await trio.sleep(1)
         await hold(fs, b"again%d")
         assert asked == ["vol.return"] * 11 + ["vol.delegate"]
         assert volume.epoch == epoch + 2
         for args in late:
-            await home.handle("vol.return", args)
+            await leader.handle("vol.return", args)
         assert (volume.epoch, volume.holder) == (epoch + 2, fs.session.sid)
 
 
 async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_nothing():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         attr, handle = await fs.create(ROOT_INO, b"both", 0o644)
         await fs.fsync(handle)
@@ -115,14 +115,14 @@ async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_not
             await fs.write(handle, 0, b"not synced")
             fs.rpc.call, fs.rpc.down = call, {1, 2, 3}
             await trio.sleep(LEASE_SECONDS)
-            home.revoke(VOLUME)
-            async with filesystem(home, seed=2) as other:
+            leader.revoke(VOLUME)
+            async with filesystem(leader, seed=2) as other:
                 await write_back(other, attr.ino, b"the other's")
             fs.rpc.down = set()
-            return await home.handle(method, *args)  # before any other answer
+            return await leader.handle(method, *args)  # before any other answer
 
         fs.rpc.call = stopped
-        home.recall(VOLUME)
+        leader.recall(VOLUME)
         await trio.sleep(LEASE_SECONDS)
         await trio.sleep(5)
         with pytest.raises(FsError) as e:
@@ -134,25 +134,25 @@ async def test_a_holder_that_gets_the_recall_after_the_revocation_overwrites_not
 
 
 async def test_a_new_session_invalidates_caches_even_if_its_tree_is_unreadable_at_first():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         changes = []
         fs.session.on_change(changes.append)
         fs.rpc.down = {1, 2, 3}
-        home.revoke(VOLUME)
-        async with filesystem(home, seed=2) as other:
+        leader.revoke(VOLUME)
+        async with filesystem(leader, seed=2) as other:
             ino = await write_file(other, ROOT_INO, b"new", b"folded")
-            home.checkpoint(VOLUME)
+            leader.checkpoint(VOLUME)
             await write_back(other, ino, b"in the tail")
-        get_many, failed = home.blobs.get_many, []
+        get_many, failed = leader.blobs.get_many, []
 
         async def failing(*_args, **_options):
-            home.blobs.get_many = get_many
+            leader.blobs.get_many = get_many
             failed.append(True)
             raise Unreachable("nobody has answered")
 
-        home.blobs.get_many = failing
+        leader.blobs.get_many = failing
         fs.rpc.down = set()
         await trio.sleep(5)
         assert failed
@@ -168,17 +168,17 @@ async def write_back(fs, ino, data):
 
 
 async def test_a_late_fence_does_not_end_the_next_session():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         answered = delay(fs, "vol.commit", 2.0)
         await fs.mkdir(ROOT_INO, b"late", 0o755)
-        volume = home.volumes[VOLUME]
-        volume.epoch += 1  # to the home, the commit comes after the revocation
+        volume = leader.volumes[VOLUME]
+        volume.epoch += 1  # to the leader, the commit comes after the revocation
         await answered.wait()
         del fs.rpc.call  # Only that answer is late.
         volume.epoch -= 1
-        home.revoke(VOLUME)
+        leader.revoke(VOLUME)
         await trio.sleep(1)
         assert not fs.session.over
         generation = fs.session.generation
@@ -187,8 +187,8 @@ async def test_a_late_fence_does_not_end_the_next_session():
 
 
 async def test_a_refresh_that_is_fenced_late_does_not_end_the_next_session():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         await trio.sleep(20)
         call, session = fs.rpc.call, fs.session
@@ -203,7 +203,7 @@ async def test_a_refresh_that_is_fenced_late_does_not_end_the_next_session():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(session.refresh)
             await trio.sleep(0.1)
-            home.revoke(VOLUME)
+            leader.revoke(VOLUME)
             await trio.sleep(0.5)
             assert not session.over
             assert session.generation == 2
@@ -212,14 +212,14 @@ async def test_a_refresh_that_is_fenced_late_does_not_end_the_next_session():
 
 
 async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         attr = await fs.mkdir(ROOT_INO, b"d", 0o755)
         await fs.session.commit_pending()
         ino = await write_file(fs, attr.ino, b"kept", b"old")
         await fs.session.commit_pending()
-        revoke_and_change(home, ino)
+        revoke_and_change(leader, ino)
         await write_back(fs, ino, b"new")  # acknowledged, closed, and lost
         await fs.link(ino, attr.ino, b"lost")
         await trio.sleep(3)
@@ -241,15 +241,15 @@ async def test_fsync_reports_once_that_closed_files_and_names_were_lost():
 
 async def test_lost_changes_are_reported_on_every_affected_handle():
     """Reporting a loss to one program must not let another believe that its data is synced."""
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         ino = await write_file(fs, ROOT_INO, b"f", b"old")
         await fs.session.commit_pending()
         directories = [await fs.opendir(ROOT_INO) for _ in range(2)]
         files = [await fs.open(ino, writable=True) for _ in range(4)]
         reader = await fs.open(ino)
-        revoke_and_change(home, ino)
+        revoke_and_change(leader, ino)
         for at, handle in enumerate(files):
             await fs.write(handle, at, b"x")
         await fs.link(ino, ROOT_INO, b"lost")
@@ -276,8 +276,8 @@ async def test_lost_changes_are_reported_on_every_affected_handle():
 
 
 async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged():
-    home = new_home()
-    async with filesystem(home, seed=1) as fs, filesystem(home, seed=2) as silent:
+    leader = new_home()
+    async with filesystem(leader, seed=1) as fs, filesystem(leader, seed=2) as silent:
         ino = await write_file(silent, ROOT_INO, b"f", b"content")
         handle = await silent.open(ino)
         await silent.unlink(ROOT_INO, b"f")
@@ -293,8 +293,8 @@ async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged()
 
 @pytest.mark.parametrize("sent", [False, True])
 async def test_a_holder_that_fell_behind_keeps_its_changes(sent):
-    home = delegating()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         await hold(fs)
         answered = delay(fs, "vol.commit", 1.0)
         if not sent:
@@ -304,8 +304,8 @@ async def test_a_holder_that_fell_behind_keeps_its_changes(sent):
             await answered.wait()  # in the journal, and its holder does not know
         await write_file(fs, ROOT_INO, b"g", b"y" * 5000)
         await fs.unlink(ROOT_INO, b"f")
-        home.checkpoint(VOLUME)
-        home.checkpoint(VOLUME)  # the entries before are gone for the holder
+        leader.checkpoint(VOLUME)
+        leader.checkpoint(VOLUME)  # the entries before are gone for the holder
         fs.rpc.lose_request = 0.0
         await trio.sleep(3)
         assert fs.session.generation == 1
@@ -315,15 +315,15 @@ async def test_a_holder_that_fell_behind_keeps_its_changes(sent):
         want = sorted({*await names(fs, ROOT_INO)})
         assert {b"g", b"h"} < set(want)
         assert b"f" not in want
-        async with filesystem(home, seed=2, mode="ro") as other:
+        async with filesystem(leader, seed=2, mode="ro") as other:
             assert await names(other, ROOT_INO) == want
             attr = await other.lookup(ROOT_INO, b"g")
             assert await read_file(other, attr.ino) == b"y" * 5000
 
 
-async def served(home):
+async def served(leader):
     """Seconds that a holder serves after the last request that was answered, with slow answers."""
-    async with filesystem(home, seed=1, delegate=True, flush=False) as fs:
+    async with filesystem(leader, seed=1, delegate=True, flush=False) as fs:
         await hold(fs)
         call, cut, asked = fs.rpc.call, False, []
 

@@ -25,9 +25,9 @@ async def code(call, *args):
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_nothing_is_acknowledged_any_more(mode, delegate):
-    home = new_home()
-    home.delegates = delegate
-    async with filesystem(home, mode=mode, delegate=delegate, flush=False) as fs:
+    leader = new_home()
+    leader.delegates = delegate
+    async with filesystem(leader, mode=mode, delegate=delegate, flush=False) as fs:
         for n in range(10):  # a client that can get the write lease has it now
             await fs.mkdir(ROOT_INO, b"d%d" % n, 0o755)
         _, dirty = await fs.create(ROOT_INO, b"dirty", 0o644)
@@ -35,7 +35,7 @@ async def test_nothing_is_acknowledged_any_more(mode, delegate):
         await fs.write(clean, 0, b"x")
         await fs.fsync(clean)
         await mark_volume_deleted(
-            home.client(seed=9), VOLUME, by="somebody", force=True, deadline=5.0
+            leader.client(seed=9), VOLUME, by="somebody", force=True, deadline=5.0
         )
         await fs.write(dirty, 0, bytes(100_000))
         await trio.sleep(SOON)

@@ -12,20 +12,20 @@ from dfs.errors import FsError, InUse, leaves
 from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 
-async def refusal(home, mode):
+async def refusal(leader, mode):
     """The error with which a session of this mode is refused."""
     with pytest.raises(BaseExceptionGroup) as e:
-        async with filesystem(home, seed=2, mode=mode):
+        async with filesystem(leader, seed=2, mode=mode):
             pytest.fail("two writers")
     (cause,) = leaves(e.value)
     assert isinstance(cause, InUse)
     return str(cause)
 
 
-async def test_an_exclusive_session_writes_and_holds_the_delegation():
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, seed=1, delegate=True, mode="rwx") as fs:
+async def test_an_exclusive_session_writes_and_holds_the_write_lease():
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, seed=1, delegate=True, mode="rwx") as fs:
         with trio.fail_after(30):
             for i in range(1000):
                 await fs.mkdir(ROOT_INO, b"d%d" % i, 0o755)
@@ -39,25 +39,25 @@ async def test_an_exclusive_session_writes_and_holds_the_delegation():
 
 @pytest.mark.parametrize(("there", "asked"), [("rwx", "rw"), ("rwx", "rwx"), ("rw", "rwx")])
 async def test_a_client_excluded_by_a_live_session_is_refused_promptly(there, asked):
-    home = new_home()
-    async with filesystem(home, seed=1, mode=there):
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode=there):
         start = trio.current_time()
-        assert "has the volume" in await refusal(home, asked)
+        assert "has the volume" in await refusal(leader, asked)
         assert ALIVE_MARGIN < trio.current_time() - start < ALIVE_MARGIN + 1
 
 
 async def test_readers_are_admitted():
-    home = new_home()
-    async with filesystem(home, seed=1, mode="rwx") as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode="rwx") as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
-        async with filesystem(home, seed=2, mode="ro") as reader:
+        async with filesystem(leader, seed=2, mode="ro") as reader:
             assert await names(reader, ROOT_INO) == [b"d"]
 
 
 @pytest.mark.parametrize("ago", [None, 3.0])
 async def test_a_session_that_may_be_dead_is_waited_for(ago):
-    home = new_home()
-    dead = Session(home.client(seed=1), VOLUME, mode="rwx")
+    leader = new_home()
+    dead = Session(leader.client(seed=1), VOLUME, mode="rwx")
     async with trio.open_nursery() as nursery:
         await nursery.start(dead.run)
         nursery.cancel_scope.cancel()
@@ -65,46 +65,46 @@ async def test_a_session_that_may_be_dead_is_waited_for(ago):
 
     async def age():  # the leader reports how long the session was silent, and finally closes it
         while trio.current_time() < start + 10:
-            home.heard_ago = None if ago is None else ago + trio.current_time() - start
+            leader.heard_ago = None if ago is None else ago + trio.current_time() - start
             await trio.sleep(0.01)
-        home.fence(VOLUME, dead.sid)
+        leader.fence(VOLUME, dead.sid)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(age)
-        async with filesystem(home, seed=2, mode="rwx"):
+        async with filesystem(leader, seed=2, mode="rwx"):
             assert 10 <= trio.current_time() - start < 11
 
 
 async def test_waiting_for_a_dead_session_times_out():
-    home = new_home()
-    home.heard_ago = None
-    async with filesystem(home, seed=1, mode="rwx"):
+    leader = new_home()
+    leader.heard_ago = None
+    async with filesystem(leader, seed=1, mode="rwx"):
         start = trio.current_time()
-        await refusal(home, "rw")
+        await refusal(leader, "rw")
         assert DEADLINE < trio.current_time() - start < DEADLINE + 2
 
 
 async def test_a_lost_exclusive_session_is_not_replaced():
-    home = new_home()
-    async with filesystem(home, seed=1, mode="rwx", flush=False) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
-        told = []
-        fs.session.on_fenced(lambda held, lost: told.append((held, lost)))
-        home.fence(VOLUME, fs.session.sid)
+        reported = []
+        fs.session.on_fenced(lambda held, lost: reported.append((held, lost)))
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(1)
-        assert told == [(True, set())]  # nothing of before may be committed any more
+        assert reported == [(True, set())]  # nothing of before may be committed any more
         for operation in (fs.getattr(ROOT_INO), fs.mkdir(ROOT_INO, b"e", 0o755)):
             with trio.fail_after(0.1), pytest.raises(FsError, match="mount again") as e:
                 await operation
             assert e.value.errno == errno.EIO
         await trio.sleep(5)
-        assert home.calls["vol.open"] == 1
-        assert home.volumes[VOLUME].sessions == {}
+        assert leader.calls["vol.open"] == 1
+        assert leader.volumes[VOLUME].sessions == {}
 
 
 async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
-    home = new_home()
-    async with filesystem(home, seed=1, mode="rwx", flush=False) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
 
         async def cut(_received):
             """More entries than an answer holds: the view is behind until a watch has the rest."""
@@ -115,12 +115,12 @@ async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
                 nursery.start_soon(fs.mkdir, ROOT_INO, b"d", 0o755)
                 await trio.sleep(1)
                 assert len(nursery.child_tasks) == 1
-                home.fence(VOLUME, fs.session.sid)
+                leader.fence(VOLUME, fs.session.sid)
 
 
 async def test_a_session_that_has_used_its_inode_numbers_gets_more():
-    home = new_home()
-    async with filesystem(home, seed=1, mode="rwx") as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode="rwx") as fs:
         fs.session._state.inodes_allocated = (1 << COUNTER_BITS) - 1
         created = await fs.mkdir(ROOT_INO, b"d", 0o755)
         assert created.ino >> COUNTER_BITS != fs.session.sid

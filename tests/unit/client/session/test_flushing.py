@@ -54,7 +54,7 @@ async def test_a_snapshot_with_flush_includes_buffered_writes(asked):
         assert (found == data) is asked
 
 
-async def test_the_holder_of_the_delegation_commits_what_it_acknowledged():
+async def test_the_lease_holder_commits_its_acknowledged_changes():
     async with volume(2) as (world, volumes), world.filesystem(world.connect("a"), "v") as fs:
         while not fs.session.commits_locally:
             await fs.mkdir(ROOT_INO, b"%f" % trio.current_time(), 0o755)

@@ -32,21 +32,21 @@ async def refuse(*_):
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_closed_files_survive_many_changes_of_the_prefix(mode):
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, seed=1, delegate=True, mode=mode) as fs:
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, seed=1, delegate=True, mode=mode) as fs:
         inos = {await create(fs, b"%d" % n) for n in range(50)}
         await fs.session.commit_pending()
         await trio.sleep(5)
         assert fs.session.generation == 1
-        assert list(home.volumes[VOLUME].sessions) == [fs.session.sid]
-    async with filesystem(home, seed=2, mode="ro") as fs:
+        assert list(leader.volumes[VOLUME].sessions) == [fs.session.sid]
+    async with filesystem(leader, seed=2, mode="ro") as fs:
         assert len(await names(fs, ROOT_INO)) == len(inos) == 50
 
 
 async def test_concurrent_creations_take_no_numbers_of_the_next_session():
-    home = new_home()
-    async with filesystem(home, seed=1) as first, filesystem(home, seed=2) as second:
+    leader = new_home()
+    async with filesystem(leader, seed=1) as first, filesystem(leader, seed=2) as second:
         await create(second, b"kept")
         async with trio.open_nursery() as nursery:
             for n in range(20):
@@ -65,10 +65,10 @@ async def test_a_transaction_that_runs_out_of_numbers_runs_again():
 
 
 async def test_creation_fails_cleanly_while_the_leader_grants_no_numbers(monkeypatch):
-    home = new_home()
-    async with filesystem(home, seed=1, mode="rwx") as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, mode="rwx") as fs:
         with monkeypatch.context() as patch:
-            patch.setattr(home, "_open", refuse)
+            patch.setattr(leader, "_open", refuse)
             for n in range(RANGE):
                 await create(fs, b"%d" % n)
             with pytest.raises(FsError, match=r"inode numbers.*too many sessions") as raised:
@@ -79,25 +79,25 @@ async def test_creation_fails_cleanly_while_the_leader_grants_no_numbers(monkeyp
 
 
 async def test_a_lost_session_drops_its_spare_prefix():
-    home = new_home()
-    async with filesystem(home, seed=1) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1) as fs:
         for n in range(RANGE - 1):
             await create(fs, b"old%d" % n)
         await trio.sleep(1)
-        assert home.calls["vol.open"] == 2
-        home.fence(VOLUME, fs.session.sid)
+        assert leader.calls["vol.open"] == 2
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(5)
         for n in range(2 * RANGE):
             assert ids.prefix_of(await create(fs, b"new%d" % n)) >= fs.session.sid
 
 
 async def test_a_reservation_closes_its_session_after_failed_attempts(monkeypatch):
-    home = new_home()
-    async with filesystem(home, seed=1) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1) as fs:
         with monkeypatch.context() as patch:
-            patch.setattr(home, "_close", refuse)
+            patch.setattr(leader, "_close", refuse)
             for n in range(RANGE + 1):
                 await create(fs, b"%d" % n)
             await trio.sleep(60)
         await trio.sleep(1)
-        assert list(home.volumes[VOLUME].sessions) == [fs.session.sid]
+        assert list(leader.volumes[VOLUME].sessions) == [fs.session.sid]

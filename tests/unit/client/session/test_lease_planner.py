@@ -30,41 +30,41 @@ def planner_beside(*leases):
     return LeasePlanner(table)
 
 
-def wish(planner, view, count, *, wrote, at=100.0, every=0.01):
+def planned_lease(planner, view, count, *, wrote, at=100.0, every=0.01):
     for n in range(count):
         planner.note_demand(view, [FILE], at + n * every, wrote=wrote)
     return planner.choose(view, ME, at + (count - 1) * every, BUSY)
 
 
 def test_the_planner_takes_the_highest_directory_that_disturbs_no_other_session(view):
-    assert wish(planner_beside(), view, 2, wrote=True) is None
-    assert wish(planner_beside(), view, 3, wrote=True) == Wish(ROOT_INO, True)
+    assert planned_lease(planner_beside(), view, 2, wrote=True) is None
+    assert planned_lease(planner_beside(), view, 3, wrote=True) == Wish(ROOT_INO, True)
     reader, writer = (OTHER, LeaseStep.READ, THEIRS), (OTHER, LeaseStep.WRITE, THEIRS)
-    assert wish(planner_beside(reader), view, 3, wrote=True) == Wish(MINE, True)
-    assert wish(planner_beside(reader), view, 8, wrote=False) == Wish(ROOT_INO, False)
-    assert wish(planner_beside(writer), view, 8, wrote=False) == Wish(MINE, False)
+    assert planned_lease(planner_beside(reader), view, 3, wrote=True) == Wish(MINE, True)
+    assert planned_lease(planner_beside(reader), view, 8, wrote=False) == Wish(ROOT_INO, False)
+    assert planned_lease(planner_beside(writer), view, 8, wrote=False) == Wish(MINE, False)
 
 
 def test_a_read_lease_does_not_displace_an_own_write_lease(view):
     planner = planner_beside((ME, LeaseStep.WRITE, THEIRS))
-    assert wish(planner, view, 8, wrote=False) == Wish(MINE, False)
+    assert planned_lease(planner, view, 8, wrote=False) == Wish(MINE, False)
 
 
 def test_a_program_that_polls_gets_no_lease(view):
-    assert wish(planner_beside(), view, 30, wrote=False, every=1.0) is None
+    assert planned_lease(planner_beside(), view, 30, wrote=False, every=1.0) is None
 
 
 def test_in_a_directory_that_others_change_only_a_busy_file_is_requested(view):
     planner = planner_beside()
     planner.note_foreign([(PUT, items.entry_key(MINE, 5), b"")], 100.0)
-    assert wish(planner, view, 5, wrote=True) is None
-    assert wish(planner, view, 3, wrote=True) == Wish(FILE, True)
+    assert planned_lease(planner, view, 5, wrote=True) is None
+    assert planned_lease(planner, view, 3, wrote=True) == Wish(FILE, True)
 
 
 def test_a_recalled_path_is_avoided_for_ever_longer(view):
     planner, now = planner_beside(), 100.0
     for pause in (1, 2, 4, 8, 16, 32, 60, 60):
         planner.note_contended((THEIRS, DATA, ROOT_INO), now, True)
-        assert wish(planner, view, 3, wrote=True, at=now + pause - 0.1) == Wish(MINE, True)
+        assert planned_lease(planner, view, 3, wrote=True, at=now + pause - 0.1) == Wish(MINE, True)
         now += pause
-        assert wish(planner, view, 3, wrote=True, at=now) == Wish(ROOT_INO, True)
+        assert planned_lease(planner, view, 3, wrote=True, at=now) == Wish(ROOT_INO, True)

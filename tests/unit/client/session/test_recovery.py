@@ -1,4 +1,4 @@
-"""A client that takes the place of one that died; on the fake home."""
+"""A client that succeeds a dead one, on the fake leader."""
 
 import trio
 
@@ -10,7 +10,7 @@ from dfs.testing.client.fake_cluster import FakeLeader
 from tests.unit.client.support import VOLUME, filesystem, names, new_home
 
 
-class Heir(SessionRecovery):
+class Successor(SessionRecovery):
     def __init__(self, *before):
         self.predecessors = before
         self.asked = []
@@ -19,10 +19,10 @@ class Heir(SessionRecovery):
         self.asked.append(nonce)
 
 
-async def dead(home, mode):
+async def dead(leader, mode):
     """The nonce of a session whose process died after a commit."""
-    made = Heir()
-    session = Session(home.client(seed=1), VOLUME, mode=mode, succession=made)
+    made = Successor()
+    session = Session(leader.client(seed=1), VOLUME, mode=mode, succession=made)
     async with trio.open_nursery() as nursery:
         await nursery.start(session.run)
         nursery.cancel_scope.cancel()
@@ -30,18 +30,18 @@ async def dead(home, mode):
 
 
 async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
-    home = new_home()
-    heir = Heir(await dead(home, "rwx"))
+    leader = new_home()
+    successor = Successor(await dead(leader, "rwx"))
     start = trio.current_time()
-    async with filesystem(home, seed=2, mode="rw", succession=heir) as fs:
+    async with filesystem(leader, seed=2, mode="rw", succession=successor) as fs:
         assert trio.current_time() - start < 0.1
-        assert heir.last_commits == ((0, 0, ()),)
+        assert successor.last_commits == ((0, 0, ()),)
         await fs.mkdir(ROOT_INO, b"d", 0o755)
-        home.fence(VOLUME, fs.session.sid)
+        leader.fence(VOLUME, fs.session.sid)
         await trio.sleep(1)
         assert await names(fs, ROOT_INO) == [b"d"]
-        assert len(set(heir.asked)) == 2
-    assert (home.calls["vol.succeed"], home.calls["vol.open"]) == (1, 2)
+        assert len(set(successor.asked)) == 2
+    assert (leader.calls["vol.succeed"], leader.calls["vol.open"]) == (1, 2)
 
 
 async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):
@@ -49,29 +49,29 @@ async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):
         raise UnknownMethod("vol.succeed")
 
     monkeypatch.setattr(FakeLeader, "_succeed", unknown)
-    home = new_home()
-    home.heard_ago = None
-    heir = Heir(await dead(home, "rwx"))
+    leader = new_home()
+    leader.heard_ago = None
+    successor = Successor(await dead(leader, "rwx"))
     start = trio.current_time()
 
     async def silence():
         await trio.sleep(15)
-        home.volumes[VOLUME].sessions.clear()
+        leader.volumes[VOLUME].sessions.clear()
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(silence)
-        async with filesystem(home, seed=2, mode="rwx", succession=heir):
+        async with filesystem(leader, seed=2, mode="rwx", succession=successor):
             assert 15 <= trio.current_time() - start < 16
-    assert heir.last_commits == ()
-    assert home.calls["vol.succeed"] == 1
+    assert successor.last_commits == ()
+    assert leader.calls["vol.succeed"] == 1
 
 
 async def test_only_the_results_of_the_newest_ended_sessions_are_kept(monkeypatch):
     monkeypatch.setattr("dfs.client.session.watcher.MAX_LAST_COMMITS", 2)
-    home, heir = new_home(), Heir()
-    async with filesystem(home, mode="rw", succession=heir) as fs:
+    leader, successor = new_home(), Successor()
+    async with filesystem(leader, mode="rw", succession=successor) as fs:
         for _ in range(4):
-            heir.predecessors = (heir.asked[-1],)
-            home.fence(VOLUME, fs.session.sid)
+            successor.predecessors = (successor.asked[-1],)
+            leader.fence(VOLUME, fs.session.sid)
             await trio.sleep(5)
-        assert list(fs.session._state.last_commits) == heir.asked[-3:-1]
+        assert list(fs.session._state.last_commits) == successor.asked[-3:-1]

@@ -15,27 +15,27 @@ SOON = 3.0  # seconds
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_a_refused_client_fails_fast_and_continues_once_it_is_readmitted(mode, delegate):
-    home = new_home()
-    home.delegates = delegate
-    real, asked = home.handle, []
+    leader = new_home()
+    leader.delegates = delegate
+    real, asked = leader.handle, []
 
     async def handle(method, args):
         asked.append(method)
         raise Forbidden("the credential of user alice is no longer valid")
 
-    async with filesystem(home) as first:
+    async with filesystem(leader) as first:
         await first.mkdir(ROOT_INO, b"d", 0o755)
-    async with filesystem(home, mode=mode, delegate=delegate, flush=False) as fs:
+    async with filesystem(leader, mode=mode, delegate=delegate, flush=False) as fs:
         await fs.getattr(ROOT_INO)
-        home.handle = handle
+        leader.handle = handle
         await trio.sleep(SOON)
         for call in ((fs.getattr, ROOT_INO), (fs.lookup, ROOT_INO, b"d")):
-            with trio.fail_after(SOON), pytest.raises(FsError, match="no longer valid") as told:
+            with trio.fail_after(SOON), pytest.raises(FsError, match="no longer valid") as caught:
                 await call[0](*call[1:])
-            assert told.value.errno == errno.EACCES
+            assert caught.value.errno == errno.EACCES
         asked.clear()
         await trio.sleep(100)
         assert len(asked) < 100, "the server logs each refused attempt"
-        home.handle = real
+        leader.handle = real
         await trio.sleep(2 * SOON)
         await fs.getattr(ROOT_INO)

@@ -1,4 +1,4 @@
-"""Which home is asked next, when some do not answer."""
+"""Which replica is asked next, when some do not answer."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ class Clock:
 
 
 class Cluster:
-    """Three homes, some of which fail."""
+    """Three replicas, some of which fail."""
 
     def __init__(self):
         self.clock = Clock()
@@ -27,7 +27,7 @@ class Cluster:
         self.asked = []
         self.failing = {}
         self.hanging = set()
-        self.slow = {}  # home -> seconds
+        self.slow = {}  # replica -> seconds
 
     def get_map(self):
         return self
@@ -63,16 +63,16 @@ class Cluster:
         trio.lowlevel.spawn_system_task(ask)
 
 
-async def ask(homes, times=1):
+async def ask(router, times=1):
     for _ in range(times):
         try:
-            return await homes.ask("vol.open", (), timeout=1)
+            return await router.ask("vol.open", (), timeout=1)
         except DfsError:
             continue
     return None
 
 
-async def test_a_silent_home_is_asked_last_by_all_sessions_for_a_while():
+async def test_an_unresponsive_replica_is_asked_last_by_all_sessions_for_a_while():
     cluster = Cluster()
     cluster.failing = {1: Unreachable("stopped")}
     assert await ask(VolumeRouter(cluster, bytes(16)), 2) == "answer"
@@ -83,7 +83,7 @@ async def test_a_silent_home_is_asked_last_by_all_sessions_for_a_while():
     assert cluster.asked[3:] == [1, 2]
 
 
-async def test_a_home_that_answered_is_not_silent():
+async def test_a_replica_that_answered_no_longer_counts_as_unresponsive():
     cluster = Cluster()
     cluster.failing = {1: NoQuorum("an answer, if no good one")}
     await ask(VolumeRouter(cluster, bytes(16)), 2)
@@ -94,12 +94,12 @@ async def test_a_home_that_answered_is_not_silent():
 async def test_all_are_asked_when_all_are_silent(known):
     cluster = Cluster()
     cluster.failing = {n: Unreachable("stopped") for n in NODES}
-    homes = VolumeRouter(cluster, bytes(16))
-    homes.note_leader(known)
-    assert await ask(homes, 6) is None
+    router = VolumeRouter(cluster, bytes(16))
+    router.note_leader(known)
+    assert await ask(router, 6) is None
     assert cluster.asked[:3] == [1, 2, 3]
     cluster.failing = {}
-    assert await ask(homes) == "answer"
+    assert await ask(router) == "answer"
     avoids = unresponsive_nodes_of(cluster, cluster.clock).avoids
     assert not all(avoids(METADATA, node) for node in NODES)
 
@@ -122,7 +122,7 @@ async def test_a_hung_replica_causes_only_a_short_delay():
     assert cluster.asked == [1, 2, 2]
 
 
-async def test_a_slow_home_is_still_listened_to_when_the_others_hang():
+async def test_the_reply_of_a_slow_replica_is_accepted_when_the_others_hang():
     cluster = Cluster()
     cluster.hanging, cluster.slow = {2, 3}, {1: 2.0}
     assert await VolumeRouter(cluster, bytes(16)).ask_any("vol.open", (), timeout=6) == "answer"

@@ -27,10 +27,10 @@ def set_item(n, value=b"v"):
 
 
 @contextlib.asynccontextmanager
-async def two_sessions(home):
+async def two_sessions(leader):
     async with (
-        open_session(home.client(seed=1), VOLUME) as a,
-        open_session(home.client(seed=2), VOLUME) as b,
+        open_session(leader.client(seed=1), VOLUME) as a,
+        open_session(leader.client(seed=2), VOLUME) as b,
     ):
         yield a, b
 
@@ -48,8 +48,8 @@ async def gather(*calls):
 
 
 async def test_transactions_that_are_ready_together_share_a_request():
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as s:
         await gather(*(lambda n=n: s.transact(set_item(n)) for n in range(100)))
         stats = s.statistics()
         assert stats["transactions"] == 100
@@ -58,17 +58,17 @@ async def test_transactions_that_are_ready_together_share_a_request():
 
 
 async def test_conflicting_transactions_of_one_session_run_again_without_a_round_trip():
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as s:
         got = await gather(*(lambda: s.transact(increment(7)) for _ in range(20)))
         assert sorted(got) == list(range(1, 21))
-        assert home.calls["vol.commit"] == 20
+        assert leader.calls["vol.commit"] == 20
         assert s.statistics()["local_conflicts"] >= 20
 
 
 async def test_two_sessions_never_lose_an_update():
-    home = new_home()
-    async with two_sessions(home) as (a, b):
+    leader = new_home()
+    async with two_sessions(leader) as (a, b):
         calls = [lambda s=s: s.transact(increment(7)) for s in (a, b) for _ in range(25)]
         await gather(*calls)
         await gather(a.refresh, b.refresh)
@@ -77,17 +77,17 @@ async def test_two_sessions_never_lose_an_update():
 
 
 async def test_lost_answers_are_asked_for_again_and_nothing_happens_twice():
-    home = new_home()
-    async with open_session(home.client(seed=3), VOLUME) as s:
+    leader = new_home()
+    async with open_session(leader.client(seed=3), VOLUME) as s:
         s.cluster.rpc.lose_answer = s.cluster.rpc.lose_request = 0.3
         for n in range(1, 30):
             assert await s.transact(increment(7)) == n
         assert s.statistics()["resends"] > 3
 
 
-async def test_another_home_is_asked_when_one_is_down():
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as s:
+async def test_another_replica_is_asked_when_one_is_down():
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as s:
         s.cluster.rpc.down = {1}
         assert await s.transact(increment(7)) == 1
         s.cluster.rpc.down = {1, 2}
@@ -95,7 +95,7 @@ async def test_another_home_is_asked_when_one_is_down():
 
 
 async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
-    home = new_home()
+    leader = new_home()
 
     def exclusive(txn):
         if txn.get(items.inode_key(7)) is not None:
@@ -105,7 +105,7 @@ async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
     def remove(txn):
         txn.delete(items.inode_key(7))
 
-    async with two_sessions(home) as (a, b):
+    async with two_sessions(leader) as (a, b):
         await a.transact(exclusive)
         await b.refresh()
         b.cluster.rpc.delay = 0.2  # b's view is behind from now on
@@ -117,8 +117,8 @@ async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
 
 
 async def test_a_view_that_is_not_fresh_answers_nothing_and_gives_up_with_eio():
-    home = new_home()
-    async with open_session(home.client(), VOLUME, deadline=5.0) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME, deadline=5.0) as s:
         await s.transact(increment(7))
         s.cluster.rpc.down = {1, 2, 3}
         assert await s.read(size_of(7)) == 1
@@ -135,8 +135,8 @@ async def test_a_view_that_is_not_fresh_answers_nothing_and_gives_up_with_eio():
 
 
 async def test_at_the_deadline_a_commit_fails_once_and_a_new_session_takes_over():
-    home = new_home()
-    async with open_session(home.client(), VOLUME, deadline=4.0) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME, deadline=4.0) as s:
         fenced = []
         s.on_fenced(lambda *_: fenced.append(s.sid))
         first = s.sid
@@ -167,12 +167,12 @@ async def test_each_refresh_waits_for_one_deadline_from_its_own_start():
 
 
 async def test_a_fenced_session_is_replaced_and_operations_go_on():
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as s:
         changes = []
         s.on_change(changes.append)
         first, ino = s.sid, s.mint_ino()
-        home.fence(VOLUME, first)
+        leader.fence(VOLUME, first)
         await trio.sleep(0.1)
         assert await s.transact(increment(7)) == 1
         assert s.sid != first
@@ -182,24 +182,24 @@ async def test_a_fenced_session_is_replaced_and_operations_go_on():
 
 @pytest.mark.full
 async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_waiters():
-    home = new_home()
-    async with open_session(home.client(seed=1), VOLUME) as a:
+    leader = new_home()
+    async with open_session(leader.client(seed=1), VOLUME) as a:
         await gather(*(lambda n=n: a.transact(set_item(n)) for n in range(2000)))
-        home.checkpoint(VOLUME)
-        async with open_session(home.client(seed=2), VOLUME) as cold:
+        leader.checkpoint(VOLUME)
+        async with open_session(leader.client(seed=2), VOLUME) as cold:
             calls = [lambda n=n: cold.read(size_of(1000 + n)) for n in (5, 5, 5, 5, 1999)]
             assert await gather(*calls) == [5, 5, 5, 5, 1999]
-            assert home.blobs.gets < 10
+            assert leader.blobs.gets < 10
 
 
 async def test_a_watcher_behind_the_tail_is_reset():
-    home = new_home()
-    async with two_sessions(home) as (a, b):
+    leader = new_home()
+    async with two_sessions(leader) as (a, b):
         b.cluster.rpc.down = {1, 2, 3}
         await trio.sleep(1.0)
         for _ in range(5):
             await a.transact(increment(7))
-            home.checkpoint(VOLUME)
+            leader.checkpoint(VOLUME)
         changes = []
         b.on_change(changes.append)
         b.cluster.rpc.down = set()
@@ -209,8 +209,8 @@ async def test_a_watcher_behind_the_tail_is_reset():
 
 
 async def test_refresh_sees_what_was_committed_before_it():
-    home = new_home()
-    async with two_sessions(home) as (a, b):
+    leader = new_home()
+    async with two_sessions(leader) as (a, b):
         for n in range(1, 20):
             await a.transact(increment(7))
             await b.refresh()
@@ -218,41 +218,41 @@ async def test_refresh_sees_what_was_committed_before_it():
 
 
 async def test_a_read_only_session_refuses_to_write():
-    home = new_home()
-    async with open_session(home.client(), VOLUME, mode="ro") as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME, mode="ro") as s:
         with pytest.raises(FsError) as caught:
             await s.transact(increment(7))
         assert caught.value.errno == errno.EROFS
 
 
 async def test_a_volume_without_a_journal_is_an_error_of_its_own():
-    home = new_home()
+    leader = new_home()
     with pytest.raises(NotFound):
-        async with open_session(home.client(), b"x" * 16):
+        async with open_session(leader.client(), b"x" * 16):
             pass
 
 
 async def test_the_journal_shows_whether_a_session_is_the_only_writer():
-    home = new_home()
-    async with open_session(home.client(seed=1), VOLUME) as a:
+    leader = new_home()
+    async with open_session(leader.client(seed=1), VOLUME) as a:
         assert a.last
-        async with open_session(home.client(seed=2), VOLUME) as b:
+        async with open_session(leader.client(seed=2), VOLUME) as b:
             await a.refresh()
             assert not a.last
             assert not b.last
         await a.refresh()
         assert a.last
-        home.checkpoint(VOLUME)
-        async with open_session(home.client(seed=3), VOLUME, mode="ro"):
+        leader.checkpoint(VOLUME)
+        async with open_session(leader.client(seed=3), VOLUME, mode="ro"):
             await a.refresh()
             assert a.last
-    async with open_session(home.client(seed=4), VOLUME) as later:  # begins after a checkpoint
+    async with open_session(leader.client(seed=4), VOLUME) as later:  # begins after a checkpoint
         assert later.last
 
 
 async def test_a_cancelled_operation_leaves_the_queue():
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as s:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as s:
         s.cluster.rpc.delay = 1.0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(s.transact, increment(7))
@@ -280,33 +280,33 @@ async def test_the_lost_update_test_sees_a_client_that_sends_no_reads(monkeypatc
 
 
 async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_of_it():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         for n in range(30):
             await fs.mkdir(1, b"d%d" % n, 0o755)
-        whole = home._open
+        whole = leader._open
 
         async def part(v, *args):
             *head, tail, owner, params = await whole(v, *args)
             return (*head, tail[:5], owner, params)
 
-        home._open = part
-        async with open_session(home.client(seed=4), VOLUME, mode="ro") as reader:
+        leader._open = part
+        async with open_session(leader.client(seed=4), VOLUME, mode="ro") as reader:
             found = await reader.read(lambda txn: txn.scan(items.group(1, items.ENTRY)))
             assert len(found) == 30
 
 
 async def test_a_slow_refresh_leaves_a_readable_view():
-    home = new_home()
-    async with filesystem(home, flush=False) as fs:
-        handle, slow = home.handle, trio.current_time() + 2 * FRESH_SECONDS
+    leader = new_home()
+    async with filesystem(leader, flush=False) as fs:
+        handle, slow = leader.handle, trio.current_time() + 2 * FRESH_SECONDS
 
         async def stalled(method, args):
-            if method == "vol.watch":  # as while another home takes over; watches get no answer
+            if method == "vol.watch":  # as during a failover, when watches get no answer
                 await trio.sleep_until(slow if args[3] == 0 else slow + 10)
             return await handle(method, args)
 
-        home.handle = stalled
+        leader.handle = stalled
         await trio.sleep(FRESH_SECONDS / 2)
         await fs.session.refresh()
         await fs.getattr(ROOT_INO)

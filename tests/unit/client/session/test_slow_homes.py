@@ -1,4 +1,4 @@
-"""Sessions whose homes answer slowly: operations take longer, and are as up to date as ever."""
+"""With slow replicas, operations take longer but stay up to date."""
 
 import errno
 
@@ -14,8 +14,8 @@ from tests.unit.client.support import VOLUME, filesystem, new_home
 
 @pytest.mark.parametrize("delay", [2.0, 5.0])
 async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
-    home = new_home()
-    async with open_session(home.client(), VOLUME) as session:
+    leader = new_home()
+    async with open_session(leader.client(), VOLUME) as session:
         session.cluster.rpc.delay = delay
         await trio.sleep(5)
         for count in range(1, 5):
@@ -26,10 +26,10 @@ async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
 
 
 async def test_a_slow_read_has_all_that_was_committed_before_it_began():
-    home = new_home()
+    leader = new_home()
     async with (
-        open_session(home.client(seed=1), VOLUME) as slow,
-        open_session(home.client(seed=2), VOLUME) as quick,
+        open_session(leader.client(seed=1), VOLUME) as slow,
+        open_session(leader.client(seed=2), VOLUME) as quick,
     ):
         slow.cluster.rpc.delay = 2.0
         for count in range(1, 6):
@@ -44,14 +44,14 @@ async def test_a_slow_read_has_all_that_was_committed_before_it_began():
 
 
 async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
-    home = new_home()
+    leader = new_home()
 
     async def watches(seconds):
-        before = home.calls.get("vol.watch", 0)
+        before = leader.calls.get("vol.watch", 0)
         await trio.sleep(seconds)
-        return home.calls["vol.watch"] - before
+        return leader.calls["vol.watch"] - before
 
-    async with open_session(home.client(), VOLUME) as session:
+    async with open_session(leader.client(), VOLUME) as session:
         usual = await watches(20)
         session.cluster.rpc.delay = 0.5
         await trio.sleep(5)
@@ -63,10 +63,10 @@ async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
         assert session.fresh
 
 
-async def test_a_slow_holder_goes_on_after_it_has_returned_the_delegation():
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True) as fs:
+async def test_a_slow_holder_continues_after_it_has_returned_the_lease():
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True) as fs:
         session = fs.session
         while not session.commits_locally:
             await session.transact(increment(7))
@@ -74,7 +74,7 @@ async def test_a_slow_holder_goes_on_after_it_has_returned_the_delegation():
         async with trio.open_nursery() as nursery:
 
             async def visit():
-                async with open_session(home.client(seed=2), VOLUME):
+                async with open_session(leader.client(seed=2), VOLUME):
                     await trio.sleep(40)
                 nursery.cancel_scope.cancel()
 

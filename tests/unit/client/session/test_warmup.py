@@ -38,9 +38,9 @@ def sizes(first, count=COUNT):
 
 
 @contextlib.asynccontextmanager
-async def opened(home, *, warm=True, seed=1, budget=64 << 20):
+async def opened(leader, *, warm=True, seed=1, budget=64 << 20):
     async with trio.open_nursery() as nursery:
-        session = Session(home.client(seed=seed), VOLUME)
+        session = Session(leader.client(seed=seed), VOLUME)
         await nursery.start(session.run)
         if budget:
             session.nodes = NodeCache(budget)
@@ -54,61 +54,61 @@ async def opened(home, *, warm=True, seed=1, budget=64 << 20):
 
 async def filled(count=COUNT):
     """A fake leader whose volume is all in the tree."""
-    home = new_home()
-    async with opened(home, warm=False) as session:
+    leader = new_home()
+    async with opened(leader, warm=False) as session:
         await session.transact(fill(1000, count))
-    home.checkpoint(VOLUME)
-    return home
+    leader.checkpoint(VOLUME)
+    return leader
 
 
-async def gets(home, session, op):
+async def gets(leader, session, op):
     """What the operation returns, and how often it had to ask for nodes."""
-    before = home.blobs.gets
-    return await session.read(op), home.blobs.gets - before
+    before = leader.blobs.gets
+    return await session.read(op), leader.blobs.gets - before
 
 
 async def test_a_volume_that_was_just_opened_is_read_without_a_wait():
-    home = await filled()
-    async with opened(home, warm=False) as session:
-        assert (await gets(home, session, sizes(1000)))[1] > 3
-    async with opened(home) as session:
-        assert await gets(home, session, sizes(1000)) == ({3}, 0)
+    leader = await filled()
+    async with opened(leader, warm=False) as session:
+        assert (await gets(leader, session, sizes(1000)))[1] > 3
+    async with opened(leader) as session:
+        assert await gets(leader, session, sizes(1000)) == ({3}, 0)
         assert session.statistics()["warmed"] == session.statistics()["fetched"]
 
 
 async def test_a_long_journal_is_applied_without_a_round_trip_for_each_entry():
-    home = await filled()
+    leader = await filled()
     rng = random.Random(1)
     inos = rng.sample(range(1000, 1000 + COUNT), 150)
-    async with opened(home) as session:
+    async with opened(leader) as session:
         for ino in inos:
             await session.transact(lambda txn, ino=ino: patch_inode(txn, ino, (2, fx.SET, 0o600)))
-    before = home.blobs.gets
-    async with opened(home, warm=False, budget=0) as session:
-        assert home.blobs.gets - before < 10
+    before = leader.blobs.gets
+    async with opened(leader, warm=False, budget=0) as session:
+        assert leader.blobs.gets - before < 10
         found = await session.read(lambda txn: {get_inode(txn, ino).mode for ino in inos})
         assert found == {0o600}
 
 
 async def test_unused_nodes_are_dropped_after_a_while():
-    home = await filled()
-    async with opened(home) as session:
-        await gets(home, session, sizes(1000, 100))
+    leader = await filled()
+    async with opened(leader) as session:
+        await gets(leader, session, sizes(1000, 100))
         held = len(session.nodes)
         await trio.sleep(DROP_UNUSED_AFTER + 1)
         assert 10 < len(session.nodes) < held / 2
         assert session.nodes.used == sum(
-            session.nodes.get(name).cost for name in home.blobs.stored if name in session.nodes
+            session.nodes.get(name).cost for name in leader.blobs.stored if name in session.nodes
         )
-        assert await gets(home, session, sizes(1000, 100)) == ({3}, 0)
-        found, asked = await gets(home, session, sizes(1000))
+        assert await gets(leader, session, sizes(1000, 100)) == ({3}, 0)
+        found, asked = await gets(leader, session, sizes(1000))
         assert found == {3}
         assert asked > 0
 
 
 async def test_a_sequential_reader_waits_only_for_the_next_nodes():
-    home = await filled(4 * COUNT)
-    real, asked = home.blobs.get_many, []
+    leader = await filled(4 * COUNT)
+    real, asked = leader.blobs.get_many, []
 
     async def slow(hashes, *, timeout=10):
         asked.extend(hashes)
@@ -117,9 +117,9 @@ async def test_a_sequential_reader_waits_only_for_the_next_nodes():
 
     took = []
     for warm in (False, True):
-        async with opened(home, warm=warm) as session:
+        async with opened(leader, warm=warm) as session:
             session.nodes.clear()
-            home.blobs.get_many = slow
+            leader.blobs.get_many = slow
             asked.clear()
             began, latest = trio.current_time(), 0.0
             for ino in range(1000, 1000 + 4 * COUNT):
@@ -128,66 +128,66 @@ async def test_a_sequential_reader_waits_only_for_the_next_nodes():
                 latest = max(latest, trio.current_time() - before)
                 await trio.sleep(0.001)  # the reader has something to do, too
             took.append((trio.current_time() - began, latest))
-            home.blobs.get_many = real
+            leader.blobs.get_many = real
             assert len(asked) == len(set(asked))  # nothing twice
     assert took[1][0] < took[0][0] * 0.9
     assert took[1][1] < took[0][1] / 2
 
 
 async def test_nodes_beyond_the_budget_are_fetched_on_demand():
-    home = await filled(4 * COUNT)
-    budget = len(b"".join(home.blobs.stored.values())) // 2
-    async with opened(home, budget=budget) as session:
+    leader = await filled(4 * COUNT)
+    budget = len(b"".join(leader.blobs.stored.values())) // 2
+    async with opened(leader, budget=budget) as session:
         assert budget / CACHE_DIVISOR / 2 < session.nodes.used < budget
-        assert (await gets(home, session, sizes(1000 + 4 * COUNT - 20, 20)))[1] == 0  # the newest
-        found, asked = await gets(home, session, sizes(1000, 60))
+        assert (await gets(leader, session, sizes(1000 + 4 * COUNT - 20, 20)))[1] == 0  # the newest
+        found, asked = await gets(leader, session, sizes(1000, 60))
         assert found == {3}
         assert asked > 0
 
 
 @pytest.mark.parametrize("warm", [True, False])
 async def test_a_checkpoint_delays_no_read(warm):
-    home = await filled()
-    async with opened(home, warm=warm) as session:
+    leader = await filled()
+    async with opened(leader, warm=warm) as session:
         await session.transact(fill(1000, size=4))
-        home.checkpoint(VOLUME)
+        leader.checkpoint(VOLUME)
         await trio.sleep(2)
-        assert session.view.root == home.volumes[VOLUME].root
+        assert session.view.root == leader.volumes[VOLUME].root
         assert session.view.statistics()["overlay"] == 0
-        found, asked = await gets(home, session, sizes(1000))
+        found, asked = await gets(leader, session, sizes(1000))
         assert found == {4}
         assert (asked == 0) is warm
 
 
 async def test_a_view_eventually_switches_trees_even_if_prefetching_fails():
-    home = await filled()
-    async with opened(home) as session:
+    leader = await filled()
+    async with opened(leader) as session:
         await session.transact(fill(1000, size=4))
-        real = home.blobs.get_many
+        real = leader.blobs.get_many
 
         async def hang(hashes, *, timeout=10):
             await trio.sleep(1000)
 
-        home.blobs.get_many = hang
-        home.checkpoint(VOLUME)
+        leader.blobs.get_many = hang
+        leader.checkpoint(VOLUME)
         await trio.sleep(WARMUP_TIMEOUT / 2)
-        assert session.view.root != home.volumes[VOLUME].root
+        assert session.view.root != leader.volumes[VOLUME].root
         assert await session.read(sizes(1000)) == {4}  # of the old tree, and what came since
         await trio.sleep(WARMUP_TIMEOUT)
-        home.blobs.get_many = real
-        assert session.view.root == home.volumes[VOLUME].root
+        leader.blobs.get_many = real
+        assert session.view.root == leader.volumes[VOLUME].root
         assert await session.read(sizes(1000)) == {4}
 
 
 async def test_a_volume_that_changes_all_the_time_is_not_held_up():
-    home = await filled()
-    async with opened(home) as session:
+    leader = await filled()
+    async with opened(leader) as session:
         roots = []
         for n in range(round(WARMUP_TIMEOUT / 0.2) + 5):
             await session.transact(fill(1000 + n, count=1, size=4))
             if n in (0, 20):
-                home.checkpoint(VOLUME)
-                roots.append(home.volumes[VOLUME].root)
+                leader.checkpoint(VOLUME)
+                roots.append(leader.volumes[VOLUME].root)
             await trio.sleep(0.2)
             assert session.statistics()["warmed"] == session.statistics()["fetched"]
             if n == 19:
@@ -201,14 +201,14 @@ async def test_a_volume_that_changes_all_the_time_is_not_held_up():
 
 
 async def test_a_busy_client_follows_frequent_checkpoints_with_a_warm_cache():
-    home = await filled()
-    async with opened(home) as session:
+    leader = await filled()
+    async with opened(leader) as session:
         for n in range(30):
             await session.transact(fill(1000 + n, count=1, size=4))
             if n % 5 == 0:
-                home.checkpoint(VOLUME)
+                leader.checkpoint(VOLUME)
             await trio.sleep(0.2)
-        assert session.view.root == home.volumes[VOLUME].root
+        assert session.view.root == leader.volumes[VOLUME].root
         assert len([*session.view.scan()]) > COUNT  # It would raise `Missing`.
 
 
@@ -219,12 +219,12 @@ async def test_a_busy_client_follows_frequent_checkpoints_with_a_warm_cache():
 )
 async def test_nodes_of_former_trees_do_not_stay(pause, every):
     """However long a volume is changed and read here and there: the memory of a mount is flat."""
-    home = await filled(4 * COUNT)
-    async with opened(home) as session:
+    leader = await filled(4 * COUNT)
+    async with opened(leader) as session:
         held = []
         for n in range(16):
             await session.transact(fill(1000, 4 * COUNT, size=n))
-            home.checkpoint(VOLUME)
+            leader.checkpoint(VOLUME)
             for _ in range(round(every / pause)):
                 await session.transact(fill(9000, count=1, size=n))
                 await trio.sleep(pause)
@@ -238,47 +238,47 @@ async def test_nodes_of_former_trees_do_not_stay(pause, every):
 
 
 async def test_nodes_that_are_lost_end_the_warm_up_not_the_session():
-    home = await filled()
-    lost = dict(home.blobs.stored)
-    home.blobs.stored.clear()
-    async with opened(home) as session:
+    leader = await filled()
+    lost = dict(leader.blobs.stored)
+    leader.blobs.stored.clear()
+    async with opened(leader) as session:
         with pytest.raises(FsError, match="tree"):
             await session.read(sizes(1000))
-        home.blobs.stored.update(lost)
+        leader.blobs.stored.update(lost)
         assert await session.read(sizes(1000)) == {3}
 
 
 async def test_another_session_does_not_move_to_the_tree_that_the_one_before_waited_for():
-    home = await filled()
-    async with opened(home) as session:
+    leader = await filled()
+    async with opened(leader) as session:
         await session.transact(fill(1000, size=4))
-        gate, real = trio.Event(), home.blobs.get_many
+        gate, real = trio.Event(), leader.blobs.get_many
 
         async def wait(hashes, *, timeout=10):
             await gate.wait()
             return await real(hashes)
 
-        home.blobs.get_many = wait
-        home.checkpoint(VOLUME)
+        leader.blobs.get_many = wait
+        leader.checkpoint(VOLUME)
         await trio.sleep(1)
-        first = home.volumes[VOLUME].root
-        home.fence(VOLUME, session.sid)  # the next session begins at the newest checkpoint
-        home.checkpoint(VOLUME)
+        first = leader.volumes[VOLUME].root
+        leader.fence(VOLUME, session.sid)  # the next session begins at the newest checkpoint
+        leader.checkpoint(VOLUME)
         await trio.sleep(1)
         gate.set()
         await trio.sleep(1)
         assert session.statistics()["opens"] == 2
-        assert session.view.root == home.volumes[VOLUME].root == first
+        assert session.view.root == leader.volumes[VOLUME].root == first
         await session.transact(fill(1000, size=5))
-        home.checkpoint(VOLUME)
+        leader.checkpoint(VOLUME)
         await trio.sleep(1)
-        assert session.view.root == home.volumes[VOLUME].root != first
+        assert session.view.root == leader.volumes[VOLUME].root != first
         assert await session.read(sizes(1000)) == {5}
 
 
 async def test_the_cache_keeps_encoded_nodes_within_its_budget():
-    home = await filled()
-    blobs = home.blobs.stored
+    leader = await filled()
+    blobs = leader.blobs.stored
     cache = NodeCache(100_000)
     cache.keep(blobs)
     assert cache.used <= 100_000

@@ -1,4 +1,4 @@
-"""The delegation at its holder: local operations, recall, loss, lease; against the fake home."""
+"""The holder of the write lease on the fake leader: local operations, recall, loss and expiry."""
 
 import errno
 
@@ -24,11 +24,11 @@ from tests.unit.client.support import (
 )
 
 
-def prefix_states(home):
+def prefix_states(leader):
     """The names in the root directory after every entry of the journal."""
     state, found = {}, []
     prefix = items.group(ROOT_INO, items.ENTRY)
-    for data in home.volumes[VOLUME].log:
+    for data in leader.volumes[VOLUME].log:
         overlay = Overlay(state.get)
         fx.apply(overlay, fx.of_entry(entries.decode(data)))
         for ranges in overlay.ranges.values():
@@ -47,14 +47,14 @@ def prefix_states(home):
 
 
 async def test_operations_are_local_and_fsync_makes_them_durable():
-    home = delegating()
-    async with holder(home) as fs:
-        before, calls = home.volumes[VOLUME].seq, home.calls["vol.commit"]
+    leader = delegating()
+    async with holder(leader) as fs:
+        before, calls = leader.volumes[VOLUME].seq, leader.calls["vol.commit"]
         for i in range(50):
             began = trio.current_time()
             await write_file(fs, ROOT_INO, b"f%d" % i, b"content %d" % i)
             assert trio.current_time() == began  # nothing was waited for
-        assert home.volumes[VOLUME].seq == before
+        assert leader.volumes[VOLUME].seq == before
         attr = await fs.lookup(ROOT_INO, b"f7")
         assert await read_file(fs, attr.ino) == b"content 7"
         with pytest.raises(FsError) as e:
@@ -63,24 +63,24 @@ async def test_operations_are_local_and_fsync_makes_them_durable():
         handle = await fs.open(attr.ino, writable=True)
         await fs.fsync(handle)
         await fs.release(handle)
-        assert home.calls["vol.commit"] == calls + 1  # all of it in one request
-        assert {b"f%d" % i for i in range(50)} <= prefix_states(home)[-1]
+        assert leader.calls["vol.commit"] == calls + 1  # all of it in one request
+        assert {b"f%d" % i for i in range(50)} <= prefix_states(leader)[-1]
 
 
 async def test_changes_without_a_waiter_are_sent_soon():
-    home = delegating()
-    async with holder(home) as fs:
+    leader = delegating()
+    async with holder(leader) as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
         await trio.sleep(0.2)
-        assert b"d" in prefix_states(home)[-1]
+        assert b"d" in prefix_states(leader)[-1]
         assert fs.session.statistics()["pending"] == 0
 
 
-async def test_another_session_sees_all_and_ends_the_delegation():
-    home = delegating()
-    async with holder(home) as fs:
+async def test_another_session_sees_all_changes_and_ends_the_lease():
+    leader = delegating()
+    async with holder(leader) as fs:
         ino = await write_file(fs, ROOT_INO, b"early", b"from the holder")
-        async with filesystem(home, seed=2) as other:
+        async with filesystem(leader, seed=2) as other:
             assert b"early" in await names(other, ROOT_INO)
             assert await read_file(other, ino) == b"from the holder"
             assert not fs.session.commits_locally
@@ -93,8 +93,8 @@ async def test_another_session_sees_all_and_ends_the_delegation():
 
 @pytest.mark.full
 async def test_operations_during_a_recall_wait_and_then_happen():
-    home = delegating()
-    async with holder(home) as fs, trio.open_nursery() as nursery:
+    leader = delegating()
+    async with holder(leader) as fs, trio.open_nursery() as nursery:
         stop = trio.Event()
         made = []
 
@@ -109,19 +109,19 @@ async def test_operations_during_a_recall_wait_and_then_happen():
         await trio.sleep(0.1)
         for seed in (2, 3):
             before_the_recall = set(made)
-            async with filesystem(home, seed=seed) as other:
+            async with filesystem(leader, seed=seed) as other:
                 assert before_the_recall <= set(await names(other, ROOT_INO))
                 await write_file(other, ROOT_INO, b"other%d" % seed, b"o")
             await trio.sleep(2)
         stop.set()
     expected = {*made, b"other2", b"other3"}
-    assert expected <= prefix_states(home)[-1]
+    assert expected <= prefix_states(leader)[-1]
 
 
-async def test_every_state_in_the_journal_is_a_prefix_of_what_was_done():
-    home = delegating()
+async def test_every_state_in_the_journal_is_a_prefix_of_the_operations():
+    leader = delegating()
     order = []
-    async with holder(home) as fs:
+    async with holder(leader) as fs:
         for i in range(300):
             await write_file(fs, ROOT_INO, b"p%03d" % i, bytes(3000))
             order.append(b"p%03d" % i)
@@ -129,7 +129,7 @@ async def test_every_state_in_the_journal_is_a_prefix_of_what_was_done():
                 await trio.sleep(0.003)
         await fs.session.commit_pending()
     sizes = set()
-    for state in prefix_states(home):
+    for state in prefix_states(leader):
         there = [n for n in order if n in state]
         assert there == order[: len(there)]
         sizes.add(len(there))
@@ -137,8 +137,8 @@ async def test_every_state_in_the_journal_is_a_prefix_of_what_was_done():
 
 
 async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others():
-    home = delegating()
-    async with holder(home, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, flush=False) as fs:
         kept, kept_handle = await fs.create(ROOT_INO, b"kept", 0o644)
         await fs.fsync(kept_handle)
         fs.rpc.down = {1, 2, 3}
@@ -146,7 +146,7 @@ async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others(
         await fs.flush(kept_handle)  # acknowledged here
         await fs.write(kept_handle, 4, b"dirty")
         new, handle = await fs.create(ROOT_INO, b"new", 0o644)
-        revoke_and_change(home, kept.ino)
+        revoke_and_change(leader, kept.ino)
         fs.rpc.down = set()
         await trio.sleep(3)
         with pytest.raises(FsError) as e:
@@ -160,35 +160,35 @@ async def test_a_fenced_holder_reports_conflicting_changes_and_keeps_the_others(
 
 
 async def test_a_sync_is_answered_without_a_task():
-    home = delegating()
-    async with holder(home, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, flush=False) as fs:
         attr, handle = await fs.create(ROOT_INO, b"log", 0o644)
         await fs.write(handle, 0, b"line")
-        told = []
-        assert fs.fsync_with_callback(handle, told.append)
-        assert told == []  # it is on its way
+        reported = []
+        assert fs.fsync_with_callback(handle, reported.append)
+        assert reported == []  # it is on its way
         await trio.sleep(0.5)
-        assert told == [True]
-        assert b"log" in prefix_states(home)[-1]
-        assert fs.fsync_with_callback(handle, told.append)  # nothing is left to do
-        assert told == [True, True]
+        assert reported == [True]
+        assert b"log" in prefix_states(leader)[-1]
+        assert fs.fsync_with_callback(handle, reported.append)  # nothing is left to do
+        assert reported == [True, True]
 
         fs.rpc.down = {1, 2, 3}
         await fs.write(handle, 4, b"lost")
-        assert fs.fsync_with_callback(handle, told.append)
-        revoke_and_change(home, attr.ino)
+        assert fs.fsync_with_callback(handle, reported.append)
+        revoke_and_change(leader, attr.ino)
         fs.rpc.down = set()
         await trio.sleep(5)
-        assert told == [True, True, False]
+        assert reported == [True, True, False]
         with pytest.raises(FsError) as e:
             await fs.fsync(handle)
         assert e.value.errno == errno.EIO
 
 
 @pytest.mark.parametrize("early", [True, False], ids=["in-a-batch", "not-committed"])
-async def test_a_commit_that_waits_does_not_outlive_the_delegation(early):
-    home = delegating()
-    async with holder(home, flush=False) as fs:
+async def test_a_commit_that_waits_does_not_outlive_the_lease(early):
+    leader = delegating()
+    async with holder(leader, flush=False) as fs:
         attr, handle = await fs.create(ROOT_INO, b"both", 0o644)
         await fs.fsync(handle)
         fs.rpc.down = {1, 2, 3}
@@ -207,7 +207,7 @@ async def test_a_commit_that_waits_does_not_outlive_the_delegation(early):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(sync)
             await trio.sleep(1)
-            revoke_and_change(home, attr.ino)
+            revoke_and_change(leader, attr.ino)
             fs.rpc.down = set()
         assert errors == [errno.EIO]
         await fs.fsync(handle)
@@ -216,8 +216,8 @@ async def test_a_commit_that_waits_does_not_outlive_the_delegation(early):
 
 
 async def test_the_lease_ends_without_answers():
-    home = delegating()
-    async with holder(home, deadline=5.0, flush=False) as fs:
+    leader = delegating()
+    async with holder(leader, deadline=5.0, flush=False) as fs:
         fs.rpc.down = {1, 2, 3}
         await trio.sleep(LEASE_SECONDS - 2)
         await fs.mkdir(ROOT_INO, b"within", 0o755)
@@ -229,15 +229,15 @@ async def test_the_lease_ends_without_answers():
             assert e.value.errno == errno.EIO
         fs.rpc.down = set()
         await trio.sleep(1)
-        assert fs.session.commits_locally  # nobody wanted it meanwhile
+        assert fs.session.commits_locally  # no other client requested it meanwhile
         assert b"within" in await names(fs, ROOT_INO)
         await fs.session.commit_pending()
-        assert b"within" in prefix_states(home)[-1]
+        assert b"within" in prefix_states(leader)[-1]
 
 
 async def test_lost_messages_change_nothing():
-    home = delegating()
-    async with holder(home, seed=5) as fs:
+    leader = delegating()
+    async with holder(leader, seed=5) as fs:
         fs.rpc.lose_answer = fs.rpc.lose_request = 0.3
         for i in range(40):
             await write_file(fs, ROOT_INO, b"m%d" % i, b"%d" % i)
@@ -245,29 +245,29 @@ async def test_lost_messages_change_nothing():
                 await fs.session.commit_pending()
         fs.rpc.lose_answer = fs.rpc.lose_request = 0.0
         await fs.session.commit_pending()
-        assert {b"m%d" % i for i in range(40)} <= prefix_states(home)[-1]
+        assert {b"m%d" % i for i in range(40)} <= prefix_states(leader)[-1]
         assert fs.session.statistics()["resends"] > 0
 
 
 async def test_a_grant_whose_reply_was_lost_is_returned():
-    home = new_home()
-    async with filesystem(home, seed=1, delegate=True) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=1, delegate=True) as fs:
         for i in range(5):
             await fs.mkdir(ROOT_INO, b"d%d" % i, 0o755)
-        home.volumes[VOLUME].delegate(fs.session.sid)
-        async with filesystem(home, seed=2) as other:
+        leader.volumes[VOLUME].delegate(fs.session.sid)
+        async with filesystem(leader, seed=2) as other:
             assert b"d4" in await names(other, ROOT_INO)
         assert fs.session.statistics()["delegation"] == 0
 
 
-async def test_checkpoints_under_the_delegation():
-    home = delegating()
-    async with holder(home) as fs:
+async def test_checkpoints_under_the_write_lease():
+    leader = delegating()
+    async with holder(leader) as fs:
         for i in range(60):
             await write_file(fs, ROOT_INO, b"c%d" % i, b"x" * 100)
             if i % 10 == 9:
                 await fs.session.commit_pending()
-                home.checkpoint(VOLUME)
+                leader.checkpoint(VOLUME)
                 await trio.sleep(0.6)  # the watch brings it
             if i % 10 == 4:
                 await fs.unlink(ROOT_INO, b"c%d" % (i - 3))
@@ -278,8 +278,8 @@ async def test_checkpoints_under_the_delegation():
 
 async def test_too_many_pending_changes_make_operations_wait(monkeypatch):
     monkeypatch.setattr("dfs.client.session.write_lease.MAX_PENDING", 50_000)
-    home = delegating()
-    async with holder(home) as fs:
+    leader = delegating()
+    async with holder(leader) as fs:
         most = 0
         for i in range(100):
             await write_file(fs, ROOT_INO, b"b%d" % i, bytes(4000))
@@ -288,27 +288,27 @@ async def test_too_many_pending_changes_make_operations_wait(monkeypatch):
 
 
 async def test_read_only_sessions_and_those_that_did_not_ask_get_no_lease():
-    home = delegating()
+    leader = delegating()
     async with trio.open_nursery() as nursery:
-        session = Session(home.client(seed=4), VOLUME, mode="ro", delegate=True)
+        session = Session(leader.client(seed=4), VOLUME, mode="ro", delegate=True)
         await nursery.start(session.run)
         await trio.sleep(3)
         assert not session.commits_locally
         nursery.cancel_scope.cancel()
-    assert "vol.delegate" not in home.calls
+    assert "vol.delegate" not in leader.calls
 
 
 async def test_a_session_that_only_reads_also_requests_the_lease():
-    home = delegating()
-    async with filesystem(home, seed=1) as fs:
+    leader = delegating()
+    async with filesystem(leader, seed=1) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"x")
-    async with filesystem(home, seed=2, delegate=True) as fs:
-        home.volumes[VOLUME].close(min(home.volumes[VOLUME].sessions))
+    async with filesystem(leader, seed=2, delegate=True) as fs:
+        leader.volumes[VOLUME].close(min(leader.volumes[VOLUME].sessions))
         for _ in range(10):
             assert await read_file(fs, ino) == b"x"
             await trio.sleep(0.3)
         assert fs.session.commits_locally
-        watches = home.calls["vol.watch"]
+        watches = leader.calls["vol.watch"]
         for _ in range(20):
             assert await read_file(fs, ino) == b"x"
-        assert home.calls["vol.watch"] == watches
+        assert leader.calls["vol.watch"] == watches

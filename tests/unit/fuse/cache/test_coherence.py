@@ -2,12 +2,12 @@
 
 from dfs.base.ids import ROOT_INO
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 async def test_a_restarted_mount_remembers_only_changes_of_inodes_that_the_kernel_has():
-    home, kernel = new_home(), Told()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader, kernel = new_home(), RecordingInvalidator()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         cached = await write_file(fs, ROOT_INO, b"cached", b"data")
         kernel.expire_attributes = lambda ino: ino == cached
         cache = handlers(fs, kernel).cache

@@ -14,7 +14,7 @@ class Kernel:
     """Records notifications; `hold` blocks them."""
 
     def __init__(self, prune_error=None):
-        self.told = []
+        self.notified = []
         self.free = threading.Event()
         self.free.set()
         self.entered = threading.Event()
@@ -24,15 +24,15 @@ class Kernel:
     def inode(self, ino):
         self.entered.set()
         assert self.free.wait(5)
-        self.told.append(ino)
+        self.notified.append(ino)
 
     def entry(self, parent, name):
-        self.told.append((parent, name))
+        self.notified.append((parent, name))
         if name == b"last":
             self.done.set()
 
     def prune(self, device, inos):
-        self.told.append((device, list(inos)))
+        self.notified.append((device, list(inos)))
         if self.prune_error is not None:
             self.done.set()
             raise self.prune_error
@@ -65,7 +65,7 @@ def test_pruning_waits_until_all_invalidations_are_sent():
     kernel.free.set()
     assert kernel.done.wait(5)
     invalidator.stop()
-    assert kernel.told == [1, 2, (1, b"x"), (7, inos[:-1]), (7, [0])]
+    assert kernel.notified == [1, 2, (1, b"x"), (7, inos[:-1]), (7, [0])]
 
 
 @pytest.mark.realtime
@@ -82,7 +82,7 @@ async def test_a_waiter_waits_for_the_kernel_however_long_the_queue_is():
         @nursery.start_soon
         async def wait():
             assert await invalidator.wait_inode(2, timeout=5)
-            assert 2 in kernel.told
+            assert 2 in kernel.notified
 
         while not invalidator.statistics()["pending"]:
             await trio.lowlevel.checkpoint()
@@ -102,7 +102,7 @@ def test_the_pruning_queue_is_bounded():
     kernel.free.set()
     assert kernel.done.wait(5)  # the 0 comes last
     invalidator.stop()
-    assert sum(len(inos) for _, inos in kernel.told[1:]) == PRUNE_LATER + 1
+    assert sum(len(inos) for _, inos in kernel.notified[1:]) == PRUNE_LATER + 1
 
 
 def test_without_a_device_nothing_is_pruned():
@@ -111,11 +111,11 @@ def test_without_a_device_nothing_is_pruned():
     invalidator.prune([1, 2])
     invalidator.queue_entry(1, b"last")
     assert kernel.done.wait(5)
-    assert kernel.told == [(1, b"last")]
+    assert kernel.notified == [(1, b"last")]
     invalidator.device = 3
     invalidator.stop()
     invalidator.prune([1])
-    assert kernel.told == [(1, b"last")]
+    assert kernel.notified == [(1, b"last")]
 
 
 def test_a_kernel_that_cannot_prune_is_asked_once():
@@ -132,7 +132,7 @@ def test_a_kernel_that_cannot_prune_is_asked_once():
     invalidator.queue_entry(2, b"last")
     assert kernel.done.wait(5)
     invalidator.stop()
-    assert kernel.told == [(7, [1, *range(2, PRUNE_AT_ONCE + 1)]), (1, b"last"), (2, b"last")]
+    assert kernel.notified == [(7, [1, *range(2, PRUNE_AT_ONCE + 1)]), (1, b"last"), (2, b"last")]
 
 
 @pytest.mark.realtime
@@ -153,34 +153,34 @@ async def test_a_successful_invalidation_is_not_repeated():
     kernel.free.set()
     for ino in (1, 2, 3, 4):
         assert await invalidator.wait_current(ino, timeout=5)
-    told = list(kernel.told)
-    assert {1, 2, 3, 4} <= set(told)
+    notified = list(kernel.notified)
+    assert {1, 2, 3, 4} <= set(notified)
     for ino in (1, 2, 3, 4):
         assert await invalidator.wait_current(ino)
-    assert kernel.told == told
+    assert kernel.notified == notified
     invalidator.stop()
 
 
 @pytest.mark.realtime
 async def test_an_invalidation_of_an_inode_unknown_to_the_kernel_is_repeated():
     """The answer to a LOOKUP may be on its way, with a size from before."""
-    told = []
+    notified = []
 
     def inode(ino):
-        told.append(ino)
-        if len(told) == 1:
+        notified.append(ino)
+        if len(notified) == 1:
             raise OSError(errno.ENOENT, "what is that?")
 
     invalidator = Invalidator(invalidate_inode=inode, invalidate_entry=lambda *_: None)
     assert await invalidator.wait_inode(5)
     assert await invalidator.wait_current(5)
     assert await invalidator.wait_current(5)
-    assert told == [5, 5]
-    told.clear()
+    assert notified == [5, 5]
+    notified.clear()
     assert await invalidator.wait_inode(5)
     invalidator.forget(5)
     assert await invalidator.wait_current(5)
-    assert told == [5]
+    assert notified == [5]
     invalidator.stop()
 
 
@@ -196,5 +196,5 @@ async def test_a_drain_ends_when_all_earlier_notifications_are_sent():
     assert waited.cancelled_caught
     kernel.free.set()
     await invalidator.drain(9)
-    assert kernel.told == [1, (1, b"lock"), 5]
+    assert kernel.notified == [1, (1, b"lock"), 5]
     invalidator.stop()

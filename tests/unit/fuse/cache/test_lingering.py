@@ -10,17 +10,17 @@ import trio
 
 from dfs.fuse.binding import FUSEError
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
 
 
 @contextlib.asynccontextmanager
-async def mounted(home, *, prunes=True):
+async def mounted(leader, *, prunes=True):
     """(file system, handlers, inode) where the kernel has looked up the file `f`."""
-    kernel = Told()
+    kernel = RecordingInvalidator()
     kernel.can_prune = prunes
-    async with filesystem(home) as fs, trio.open_nursery() as nursery:
+    async with filesystem(leader) as fs, trio.open_nursery() as nursery:
         operations = handlers(fs, kernel)
         nursery.start_soon(operations.cache.lingering.run)
         await write_file(fs, 1, b"f", b"x" * 1000)
@@ -45,10 +45,10 @@ async def test_a_request_that_overtakes_the_forget_finds_the_space_free():
 
 @pytest.mark.parametrize("prunes", [True, False])
 async def test_a_remotely_removed_file_lingers_only_if_the_kernel_can_be_asked_to_drop_it(prunes):
-    home = new_home()
+    leader = new_home()
     async with (
-        mounted(home, prunes=prunes) as (fs, operations, ino),
-        filesystem(home, seed=1) as other,
+        mounted(leader, prunes=prunes) as (fs, operations, ino),
+        filesystem(leader, seed=1) as other,
     ):
         await other.unlink(1, b"f")
         await trio.sleep(60)
@@ -69,8 +69,8 @@ async def test_lingering_files_are_purged_at_unmount():
 
 
 async def test_an_open_by_an_outdated_name_does_not_truncate_the_file_that_had_it():
-    home = new_home()
-    async with mounted(home) as (fs, operations, ino), filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with mounted(leader) as (fs, operations, ino), filesystem(leader, seed=1) as other:
         await other.rename(1, b"f", 1, b"rotated")
         with pytest.raises(FUSEError) as caught:
             await operations.open(ino, os.O_WRONLY | os.O_TRUNC, CALLER)

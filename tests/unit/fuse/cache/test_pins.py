@@ -14,7 +14,7 @@ import trio
 from dfs.fuse.cache import pins, stale_sizes
 from dfs.volume import items
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 class Root:
@@ -23,10 +23,10 @@ class Root:
 
 
 @contextlib.asynccontextmanager
-async def mount(home, **options):
+async def mount(leader, **options):
     """Handlers whose pins are released in the background."""
-    async with filesystem(home, **options) as fs, trio.open_nursery() as nursery:
-        ops = handlers(fs, Told())
+    async with filesystem(leader, **options) as fs, trio.open_nursery() as nursery:
+        ops = handlers(fs, RecordingInvalidator())
         nursery.start_soon(ops.cache.pins.run)
         yield ops
         nursery.cancel_scope.cancel()
@@ -56,9 +56,9 @@ async def replace(ops, data):
 
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_a_retried_open_gets_its_file_even_if_it_is_replaced_again(delegate):
-    home = new_home()
-    home.delegates = delegate
-    async with mount(home, delegate=delegate) as ops:
+    leader = new_home()
+    leader.delegates = delegate
+    async with mount(leader, delegate=delegate) as ops:
         await make(ops, b"f", b"first")
         first = await look_up(ops, b"f")
         await replace(ops, b"second")
@@ -81,8 +81,8 @@ async def test_a_retried_open_gets_its_file_even_if_it_is_replaced_again(delegat
 
 
 async def test_nothing_is_pinned_while_no_open_fails():
-    home = new_home()
-    async with mount(home) as ops:
+    leader = new_home()
+    async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         await look_up(ops, b"f")
         assert not ops._fs.files.table.files
@@ -96,8 +96,8 @@ async def test_nothing_is_pinned_while_no_open_fails():
 
 
 async def test_a_pin_survives_a_pause_of_the_process_until_the_open():
-    home = new_home()
-    async with mount(home) as ops:
+    leader = new_home()
+    async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         ops.cache.pins.open_failed()
         ino = await look_up(ops, b"f")
@@ -114,8 +114,8 @@ async def test_a_pin_survives_a_pause_of_the_process_until_the_open():
 
 async def test_removed_pinned_files_are_purged_and_pins_are_bounded(monkeypatch):
     monkeypatch.setattr(pins, "MAX_PINS", 3)
-    home = new_home()
-    async with mount(home) as ops:
+    leader = new_home()
+    async with mount(leader) as ops:
         ops.cache.pins.open_failed()
         for i in range(10):
             name = b"f%d" % i
@@ -134,8 +134,8 @@ async def test_removed_pinned_files_are_purged_and_pins_are_bounded(monkeypatch)
 
 @pytest.mark.parametrize("held", [False, True])
 async def test_an_open_during_a_removal_waits_for_the_outcome(held):
-    home = new_home()
-    async with mount(home) as ops:
+    leader = new_home()
+    async with mount(leader) as ops:
         fs = ops._fs
         await make(ops, b"f", b"first")
         ino = await look_up(ops, b"f")
@@ -162,8 +162,8 @@ async def test_an_open_during_a_removal_waits_for_the_outcome(held):
 
 
 async def test_a_retried_open_gets_its_file_even_if_another_mount_removes_it():
-    home = new_home()
-    async with mount(home) as ops, mount(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, mount(leader, seed=1) as other:
         for last in (False, True):
             await make(ops, b"f", b"first")
             first = await look_up(ops, b"f")
@@ -185,8 +185,8 @@ async def test_a_retried_open_gets_its_file_even_if_another_mount_removes_it():
 
 
 async def test_an_open_retried_for_a_new_size_succeeds_even_if_the_file_is_replaced():
-    home = new_home()
-    async with mount(home) as ops, mount(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, mount(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         first = await look_up(ops, b"f")
         await other._fs.setattr(first, size=0)
@@ -207,8 +207,8 @@ async def test_an_open_retried_for_a_new_size_succeeds_even_if_the_file_is_repla
     [("opendir", ()), ("readlink", ()), ("getxattr", (b"system.posix_acl_access",))],
 )
 async def test_no_step_of_an_open_leads_to_a_second_estale(step, args):
-    home = new_home()
-    async with mount(home) as ops, mount(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, mount(leader, seed=1) as other:
         ops.xattrs = True
         old = (await ops.mkdir(1, b"f", 0o755, Root)).st_ino
         await other.rmdir(1, b"f", Root)
@@ -229,19 +229,19 @@ class Alice(Root):
     pid = 8
 
 
-@pytest.mark.parametrize("who", [Root, Alice])
-async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(who):
+@pytest.mark.parametrize("caller", [Root, Alice])
+async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(caller):
     """The kernel looks a second time, and not a third."""
-    home = new_home()
+    leader = new_home()
     flags = os.O_CREAT | os.O_RDWR
 
     async def create(ops, more=0):
         try:
-            return (await ops.create(1, b"f", 0o644, flags | more, who))[0].fh
+            return (await ops.create(1, b"f", 0o644, flags | more, caller))[0].fh
         except pyfuse3.FUSEError as e:
             return errno.errorcode[e.errno]
 
-    async with mount(home) as ops, mount(home, seed=1) as other:
+    async with mount(leader) as ops, mount(leader, seed=1) as other:
         for last in (b"by others", b""):
             await make(other, b"f", b"first")
             assert await create(ops) == "ESTALE"
@@ -249,7 +249,7 @@ async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(
             assert not await look_up(ops, b"f")
             await make(other, b"f", b"by others")
             handle = await create(ops, 0 if last else os.O_TRUNC)
-            if who is Alice:  # this user may not write to it, so the kernel must retry
+            if caller is Alice:  # this user may not write to it, so the kernel must retry
                 assert handle == "ESTALE"
             else:
                 assert bytes(await ops.read(handle, 0, 100)) == last
@@ -260,8 +260,8 @@ async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(
 
 
 async def test_a_create_of_a_file_that_another_client_wrote_gets_estale_once():
-    home = new_home()
-    async with mount(home) as ops, mount(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, mount(leader, seed=1) as other:
         assert not await look_up(ops, b"f")
         await make(other, b"f", b"first")
         with pytest.raises(pyfuse3.FUSEError):
@@ -275,8 +275,8 @@ async def test_a_create_of_a_file_that_another_client_wrote_gets_estale_once():
 
 async def test_after_a_restart_a_trusted_thread_opens_without_estale():
     """Otherwise an exclusive create would fail with EEXIST."""
-    home = new_home()
-    async with mount(home) as ops:
+    leader = new_home()
+    async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         ops.cache.inherit()
         ops.cache.inherit_handle(0, await look_up(ops, b"f"), os.O_RDONLY)
@@ -289,8 +289,8 @@ async def test_after_a_restart_a_trusted_thread_opens_without_estale():
 
 async def test_an_open_succeeds_after_estale_during_its_path_walk():
     """The kernel looks a path up again once: a second ESTALE is what the program gets."""
-    home = new_home()
-    async with mount(home) as ops, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, filesystem(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         removed = (await other.mkdir(1, b"d", 0o755)).ino
         assert await look_up(ops, b"d") == removed
@@ -308,8 +308,8 @@ async def test_an_open_succeeds_after_estale_during_its_path_walk():
 
 
 async def test_an_open_after_an_unrelated_estale_sees_remote_changes():
-    home = new_home()
-    async with mount(home) as ops, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with mount(leader) as ops, filesystem(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         ino = await look_up(ops, b"f")
         await other.session.refresh()

@@ -8,7 +8,7 @@ import pytest
 
 from dfs.fuse.cache.prefill import LIMIT
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 class Ctx:
@@ -29,7 +29,7 @@ class Kernel:
 
 
 def mounted(fs, kernel):
-    return handlers(fs, Told(), cache={"store": kernel})
+    return handlers(fs, RecordingInvalidator(), cache={"store": kernel})
 
 
 async def read_only(operations, ino, flags=os.O_RDONLY):
@@ -52,8 +52,8 @@ async def test_a_small_file_is_pushed_once_and_again_when_the_kernel_has_forgott
 
 
 async def test_data_written_by_another_client_is_pushed():
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"old")
         kernel = Kernel()
         operations = mounted(fs, kernel)

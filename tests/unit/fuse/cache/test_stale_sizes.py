@@ -70,11 +70,11 @@ async def test_threads_with_id_0_succeed_on_their_retry(inos, order):
     sizes = StaleSizes()
     sizes.changed(1, 2)
     tried = [0, 0]
-    for who in map(int, order):
-        if tried[who]:
-            sizes.looked_up(0, inos[who])
-        assert opens(sizes, 0, inos[who]) or not tried[who]
-        tried[who] += 1
+    for caller in map(int, order):
+        if tried[caller]:
+            sizes.looked_up(0, inos[caller])
+        assert opens(sizes, 0, inos[caller]) or not tried[caller]
+        tried[caller] += 1
 
 
 async def test_a_thread_of_number_0_cannot_use_up_the_retry_of_another_one():

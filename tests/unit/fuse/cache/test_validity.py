@@ -13,7 +13,7 @@ from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 pytestmark = pytest.mark.realtime
 
@@ -25,10 +25,10 @@ def entries(*names):
 
 @contextlib.asynccontextmanager
 async def delegated(expire, expires=True):
-    """A volume that is delegated, its home, and a `CacheValidity` that runs."""
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, delegate=True) as fs, trio.open_nursery() as nursery:
+    """A leased volume, its leader, and a running `CacheValidity`."""
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, delegate=True) as fs, trio.open_nursery() as nursery:
         for n in range(5):
             await write_file(fs, ROOT_INO, b"f%d" % n, b"x")
         with trio.fail_after(5):
@@ -37,13 +37,13 @@ async def delegated(expire, expires=True):
         known = CacheValidity(fs.session, expire, lambda: expires)
         nursery.start_soon(known.run)
         await trio.lowlevel.checkpoint()
-        yield home, fs, known
+        yield leader, fs, known
         nursery.cancel_scope.cancel()
 
 
 async def test_a_recall_expires_attributes_before_the_return_and_then_the_names():
     sent = []
-    async with delegated(lambda names: sent.append((set(names), held()))) as (home, fs, known):
+    async with delegated(lambda names: sent.append((set(names), held()))) as (leader, fs, known):
 
         def held():
             return fs.session.commits_locally
@@ -55,7 +55,7 @@ async def test_a_recall_expires_attributes_before_the_return_and_then_the_names(
         known.renamed((5, b"b"), (6, b"new name"), 9)
         known.renamed((8, b"not cached"), (6, b"neither"), 9)
         assert not sent
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             await other.unlink(ROOT_INO, b"f1")
             assert sent[0] == ({(ino, b"") for ino in (ROOT_INO, 5, 6, 7, 8, 9)}, True)
             assert known.for_entry(ROOT_INO, b"f2", 7) == 0
@@ -73,10 +73,10 @@ async def test_a_changed_name_in_a_locked_directory_delays_only_the_walks_throug
         if any(name for _, name in names):
             unlocked.wait(30)
 
-    async with delegated(expire) as (home, fs, known):
+    async with delegated(expire) as (leader, fs, known):
         known.for_entry(ROOT_INO, b"f1", 7)
         known.for_entry(5, b"unchanged", 8)
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             await other.unlink(ROOT_INO, b"f1")
         await fs.session.refresh()
         await known.expire_outdated(5)
@@ -90,23 +90,23 @@ async def test_a_changed_name_in_a_locked_directory_delays_only_the_walks_throug
 
 async def test_a_lease_is_kept_until_the_names_that_were_not_remembered_time_out(monkeypatch):
     monkeypatch.setattr(validity, "MAX_NAMES", 0)
-    async with delegated(lambda names: None) as (home, _, known):
+    async with delegated(lambda names: None) as (leader, _, known):
         valid_until = trio.current_time() + known.for_entry(ROOT_INO, b"f1", 7)
-        async with filesystem(home, seed=1) as other:
+        async with filesystem(leader, seed=1) as other:
             await other.unlink(ROOT_INO, b"f1")
         assert trio.current_time() > valid_until
 
 
 async def test_a_page_that_is_being_filled_is_waited_for():
-    told = threading.Event()
-    async with delegated(lambda _names: told.set()) as (home, _, known):
+    notified = threading.Event()
+    async with delegated(lambda _names: notified.set()) as (leader, _, known):
         with known.filling():
             known.for_listing(ROOT_INO, entries(b"f1"))
-            home.recall(b"v" * 16)
+            leader.recall(b"v" * 16)
             await trio.sleep(0.7)
-            assert not told.is_set()
+            assert not notified.is_set()
         await trio.sleep(0.01)
-        assert told.wait(30)  # A thread expires the names, so this waits in real time.
+        assert notified.wait(30)  # A thread expires the names, so this waits in real time.
 
 
 async def test_names_that_cannot_be_tracked_get_the_short_timeout(monkeypatch):
@@ -131,7 +131,7 @@ async def test_the_kernel_caches_no_name_without_a_lease():
 
 
 async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
-    async with delegated(lambda names: None) as (home, _, known):
+    async with delegated(lambda names: None) as (leader, _, known):
         assert known.listing_cache(5) == ListingCache.NEXT
         known.listing_started(5, known.for_listing(5, entries(b"a")))
         assert (known.listing_cache(5), known.listing_cache(6)) == (
@@ -142,14 +142,14 @@ async def test_a_listing_is_kept_as_long_as_its_names_are_valid():
         await trio.sleep(0.01)
         assert known.listing_cache(5) == ListingCache.NEXT
         known.listing_started(5, 10.0)
-        home.recall(b"v" * 16)
+        leader.recall(b"v" * 16)
         await trio.sleep(0.7)
         assert known.listing_cache(5) == ListingCache.NOTHING
 
 
 async def test_the_block_count_is_fetched_again_after_a_commit():
     async with delegated(lambda names: None) as (_, fs, known):
-        operations = handlers(fs, Told(), cache={"can_expire": known.can_expire})
+        operations = handlers(fs, RecordingInvalidator(), cache={"can_expire": known.can_expire})
         attr, handle = await fs.create(ROOT_INO, b"sparse", 0o644)
         await fs.write(handle, 1 << 20, b"x" * 50_000)
         assert (await operations.getattr(attr.ino, None)).attr_timeout == SHORT

@@ -5,7 +5,7 @@ from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import replies
 
 
-class Told:
+class RecordingInvalidator:
     """An `Invalidator` that only records its calls."""
 
     can_prune = False

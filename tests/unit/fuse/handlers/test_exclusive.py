@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.fuse.program import parse
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CONTEXT = SimpleNamespace(uid=0, gid=0)
 
@@ -18,14 +18,14 @@ CONTEXT = SimpleNamespace(uid=0, gid=0)
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_only_an_exclusive_mount_has_the_writeback_cache(mode):
     async with filesystem(new_home(), mode=mode) as fs:
-        assert handlers(fs, Told()).enable_writeback_cache == (mode == "rwx")
+        assert handlers(fs, RecordingInvalidator()).enable_writeback_cache == (mode == "rwx")
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_pages(mode):
     async with filesystem(new_home(), mode=mode) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"content")
-        operations = handlers(fs, Told())
+        operations = handlers(fs, RecordingInvalidator())
         info = await operations.open(ino, os.O_WRONLY, CONTEXT)
         handle = fs.handles.file(info.fh)
         assert (handle.readable, handle.writable) == (mode == "rwx", True)
@@ -33,15 +33,15 @@ async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_page
 
 
 async def test_an_exclusive_mount_invalidates_nothing():
-    home = new_home()
-    async with filesystem(home, mode="rwx") as fs:
-        told = Told()
-        operations = handlers(fs, told)
+    leader = new_home()
+    async with filesystem(leader, mode="rwx") as fs:
+        invalidator = RecordingInvalidator()
+        operations = handlers(fs, invalidator)
         await write_file(fs, ROOT_INO, b"f", b"content")
         await operations.lookup(ROOT_INO, b"f", CONTEXT)
         for fn in fs.session._state.hooks.changed:
             fn(None)
-        assert told.inodes == told.entries == []
+        assert invalidator.inodes == invalidator.entries == []
 
 
 @pytest.mark.parametrize("kernel", [False, True])

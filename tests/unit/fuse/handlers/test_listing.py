@@ -17,7 +17,7 @@ def test_a_reader_without_lookups_gets_names_only():
     names_only(LargeListing(7), 5)
 
 
-def follow_who_looks(listing):
+def check_reader_with_lookups(listing):
     """Check that a reader gets attributes as long as it looks names up."""
     assert listing.next_page()
     listing.shown(100)
@@ -39,7 +39,7 @@ def follow_who_looks(listing):
 
 
 def test_a_reader_gets_attributes_as_long_as_it_looks_names_up():
-    follow_who_looks(LargeListing(7))
+    check_reader_with_lookups(LargeListing(7))
 
 
 class AnyLookup(LargeListing):
@@ -74,13 +74,13 @@ class Deaf(LargeListing):
     ("mutant", "violation"),
     [
         (AnyLookup, "names_only: assert listing.next_page()"),
-        (FirstLookup, "follow_who_looks: assert listing.next_page()"),
-        (Deaf, "follow_who_looks: assert not listing.next_page()"),
+        (FirstLookup, "check_reader_with_lookups: assert listing.next_page()"),
+        (Deaf, "check_reader_with_lookups: assert not listing.next_page()"),
     ],
 )
 def test_mutants_of_the_heuristic_are_detected(mutant, violation):
     with violates(violation):
-        follow_who_looks(mutant(7))
+        check_reader_with_lookups(mutant(7))
 
 
 def test_readers_of_large_directories_are_distinguished():

@@ -30,7 +30,7 @@ from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.program import ReadyNotifier, main
 from dfs.system.fuse_support import check_system
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 async def answer(error):
@@ -77,26 +77,26 @@ def test_every_handler_is_wrapped(kind):
 
 
 async def test_changes_of_others_are_invalidated_and_our_own_are_not():
-    home = new_home()
-    told = Told()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = handlers(fs, told)
+    leader = new_home()
+    invalidator = RecordingInvalidator()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        operations = handlers(fs, invalidator)
         ino = await write_file(fs, 1, b"f", b"x")
         entry = await operations.lookup(1, b"f", None)
         assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (ino, 0, SHORT)
         await fs.setattr(ino, mode=0o600)
         await fs.rename(1, b"f", 1, b"g")
         await fs.rename(1, b"g", 1, b"f")
-        assert not told.inodes
-        assert not told.entries
+        assert not invalidator.inodes
+        assert not invalidator.entries
         await write_file(other, 1, b"new", b"x")
         await other.setattr(ino, mode=0o644)
         await fs.session.refresh()
-        assert ino in told.inodes
-        assert not told.entries
+        assert ino in invalidator.inodes
+        assert not invalidator.entries
         await other.unlink(1, b"f")
         await fs.session.refresh()
-        assert (1, b"f") in told.entries
+        assert (1, b"f") in invalidator.entries
 
 
 @pytest.mark.parametrize("flags", [0, 2])
@@ -105,9 +105,9 @@ async def test_a_rename_of_a_changed_name_makes_the_kernel_repeat_its_lookup(fla
 
     Names that the kernel moves anyway are invalidated.
     """
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        kernel, ctx = Told(), SimpleNamespace(uid=0, gid=0, pid=0)
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        kernel, ctx = RecordingInvalidator(), SimpleNamespace(uid=0, gid=0, pid=0)
         operations = handlers(fs, kernel)
         for name in (b"a", b"b", b"c"):
             await write_file(fs, 1, name, name)
@@ -126,9 +126,9 @@ async def test_a_rename_of_a_changed_name_makes_the_kernel_repeat_its_lookup(fla
 
 
 async def test_a_name_that_is_absent_is_inode_0_and_not_cached():
-    home = new_home()
-    async with filesystem(home) as fs:
-        operations = handlers(fs, Told())
+    leader = new_home()
+    async with filesystem(leader) as fs:
+        operations = handlers(fs, RecordingInvalidator())
         ino = await write_file(fs, 1, b"f", b"x")
         entry = await operations.lookup(1, b"none", None)
         assert (entry.st_ino, entry.entry_timeout, entry.attr_timeout) == (0, 0, 0)
@@ -142,9 +142,9 @@ async def test_a_name_that_is_absent_is_inode_0_and_not_cached():
 
 async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
     """The handle is there already: failing would leave it open for ever."""
-    home = new_home()
-    async with filesystem(home) as fs:
-        operations = handlers(fs, Told(), atimes=AccessTimes(fs.session))
+    leader = new_home()
+    async with filesystem(leader) as fs:
+        operations = handlers(fs, RecordingInvalidator(), atimes=AccessTimes(fs.session))
         ino = await write_file(fs, 1, b"f", b"x")
 
         async def gone(_ino):
@@ -159,7 +159,7 @@ async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
 
 @pytest.mark.realtime
 async def test_an_open_waits_until_the_kernel_dropped_what_changed():
-    home = new_home()
+    leader = new_home()
     order = []
 
     def slow(ino):
@@ -167,7 +167,7 @@ async def test_an_open_waits_until_the_kernel_dropped_what_changed():
         order.append(("inode", ino))
 
     loop = Invalidator(invalidate_inode=slow, invalidate_entry=lambda *_: None)
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, loop)
         ino = await write_file(fs, 1, b"f", b"x")
         await operations.lookup(1, b"f", None)
@@ -212,10 +212,13 @@ def test_the_queue_of_invalidations_coalesces_and_is_bounded():
 
 
 async def test_xattrs_are_served_only_on_request():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"")
-        off, on = handlers(fs, Told()), handlers(fs, Told(), xattrs=True)
+        off, on = (
+            handlers(fs, RecordingInvalidator()),
+            handlers(fs, RecordingInvalidator(), xattrs=True),
+        )
         for call in (off.getxattr(ino, b"user.a", None), off.listxattr(ino, None)):
             with pytest.raises(pyfuse3.FUSEError) as caught:
                 await call
@@ -225,13 +228,13 @@ async def test_xattrs_are_served_only_on_request():
 
 
 async def test_the_caller_owns_the_files_that_it_creates():
-    home = new_home()
+    leader = new_home()
 
     class Ctx:
         uid, gid = 12, 34
 
-    async with filesystem(home) as fs:
-        made = await handlers(fs, Told()).mkdir(1, b"d", 0o40755, Ctx)
+    async with filesystem(leader) as fs:
+        made = await handlers(fs, RecordingInvalidator()).mkdir(1, b"d", 0o40755, Ctx)
         assert (made.st_uid, made.st_gid, made.st_mode) == (*Caller(12, 34), 0o40755)
 
 
@@ -282,9 +285,9 @@ def test_a_startup_failure_is_reported_to_the_parent(tmp_path, capsys):
 
 async def test_a_file_that_another_client_made_first_is_not_opened_without_a_lookup():
     """The kernel has found nothing and so checked nothing: it must look, and check, again."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = handlers(fs, Told())
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        operations = handlers(fs, RecordingInvalidator())
         ino = await write_file(other, 1, b"f", b"theirs")
         for flags, code in (
             (os.O_CREAT | os.O_RDWR, errno.ESTALE),
@@ -302,9 +305,9 @@ async def test_a_file_that_another_client_made_first_is_not_opened_without_a_loo
 @pytest.mark.parametrize("replaced", [True, False])
 async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_again(replaced):
     """ESTALE: the kernel will find the other directory of that name; ENOENT if there is none."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = handlers(fs, Told())
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        operations = handlers(fs, RecordingInvalidator())
         above = (await other.mkdir(1, b"above", 0o755)).ino
         gone = (await other.mkdir(above, b"d", 0o755)).ino
         ino = await write_file(fs, 1, b"f", b"x")
@@ -340,7 +343,7 @@ async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_a
 @pytest.mark.parametrize(("change", "left"), [(wire.SET_MODE, 1), (wire.SET_UID, 0)])
 async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does_not(change, left):
     async with filesystem(new_home(), clear_privileges=False) as fs:
-        operations = handlers(fs, Told(), GroupedOperations, group=0)
+        operations = handlers(fs, RecordingInvalidator(), GroupedOperations, group=0)
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.setxattr(ino, b"security.capability", b"all")
         new = replies.ReplyAttributes()
@@ -350,7 +353,7 @@ async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does
 
 
 async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
-    class Busy(Told):
+    class Busy(RecordingInvalidator):
         async def wait_current(self, ino):
             return True
 
@@ -359,26 +362,26 @@ async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
             await trio.sleep_forever()
 
     async with filesystem(new_home()) as fs:
-        told, who = Busy(), SimpleNamespace(pid=7, uid=0)
-        operations = handlers(fs, told)
+        invalidator, caller = Busy(), SimpleNamespace(pid=7, uid=0)
+        operations = handlers(fs, invalidator)
         ino = await write_file(fs, 1, b"f", b"abc")
         operations.cache.sizes.changed(ino)
-        operations.cache.sizes.trust(who.pid)
+        operations.cache.sizes.trust(caller.pid)
         with trio.fail_after(10):
-            await operations.release((await operations.open(ino, os.O_RDONLY, who)).fh)
-        assert told.size == 3
+            await operations.release((await operations.open(ino, os.O_RDONLY, caller)).fh)
+        assert invalidator.size == 3
 
 
 async def test_a_link_count_that_the_kernel_cannot_hold_is_shown_as_one():
     async with filesystem(new_home()) as fs:
         attr = await fs.mkdir(1, b"d", 0o755)
         attr.nlink = 1 << 32
-        assert handlers(fs, Told())._attributes(attr).st_nlink == 1
+        assert handlers(fs, RecordingInvalidator())._attributes(attr).st_nlink == 1
 
 
 async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_directory():
-    home, kernel = new_home(), Told()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader, kernel = new_home(), RecordingInvalidator()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, kernel)
         ino = (await other.mkdir(1, b"d", 0o755)).ino
         await operations.lookup(1, b"d", None)
@@ -389,9 +392,9 @@ async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_dire
 
 
 async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
-    home, ctx = new_home(), SimpleNamespace(uid=0, gid=0, pid=7)
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = handlers(fs, Told())
+    leader, ctx = new_home(), SimpleNamespace(uid=0, gid=0, pid=7)
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        operations = handlers(fs, RecordingInvalidator())
         old = (await other.mkdir(1, b"d", 0o755)).ino
         await operations.lookup(1, b"d", ctx)
         await other.rename(1, b"d", 1, b"old")

@@ -35,21 +35,21 @@ class Kernel:
 
     async def handle(self, head, body):
         """Echo the request, after waiting for its gate if it has one."""
-        said = bytes(body)
-        self.seen.append(said)
-        if said == b"refuse":
+        payload = bytes(body)
+        self.seen.append(payload)
+        if payload == b"refuse":
             raise FUSEError(errno.EACCES)
-        if said == b"bug":
+        if payload == b"bug":
             raise KeyError("bug")
-        if said in self.gates:
-            await first_wait(self.gates[said].wait(), self.loop.hand_over_listener)
-        return b"did " + said
+        if payload in self.gates:
+            await first_wait(self.gates[payload].wait(), self.loop.hand_over_listener)
+        return b"did " + payload
 
     async def forget(self, head, body):
         self.seen.append(bytes(body))
 
-    def ask(self, number, said, opcode=READ):
-        self.socket.send(wire.HEAD.pack(40 + len(said), opcode, number, 1, 0, 0, 0, 0) + said)
+    def ask(self, number, payload, opcode=READ):
+        self.socket.send(wire.HEAD.pack(40 + len(payload), opcode, number, 1, 0, 0, 0, 0) + payload)
 
     def answer(self):
         """The next answer: its number, and what it says or its errno."""
@@ -93,8 +93,8 @@ async def test_requests_are_answered_until_the_end(kernel, caplog):
     k = kernel()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(k.loop.serve)
-        number, said = (await k.answers(1))[0]
-        assert (number, wire.INIT_OUT.unpack(said)[:2]) == (1, (7, wire.MINOR))
+        number, payload = (await k.answers(1))[0]
+        assert (number, wire.INIT_OUT.unpack(payload)[:2]) == (1, (7, wire.MINOR))
         assert k.loop.agreement.features == InitFeature.BIG_WRITES
         k.ask(2, b"a")
         k.ask(0, b"forget", Opcode.FORGET)
@@ -173,7 +173,7 @@ async def test_a_signal_ends_the_wait_for_a_lock_and_nothing_else(kernel):
         k.ask(2, b"lock", LOCK)
         k.ask(3, b"other", LOCK)
         await settle()
-        await k.loop.wait_idle()  # nobody can say how long they wait
+        await k.loop.wait_idle()  # their wait is unbounded
         k.ask(0, struct.pack("=Q", 2), Opcode.INTERRUPT)
         assert await k.answers(1) == [(2, errno.EINTR)]
         k.gates[b"other"].set()
@@ -217,8 +217,8 @@ async def test_a_request_that_waits_only_for_a_commit_needs_no_worker(kernel):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(k.loop.serve)
         await k.answers(1)
-        for number, said in enumerate((b"a", b"b", b"done", b"busy", b"c"), 2):
-            k.ask(number, said)
+        for number, payload in enumerate((b"a", b"b", b"done", b"busy", b"c"), 2):
+            k.ask(number, payload)
         assert await k.answers(2) == [(4, b""), (5, b"did busy")]
         assert k.seen == [b"busy"]
         waits[b"b"](True)

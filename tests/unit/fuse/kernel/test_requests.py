@@ -12,12 +12,12 @@ from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from tests.unit.client.support import filesystem, new_home, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CALLER = SimpleNamespace(pid=1, uid=0, gid=0, umask=0)
 
 
-async def told(requests, kind, body, ino):
+async def errno_of(requests, kind, body, ino):
     """The errno that a request is answered with."""
     head = list(wire.HEAD.unpack(bytes(wire.HEAD.size)))
     head[3], head[6] = ino, CALLER.pid
@@ -28,10 +28,10 @@ async def told(requests, kind, body, ino):
 
 async def test_a_request_on_an_open_file_that_is_gone_gets_eio():
     """A request by path gets ESTALE instead, because the kernel can repeat the lookup."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
-        operations = handlers(fs, Told(), locks=locks)
+        operations = handlers(fs, RecordingInvalidator(), locks=locks)
         requests = RequestDecoder(operations)
         ino = await write_file(fs, 1, b"f", b"x")
         here = await write_file(fs, 1, b"here", b"x")
@@ -58,18 +58,18 @@ async def test_a_request_on_an_open_file_that_is_gone_gets_eio():
             ("copy_file_range", wire.COPY_IN.pack(fh, 0, whole, 0, 1)),
             ("copy_file_range", wire.COPY_IN.pack(whole, 0, fh, 0, 1)),
         ]:
-            assert await told(requests, kind, body, ino) == errno.EIO, kind
+            assert await errno_of(requests, kind, body, ino) == errno.EIO, kind
         for kind, body in [
             ("setlk", unlock),
             ("fsync", wire.FSYNC_IN.pack(fh, 0)),
             ("flush", wire.FLUSH_IN.pack(fh, 1)),
         ]:
             await fs.write(fh, 0, b"z")
-            assert await told(requests, kind, body, ino) == errno.EIO, kind
+            assert await errno_of(requests, kind, body, ino) == errno.EIO, kind
         sizes = operations.cache.sizes  # a request by handle is not retried
         assert not sizes.expects(CALLER.pid)
         by_path = wire.GETATTR_IN.pack(0, 0)
-        assert await told(requests, "getattr", by_path, ino) == errno.ESTALE
+        assert await errno_of(requests, "getattr", by_path, ino) == errno.ESTALE
         assert sizes.expects(CALLER.pid)
         await operations.release(fh)
         await operations.release(whole)
@@ -85,7 +85,7 @@ async def test_a_request_is_read_before_anything_waits():
             body[:] = wire.GETATTR_IN.pack(wire.OF_HANDLE, 1)
             raise FUSEError(errno.ESTALE)
 
-    assert await told(RequestDecoder(Waits()), "getattr", body, 7) == errno.ESTALE
+    assert await errno_of(RequestDecoder(Waits()), "getattr", body, 7) == errno.ESTALE
 
 
 @pytest.mark.parametrize(
@@ -93,9 +93,9 @@ async def test_a_request_is_read_before_anything_waits():
 )
 async def test_the_flags_of_setxattr_are_validated_by_the_commit(flag, refusal):
     """Another client creates or removes the attribute while this request is under way."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        requests = RequestDecoder(handlers(fs, Told(), xattrs=True))
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        requests = RequestDecoder(handlers(fs, RecordingInvalidator(), xattrs=True))
         ino = await write_file(fs, 1, b"f", b"x")
         if flag == os.XATTR_REPLACE:
             await fs.setxattr(ino, b"user.a", b"old")
@@ -111,4 +111,4 @@ async def test_the_flags_of_setxattr_are_validated_by_the_commit(flag, refusal):
 
         fs.setxattr = overtaken
         body = wire.SETXATTR_IN.pack(4, flag) + b"user.a\0late"
-        assert await told(requests, "setxattr", body, ino) == refusal
+        assert await errno_of(requests, "setxattr", body, ino) == refusal

@@ -43,14 +43,14 @@ def test_the_inode_table_shrinks_to_the_inodes_in_use():
 
 
 async def test_a_resting_session_polls_rarely_and_still_sees_changes_at_once():
-    home = new_home()
-    async with filesystem(home) as fs:
+    leader = new_home()
+    async with filesystem(leader) as fs:
         fs.session.set_resting(True)
         for _ in range(60):
             await trio.sleep(1)
             assert fs.session.in_touch
-        assert 10 < home.calls["vol.watch"] < 30
-        async with filesystem(home) as other:
+        assert 10 < leader.calls["vol.watch"] < 30
+        async with filesystem(leader) as other:
             ino = await write_file(other, 1, b"new", b"content")
         await trio.sleep(2)
         with trio.fail_after(0.3):

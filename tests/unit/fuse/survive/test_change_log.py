@@ -41,11 +41,11 @@ async def test_committed_writes_are_not_replayed_over_later_writes_of_other_clie
     handoff, arrived
 ):
     """This holds even if the process died before it learned of the commit."""
-    home, nonces = new_home(), []
-    async with filesystem(home, seed=9) as other:
+    leader, nonces = new_home(), []
+    async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"first")
         options = {"flush": False, "deadline": 3.0}
-        async with filesystem(home, seed=1, succession=Successor(nonces), **options) as fs:
+        async with filesystem(leader, seed=1, succession=Successor(nonces), **options) as fs:
             assert not await restored(fs, handoff, fs.session._state.recovery)
             handle = await fs.open(ino, writable=True)
             await fs.write(handle, 0, b"OLD")
@@ -58,18 +58,18 @@ async def test_committed_writes_are_not_replayed_over_later_writes_of_other_clie
         await other.fsync(handle)
         await other.release(handle)
         successor = Successor(nonces)
-        async with filesystem(home, seed=2, succession=successor) as fs:
+        async with filesystem(leader, seed=2, succession=successor) as fs:
             assert await restored(fs, handoff, successor)
             await fs.shut_down()
             assert await read_file(other, ino) == (b"newst" if arrived else b"OLDst")
 
 
 async def test_a_committed_append_is_not_replayed_by_the_second_successor(handoff):
-    home, nonces = new_home(), []
-    async with filesystem(home, seed=9) as other:
+    leader, nonces = new_home(), []
+    async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         successor = Successor(nonces)
-        async with filesystem(home, seed=1, succession=successor, flush=False) as fs:
+        async with filesystem(leader, seed=1, succession=successor, flush=False) as fs:
             await restored(fs, handoff, successor)
             handle = await fs.open(ino, writable=True)
             await fs.append(handle, b"one ")
@@ -79,7 +79,7 @@ async def test_a_committed_append_is_not_replayed_by_the_second_successor(handof
             await fs.append(handle, b"two")
         for lives in (False, True):
             successor = Successor(nonces)
-            async with filesystem(home, seed=2 + lives, succession=successor, flush=lives) as fs:
+            async with filesystem(leader, seed=2 + lives, succession=successor, flush=lives) as fs:
                 assert await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"one two"
 
@@ -87,10 +87,10 @@ async def test_a_committed_append_is_not_replayed_by_the_second_successor(handof
 @pytest.mark.parametrize(("waits", "content"), [(True, b"content"), (False, bytes(7))])
 async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(handoff, waits, content):
     """The journal still has it as an orphan.  Without `purge_after`, its data is lost."""
-    home, nonces = new_home(), []
-    home.delegates = True
+    leader, nonces = new_home(), []
+    leader.delegates = True
     successor = Successor(nonces)
-    async with filesystem(home, seed=1, succession=successor, delegate=True, flush=False) as fs:
+    async with filesystem(leader, seed=1, succession=successor, delegate=True, flush=False) as fs:
         await restored(fs, handoff, successor)
         attr, handle = await fs.create_unnamed(1, 0o644)
         await fs.write(handle, 0, b"content")
@@ -101,7 +101,7 @@ async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(hando
         await fs.release(handle)
     successor, done = Successor(nonces), trio.Event()
     options = {"delegate": True, "purge_after": done if waits else None}
-    async with filesystem(home, seed=2, succession=successor, **options) as fs:
+    async with filesystem(leader, seed=2, succession=successor, **options) as fs:
         await trio.sleep(1)  # simulates a slow process
         assert await restored(fs, handoff, successor)
         done.set()
@@ -118,17 +118,17 @@ async def test_appends_committed_during_a_replay_are_not_replayed_again(
     handoff, pieces, monkeypatch
 ):
     """The replay is slow, and the process dies after `pieces` appends."""
-    home, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
-    async with filesystem(home, seed=9) as other:
+    leader, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
+    async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         successor = Successor(nonces)
-        async with filesystem(home, seed=1, succession=successor, flush=False) as fs:
+        async with filesystem(leader, seed=1, succession=successor, flush=False) as fs:
             await restored(fs, handoff, successor)
             handle = await fs.open(ino, writable=True)
             for line in lines:
                 await fs.append(handle, line)
         successor = Successor(nonces)
-        async with filesystem(home, seed=2, succession=successor, flush=False) as fs:
+        async with filesystem(leader, seed=2, succession=successor, flush=False) as fs:
 
             async def slowly(file, data, append=fs.files.writeback.append):
                 await append(file, data)
@@ -141,7 +141,7 @@ async def test_appends_committed_during_a_replay_are_not_replayed_again(
                 await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"".join(lines[:pieces])
         successor = Successor(nonces)
-        async with filesystem(home, seed=3, succession=successor) as fs:
+        async with filesystem(leader, seed=3, succession=successor) as fs:
             assert await restored(fs, handoff, successor)
         assert await read_file(other, ino) == b"one two three"
 
@@ -151,18 +151,18 @@ async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
     handoff, size, monkeypatch
 ):
     """It was appended in company and committed alone; the process died as soon as that was kept."""
-    home, nonces, line = new_home(), [], b"x" * size
-    home.delegates, home.delegate_wait = True, 0.0
+    leader, nonces, line = new_home(), [], b"x" * size
+    leader.delegates, leader.delegate_wait = True, 0.0
     successor = Successor(nonces)
-    async with filesystem(home, seed=1, succession=successor, flush=False, delegate=True) as fs:
+    async with filesystem(leader, seed=1, succession=successor, flush=False, delegate=True) as fs:
         await restored(fs, handoff, successor)
         ino = await write_file(fs, 1, b"f", b"")
-        async with filesystem(home, seed=9) as other:
+        async with filesystem(leader, seed=9) as other:
             await trio.sleep(5)
             handle = await fs.open(ino, writable=True)
             assert fs.session.has_peers
             await fs.append(handle, line)
-        home.volumes[VOLUME].close(other.session.sid)
+        leader.volumes[VOLUME].close(other.session.sid)
         with trio.fail_after(1):
             while not fs.session.commits_locally:
                 await fs.session.refresh()
@@ -175,14 +175,14 @@ async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
         with pytest.raises(Killed):
             await fs.flush(handle)
     successor = Successor(nonces)
-    async with filesystem(home, seed=2, succession=successor, delegate=True) as fs:
+    async with filesystem(leader, seed=2, succession=successor, delegate=True) as fs:
         assert await restored(fs, handoff, successor)
         assert await read_file(fs, ino) == line
 
 
 async def test_a_commit_in_flight_at_a_session_loss_does_not_overwrite_later_writes():
-    home = new_home()
-    async with filesystem(home, seed=9) as other, filesystem(home, seed=1, deadline=3.0) as fs:
+    leader = new_home()
+    async with filesystem(leader, seed=9) as other, filesystem(leader, seed=1, deadline=3.0) as fs:
         ino = await write_file(other, 1, b"f", b"first")
         handle = await fs.open(ino, writable=True)
         await fs.write(handle, 0, b"OLD")

@@ -30,11 +30,11 @@ def file():
 
 
 @contextlib.asynccontextmanager
-async def process(home, file, starts):
+async def process(leader, file, starts):
     """(file system, handles, locks) of the process after `starts` others."""
     handoff = HandoffLog(file)
-    async with filesystem(home, seed=starts, flush=False) as fs:
-        fs.session.locks.keep_local()  # the fake home has no locks
+    async with filesystem(leader, seed=starts, flush=False) as fs:
+        fs.session.locks.keep_local()  # the fake leader has no locks
         handles = LoggedHandles(handoff, int, starts)
         handles.reopen(fs)
         locks = LoggedLocks(fs, SimpleNamespace(is_clear=lambda _ino: True), handoff)
@@ -63,60 +63,60 @@ def test_inode_numbers_of_64_bits_have_records_of_their_own(file):
 
 
 async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process(file):
-    home = new_home()
-    async with process(home, file, 0) as (fs, handles, _):
+    leader = new_home()
+    async with process(leader, file, 0) as (fs, handles, _):
         ino, handle = await create(fs, handles)
         fs.files.errors.record_loss(False, {ino})
-    async with process(home, file, 1) as (fs, handles, _):
+    async with process(leader, file, 1) as (fs, handles, _):
         assert await error_of(fs.fsync(handle)) == errno.EIO
         handles.answered()
-    async with process(home, file, 2) as (fs, _, _):
+    async with process(leader, file, 2) as (fs, _, _):
         await fs.fsync(handle)
 
 
 async def test_a_lock_keeps_its_process_id(file):
-    home = new_home()
-    async with process(home, file, 0) as (fs, handles, locks):
+    leader = new_home()
+    async with process(leader, file, 0) as (fs, handles, locks):
         ino, handle = await create(fs, handles)
         await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
-    async with process(home, file, 1) as (_, _, locks):
+    async with process(leader, file, 1) as (_, _, locks):
         assert await locks.test(ino, handle, OWNER + 1, LOCK) == LOCK
 
 
 async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(file):
-    home = new_home()
-    async with process(home, file, 0) as (fs, handles, locks):
+    leader = new_home()
+    async with process(leader, file, 0) as (fs, handles, locks):
         ino, handle = await create(fs, handles)
         await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
-        home.volumes[VOLUME].close(fs.session.sid)
+        leader.volumes[VOLUME].close(fs.session.sid)
         await trio.sleep(5)
         assert fs.session.generation == 2
-    async with process(home, file, 1) as (fs, _, locks):
+    async with process(leader, file, 1) as (fs, _, locks):
         assert await error_of(fs.write(handle, 0, b"x")) == errno.EIO
         unlock = LOCK._replace(kind=fcntl.F_UNLCK)
         assert await error_of(locks.set(ino, handle, OWNER, unlock, flock=False, wait=False))
-    async with process(home, file, 2) as (fs, _, _):
+    async with process(leader, file, 2) as (fs, _, _):
         await fs.write(handle, 0, b"x")
 
 
 @pytest.mark.parametrize("old_release", [False, True])
 async def test_a_handle_number_is_not_reused_after_a_trillion_opens(file, old_release):
-    home = new_home()
-    async with process(home, file, 0) as (fs, handles, _):
+    leader = new_home()
+    async with process(leader, file, 0) as (fs, handles, _):
         fs.handles.resume({}, 1 << 40, handles)
         ino, handle = await create(fs, handles)
         if not old_release:
             handles.released(handle)  # The next process may replay the request to release it.
     if old_release:
         HandoffLog(file).drop(RecordKind.HANDLE_CEILING, 0)
-    async with process(home, file, 1) as (fs, _, _):
+    async with process(leader, file, 1) as (fs, _, _):
         assert await fs.open(ino) > handle
 
 
 async def test_handles_survive_more_than_65536_restarts(file):
-    home = new_home()
-    async with process(home, file, 1 << 16) as (fs, handles, _):
+    leader = new_home()
+    async with process(leader, file, 1 << 16) as (fs, handles, _):
         ino, handle = await create(fs, handles)
-    async with process(home, file, (1 << 16) + 1) as (fs, _, _):
+    async with process(leader, file, (1 << 16) + 1) as (fs, _, _):
         await fs.write(handle, 0, b"x")
         assert await fs.open(ino) > handle

@@ -13,7 +13,7 @@ from dfs.fuse.kernel import replies
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.replay import RequestOutcome, replay_request
 from tests.unit.client.support import filesystem, new_home
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 PARENT, MINE, OTHER = 1, 7, 8
 DONE = RequestOutcome.DONE
@@ -37,8 +37,8 @@ class Names:
     def trust(self, thread):
         self.expected = thread
 
-    async def open(self, ino, flags, who):
-        assert self.expected == who.pid
+    async def open(self, ino, flags, caller):
+        assert self.expected == caller.pid
         assert not flags
         return SimpleNamespace(fh=ino * 10, keep_cache=False, direct_io=False, nonseekable=False)
 
@@ -117,12 +117,12 @@ async def test_a_replay_does_not_remove_a_name_that_now_belongs_to_another_file(
 
 
 async def test_a_replayed_create_gets_its_file_although_another_client_removed_it():
-    home, who = new_home(), SimpleNamespace(pid=0, uid=0, gid=0)
+    leader, caller = new_home(), SimpleNamespace(pid=0, uid=0, gid=0)
     head = wire.RequestHeader(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
     body = memoryview(wire.CREATE_IN.pack(os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o644, 0, 0) + b"f\0")
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
-        operations = handlers(fs, Told())
-        info, entry = await operations.create(PARENT, b"f", 0o644, os.O_RDWR, who)
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
+        operations = handlers(fs, RecordingInvalidator())
+        info, entry = await operations.create(PARENT, b"f", 0o644, os.O_RDWR, caller)
         await operations.release(info.fh)
         await other.unlink(PARENT, b"f")
         await fs.session.refresh()

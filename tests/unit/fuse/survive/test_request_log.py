@@ -21,7 +21,7 @@ from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
 from tests.unit.client.support import filesystem, new_home, read_file, write_file
-from tests.unit.fuse.handlers.fake_kernel import Told, handlers
+from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
 @pytest.fixture
@@ -98,8 +98,8 @@ async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
 
 async def test_a_thread_that_got_estale_does_not_get_it_again_after_a_restart(file):
     """The kernel repeats a lookup only once, so the program would see a second ESTALE."""
-    home = new_home()
-    async with filesystem(home) as fs, filesystem(home, seed=1) as other:
+    leader = new_home()
+    async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"x")
         caller = SimpleNamespace(pid=7, uid=0)
 
@@ -107,7 +107,9 @@ async def test_a_thread_that_got_estale_does_not_get_it_again_after_a_restart(fi
             """Serve, and find that the file was changed elsewhere."""
             requests = request_buffer(HandoffLog(file))
             operations = handlers(
-                fs, Told(), cache={"hooks": RecoveryHooks(on_retry=requests.note_retry)}
+                fs,
+                RecordingInvalidator(),
+                cache={"hooks": RecoveryHooks(on_retry=requests.note_retry)},
             )
             requests.restore(operations)
             await operations.lookup(1, b"f", caller)
@@ -145,12 +147,12 @@ CALLER = SimpleNamespace(pid=7, uid=0, gid=0)
 
 
 @contextlib.asynccontextmanager
-async def process(home, file, seed, *, delegate=False):
+async def process(leader, file, seed, *, delegate=False):
     """Start the successor of the processes that have written to the log."""
     handoff = HandoffLog(file)
     sessions = LoggedSessions(handoff, SessionRecovery())
     options = {"flush": False, "delegate": delegate, "succession": sessions}
-    async with filesystem(home, seed=seed, **options) as fs:
+    async with filesystem(leader, seed=seed, **options) as fs:
         requests = request_buffer(handoff)
         changes = TracedChanges(handoff, requests)
         fs.files.dirty.recorder = changes
@@ -158,7 +160,9 @@ async def process(home, file, seed, *, delegate=False):
         inodes = LoggedInodes(handoff, fs)
         hooks = RecoveryHooks(on_pin=inodes.note_pin)
         requests.restore(
-            handlers(fs, Told(), cache={"hooks": hooks}, on_target=requests.note_inode)
+            handlers(
+                fs, RecordingInvalidator(), cache={"hooks": hooks}, on_target=requests.note_inode
+            )
         )
 
         def resolved(complete):
@@ -177,8 +181,8 @@ async def test_an_unanswered_success_is_recognized_although_the_name_was_reused(
     file, arrived, delegate
 ):
     """Otherwise the creator of a lock file would get an error, and the lock would have no owner."""
-    home = new_home()
-    home.delegates = delegate
+    leader = new_home()
+    leader.delegates = delegate
     made = []
 
     async def make(operations):
@@ -186,13 +190,13 @@ async def test_an_unanswered_success_is_recognized_although_the_name_was_reused(
         made.append(entry.st_ino)
         return b""
 
-    async with process(home, file, 1, delegate=delegate) as (requests, operations):
+    async with process(leader, file, 1, delegate=delegate) as (requests, operations):
         arrive(requests, 4, Opcode.MKDIR)
         if not arrived:
             operations._fs.rpc.lose_request = 1.0
         with contextlib.suppress(FUSEError), trio.move_on_after(2):  # and it is killed
             await make(operations)
-    async with process(home, file, 2, delegate=delegate) as (requests, operations):
+    async with process(leader, file, 2, delegate=delegate) as (requests, operations):
         if arrived:  # others have moved it, and made another one
             await operations._fs.rename(1, b"a", 1, b"moved")
             await operations._fs.mkdir(1, b"a", 0o700)
@@ -224,17 +228,17 @@ REMOVALS = {
 @pytest.mark.parametrize("opcode", REMOVALS)
 @pytest.mark.parametrize("arrived", [True, False])
 async def test_only_one_of_two_racing_removals_of_a_name_succeeds(file, arrived, opcode):
-    """Else two programs that claim a job by a rename would both do it."""
-    home = new_home()
+    """Otherwise two programs that claim a job by a rename would both do it."""
+    leader = new_home()
     body, remove = REMOVALS[opcode]
-    async with process(home, file, 1) as (requests, operations):
+    async with process(leader, file, 1) as (requests, operations):
         await operations.mkdir(1, b"a", 0o755, CALLER)
         arrive(requests, 4, opcode)
         if not arrived:
             operations._fs.rpc.lose_request = 1.0
         with contextlib.suppress(FUSEError), trio.move_on_after(2):  # and it is killed
             await remove(operations)
-    async with process(home, file, 2) as (requests, operations):
+    async with process(leader, file, 2) as (requests, operations):
         if not arrived:
             await operations._fs.rename(1, b"a", 1, b"taken")  # by another client
 
@@ -257,14 +261,14 @@ async def test_only_one_of_two_racing_removals_of_a_name_succeeds(file, arrived,
 @pytest.mark.parametrize("handled", [True, False])
 async def test_a_removal_without_a_known_inode_succeeds_only_if_it_was_first(file, handled, opcode):
     """The process dies before it calls the handler, or has never looked the name up."""
-    home = new_home()
+    leader = new_home()
     body, remove = REMOVALS[opcode]
-    async with process(home, file, 1) as (requests, operations):
+    async with process(leader, file, 1) as (requests, operations):
         await operations._fs.mkdir(1, b"a", 0o755)
         arrive(requests, 4, opcode)
         if handled:
             await remove(operations)
-    async with process(home, file, 2) as (requests, operations):
+    async with process(leader, file, 2) as (requests, operations):
         head = wire.RequestHeader(0, opcode, 4, 1, 0, 0, 7, 0)
         work = requests.replay(lambda *_: remove(operations), head, memoryview(body))
         if handled:
@@ -281,22 +285,22 @@ async def test_a_removal_without_a_known_inode_succeeds_only_if_it_was_first(fil
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("ours", [True, False])
 async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(file, ours, delegate):
-    home = new_home()
-    home.delegates = delegate
+    leader = new_home()
+    leader.delegates = delegate
 
     async def create(operations):
         operations.xattrs = True
         await operations.setxattr(1, b"user.lock", b"held", CALLER, os.XATTR_CREATE)
         return b""
 
-    async with process(home, file, 1, delegate=delegate) as (requests, operations):
+    async with process(leader, file, 1, delegate=delegate) as (requests, operations):
         if not ours:
             await operations._fs.setxattr(1, b"user.lock", b"held")
             await operations._fs.session.sync()
         arrive(requests, 4, Opcode.SETXATTR)
         with contextlib.suppress(FUSEError):  # the process is killed before it answers
             await create(operations)
-    async with process(home, file, 2, delegate=delegate) as (requests, operations):
+    async with process(leader, file, 2, delegate=delegate) as (requests, operations):
         head = wire.RequestHeader(0, Opcode.SETXATTR, 4, 1, 0, 0, 7, 0)
         work = requests.replay(lambda *_: create(operations), head, memoryview(b""))
         if ours:
@@ -309,13 +313,13 @@ async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(fi
 
 async def test_a_retried_open_gets_its_file_after_a_restart(file):
     """The kernel tries once more only: if the file is gone by then, programs get ESTALE."""
-    home = new_home()
-    async with process(home, file, 1) as (_, operations):
+    leader = new_home()
+    async with process(leader, file, 1) as (_, operations):
         await write_file(operations._fs, 1, b"f", b"content")
         operations.cache.pins.open_failed()  # an open by a program
         ino = (await operations.lookup(1, b"f", CALLER)).st_ino
-    async with process(home, file, 2) as (_, operations):  # the first one was killed
-        async with filesystem(home, seed=9) as other:
+    async with process(leader, file, 2) as (_, operations):  # the first one was killed
+        async with filesystem(leader, seed=9) as other:
             await other.unlink(1, b"f")
         await operations._fs.session.refresh()
         info = await operations.open(ino, os.O_RDONLY, CALLER)
@@ -354,18 +358,18 @@ async def test_an_interrupted_append_succeeds_once_beside_another_client(file, m
         if (kind, moment) == (RecordKind.WRITE, "after the copy"):
             raise Killed
 
-    home = new_home()
-    async with filesystem(home, seed=9) as other:
+    leader = new_home()
+    async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         for seed in range(kills):
-            async with process(home, file, seed) as (requests, operations):
+            async with process(leader, file, seed) as (requests, operations):
                 handler = await appender(operations, ino)
                 arrive(requests, 4, Opcode.WRITE)
                 with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Killed):
                     patch.setattr(HandoffLog, "put", put)
                     if moment != "read":
                         await (requests.replay(handler, *APPEND) if seed else handler())
-        async with process(home, file, kills) as (requests, operations):
+        async with process(leader, file, kills) as (requests, operations):
             answer = await requests.replay(await appender(operations, ino), *APPEND)
             assert answer == wire.WRITE_OUT.pack(4)
             await operations._fs.shut_down()
@@ -382,15 +386,15 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
         put(handoff, kind, *record)
 
     monkeypatch.setattr(HandoffLog, "put", put)
-    home = new_home()
-    async with process(home, file, 1) as (requests, operations):
+    leader = new_home()
+    async with process(leader, file, 1) as (requests, operations):
         ino = await write_file(operations._fs, 1, b"f", b"")
         handler = await appender(operations, ino)
         for unique in (2, 4)[1 - earlier :]:
             arrive(requests, unique, Opcode.WRITE)
             await handler()
         await operations._fs.files.commits.commit_inode(ino)
-    async with process(home, file, 2) as (requests, operations):
+    async with process(leader, file, 2) as (requests, operations):
         with pytest.raises(FUSEError) as e:
             await requests.replay(await appender(operations, ino), *APPEND)
         assert e.value.errno == errno.EIO
@@ -399,13 +403,13 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
 
 async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(file):
     """The process has not looked these names up, because the kernel still had them."""
-    home = new_home()
-    async with process(home, file, 1) as (requests, operations):
+    leader = new_home()
+    async with process(leader, file, 1) as (requests, operations):
         for name in (b"a", b"b"):
             await operations._fs.mkdir(1, name, 0o755)
         arrive(requests, 4, Opcode.RENAME2)
         await operations.rename(1, b"a", 1, b"b", 2, CALLER)
-    async with process(home, file, 2) as (requests, operations):
+    async with process(leader, file, 2) as (requests, operations):
         head = wire.RequestHeader(0, Opcode.RENAME2, 4, 1, 0, 0, 7, 0)
         body = memoryview(wire.RENAME2_IN.pack(1, 2) + b"a\0b\0")
         assert await requests.replay(None, head, body) == b""

@@ -35,9 +35,9 @@ class BytesBody:
 
 
 @contextlib.asynccontextmanager
-async def open_bucket(home, seed=1, **options):
+async def open_bucket(leader, seed=1, **options):
     """A `Bucket` with its file system as `.fs`."""
-    async with filesystem(home, seed=seed, **options) as fs:
+    async with filesystem(leader, seed=seed, **options) as fs:
         bucket = Bucket(fs)
         bucket.fs = fs
         yield bucket

@@ -49,10 +49,10 @@ async def overwrite(fs, path, data):
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 4097, (5 << 20) + 1])
 async def test_an_object_is_a_file_with_its_md5_and_headers(size):
-    home, data = new_home(), Random(size).randbytes(size)
-    async with open_bucket(home) as bucket, open_bucket(home, 2, mode="ro") as reader:
+    leader, data = new_home(), Random(size).randbytes(size)
+    async with open_bucket(leader) as bucket, open_bucket(leader, 2, mode="ro") as reader:
         info = await put(bucket, b"a/b/c", data, color="red")
-        assert home.chunks.durable == set(home.chunks.stored)
+        assert leader.chunks.durable == set(leader.chunks.stored)
         assert (info.size, info.etag) == (size, hashlib.md5(data).hexdigest())
         assert info.headers == {"color": "red"}
         assert await reader.head(b"a/b/c") == info
@@ -81,8 +81,8 @@ async def test_a_failed_or_cancelled_put_leaves_only_the_old_object(data):
 
 @SMALL_AND_LARGE
 async def test_conditions_apply_at_the_end_of_the_body(data):
-    home = new_home()
-    async with open_bucket(home) as bucket, open_bucket(home, 2) as rival:
+    leader = new_home()
+    async with open_bucket(leader) as bucket, open_bucket(leader, 2) as rival:
         with refused("NoSuchKey"):
             await put(bucket, b"k", data, Condition("*"))
         body = BytesBody(data, lambda: put(rival, b"k", b"first"))
@@ -101,8 +101,8 @@ async def test_conditions_apply_at_the_end_of_the_body(data):
 
 
 async def test_a_reader_keeps_its_version_or_gets_an_error():
-    home = new_home()
-    async with open_bucket(home) as bucket, open_bucket(home, 2) as other:
+    leader = new_home()
+    async with open_bucket(leader) as bucket, open_bucket(leader, 2) as other:
         for writer in (bucket, other):
             await put(bucket, b"k", DATA)
             async with bucket.open(b"k") as opened:
@@ -163,8 +163,8 @@ async def test_links_are_not_followed_and_files_and_directories_exclude_each_oth
 
 
 async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
-    home, keys = new_home(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
-    async with open_bucket(home) as bucket, open_bucket(home, 2) as other:
+    leader, keys = new_home(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
+    async with open_bucket(leader) as bucket, open_bucket(leader, 2) as other:
         for key in keys:
             await put(bucket, key)
         assert await listed(other) == sorted(keys)
@@ -176,8 +176,8 @@ async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
 
 @pytest.mark.parametrize("change", [None, {"uid": 7}, {"gid": 7}, {"mode": 0o770}], ids=str)
 async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(change):
-    home = new_home()
-    async with open_bucket(home) as bucket, filesystem(home) as mount:
+    leader = new_home()
+    async with open_bucket(leader) as bucket, filesystem(leader) as mount:
         if change is None:
             await mount.mkdir(ROOT_INO, b"inbox", 0o755)
         await put(bucket, b"inbox/implicit/k")
@@ -192,8 +192,8 @@ async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(c
 
 
 async def test_the_etag_follows_the_content():
-    home = new_home()
-    async with open_bucket(home) as bucket, filesystem(home) as mount:
+    leader = new_home()
+    async with open_bucket(leader) as bucket, filesystem(leader) as mount:
         first = await put(bucket, b"old", b"aaa", color="red")
         await mount.rename(ROOT_INO, b"old", ROOT_INO, b"k")
         assert await bucket.head(b"k") == first._replace(key=b"k")
@@ -274,11 +274,13 @@ async def test_the_stored_formats_are_stable():
 @pytest.mark.parametrize("target", ["same", "clone", "unrelated"])
 async def test_a_copy_moves_data_only_between_unrelated_volumes(target, monkeypatch):
     monkeypatch.setattr(sharing, "STEP", 2)
-    home, volume = new_home(), b"o" * 16
-    home.create(volume, PARAMS | ({"salt": b"another salt ..."} if target == "unrelated" else {}))
+    leader, volume = new_home(), b"o" * 16
+    leader.create(volume, PARAMS | ({"salt": b"another salt ..."} if target == "unrelated" else {}))
     async with (
-        open_bucket(home) as source,
-        open_filesystem(home.client(), volume, lambda _: home.chunk_client(), delegate=False) as fs,
+        open_bucket(leader) as source,
+        open_filesystem(
+            leader.client(), volume, lambda _: leader.chunk_client(), delegate=False
+        ) as fs,
     ):
         await fs.session.transact(lambda txn: make_root(txn, 1))
         attr, handle = await source.fs.create(ROOT_INO, b"sparse", 0o644)
@@ -287,10 +289,10 @@ async def test_a_copy_moves_data_only_between_unrelated_volumes(target, monkeypa
             await source.fs.flush(handle)
         await source.fs.setattr(attr.ino, size=400_000)
         await source.fs.release(handle)
-        bucket, puts = source if target == "same" else Bucket(fs), home.chunks.puts
+        bucket, puts = source if target == "same" else Bucket(fs), leader.chunks.puts
         async with source.open(b"sparse") as opened:
             info = await bucket.copy(opened, b"copy", {"a": "b"})
-            assert (home.chunks.puts > puts) == (target == "unrelated")
+            assert (leader.chunks.puts > puts) == (target == "unrelated")
             assert await get(bucket, b"copy") == await content(opened)
         async with bucket.open(b"copy") as opened:
             again = await bucket.copy(opened, b"copy")
@@ -310,11 +312,11 @@ async def test_puts_and_copies_obey_the_quota(data):
 
 
 async def test_the_metadata_of_an_encrypted_volume_has_no_content_or_digest():
-    home, body = new_home(), BytesBody(b"secret")
-    async with filesystem(home) as fs:
+    leader, body = new_home(), BytesBody(b"secret")
+    async with filesystem(leader) as fs:
         secret = items.encode_secret(bytes(16), 15, bytes(60))
         await fs.session.transact(lambda txn: txn.put(items.SECRET_KEY, secret))
-    async with open_bucket(home) as bucket:
+    async with open_bucket(leader) as bucket:
         bucket.fs.chunk_store.encrypts = True
         info = await bucket.put(b"k", body, {})
         assert info.etag == (await bucket.head(b"k")).etag
@@ -334,8 +336,8 @@ async def test_a_session_with_write_leases_is_refused():
 
 async def test_only_files_and_directories_stored_as_keys_count_as_content(monkeypatch):
     monkeypatch.setattr(emptiness, "PAGE", 2)
-    home, names = new_home(), [b"%d" % n for n in range(5)]
-    async with open_bucket(home) as bucket, open_bucket(home, 2, mode="ro") as reader:
+    leader, names = new_home(), [b"%d" % n for n in range(5)]
+    async with open_bucket(leader) as bucket, open_bucket(leader, 2, mode="ro") as reader:
         top = await bucket.fs.mkdir(ROOT_INO, b"top", 0o755)
         for name in names:
             await bucket.fs.mkdir(top.ino, name, 0o755)

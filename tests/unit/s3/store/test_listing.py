@@ -30,12 +30,15 @@ def expected(keys, prefix, delimiter, after):
 
 @pytest.mark.parametrize("seed", tiered(range(200), default=2, full=6))
 async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
-    random, home, keys = Random(seed), new_home(), set()
+    random, leader, keys = Random(seed), new_home(), set()
     for name, small in {"SMALL": 2, "RUN": 3, "BUDGET": 300, "MAX_CHANGES": 2}.items():
         if name == "SMALL" or random.random() < 0.5:
             monkeypatch.setattr(name_index, name, small)
     bits = random.choice([4, 63])
-    async with open_bucket(home, 1, hash_bits=bits) as a, open_bucket(home, 2, hash_bits=bits) as b:
+    async with (
+        open_bucket(leader, 1, hash_bits=bits) as a,
+        open_bucket(leader, 2, hash_bits=bits) as b,
+    ):
         for step in range(150):
             bucket, key = random.choice([a, b]), random_key(random)
             if keys and random.random() < 0.25:
@@ -48,7 +51,7 @@ async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
                 await put(bucket, key)
                 keys.add(key)
             if step % 40 == 39:
-                home.checkpoint(VOLUME)
+                leader.checkpoint(VOLUME)
             prefix, after = (
                 random.choice([key, *sorted(keys)])
                 .decode()[: random.choice([0, 0, 0, 1, 2, 3, 9])]

@@ -33,14 +33,14 @@ def small_limits(monkeypatch):
 
 
 async def test_another_gateway_completes_without_moving_data_or_needing_quota():
-    home = new_home(quota_bytes=len(WHOLE))
-    async with open_bucket(home) as first:
+    leader = new_home(quota_bytes=len(WHOLE))
+    async with open_bucket(leader) as first:
         begun = await upload(first, b"d/k", *PARTS)
     await first.fs.session.close()
-    async with open_bucket(home, 2) as bucket:
-        moved = home.chunks.puts, home.chunks.reads
+    async with open_bucket(leader, 2) as bucket:
+        moved = leader.chunks.puts, leader.chunks.reads
         info = await bucket.uploads.complete(*begun, ALWAYS, lambda _, p: {"n": str(len(p))})
-        assert (home.chunks.puts, home.chunks.reads) == moved
+        assert (leader.chunks.puts, leader.chunks.reads) == moved
         digests = b"".join(hashlib.md5(part).digest() for part in PARTS)
         assert info.etag == hashlib.md5(digests).hexdigest() + "-4"
         assert (info.headers, info.checksums) == ({"color": "red"}, {"n": "4"})
@@ -139,8 +139,8 @@ async def test_paging_through_changing_uploads_takes_linear_work(delimiter, monk
 
 async def test_random_listings_of_uploads_equal_a_sorted_list(monkeypatch):
     monkeypatch.setattr(name_index, "SMALL", 3)
-    random, home, live = Random(1), new_home(), []
-    async with open_bucket(home) as a, open_bucket(home, 2) as b:
+    random, leader, live = Random(1), new_home(), []
+    async with open_bucket(leader) as a, open_bucket(leader, 2) as b:
         for _ in range(100):
             writer, reader = random.choices([a.uploads, b.uploads], k=2)
             if live and random.random() < 0.4:

@@ -225,7 +225,7 @@ def play(random, *, stale):
     state, old, now, history, token = (), (), 0.0, [], 0
     names = [b"%d" % i for i in range(3)]
     busy = {f"c{i}": 0.0 for i in range(3)}
-    told_wrong = False
+    answered_wrongly = False
     for _ in range(40):
         now += random.uniform(0, 0.6)
         client = random.choice([c for c, until in busy.items() if until <= now] or ["late"])
@@ -246,13 +246,13 @@ def play(random, *, stale):
         after, result = apply(state, what)
         if stale and what[0] == "lookup" and apply(old, what)[1] != result:
             result = apply(old, what)[1]
-            told_wrong = True
+            answered_wrongly = True
         if after != state:
             old, state = state, after
         called, returned = now - random.uniform(0, 0.2), now + random.uniform(0, 0.5)
         busy[client] = returned
         history.append(op(client, what, result, max(called, 0), returned))
-    return history, told_wrong
+    return history, answered_wrongly
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -263,7 +263,7 @@ def test_histories_of_one_sequential_namespace_are_linearizable(seed):
 
 def test_stale_lookups_are_detected():
     played = [play(Random(seed), stale=True) for seed in range(60)]
-    wrong = [history for history, told_wrong in played if told_wrong]
+    wrong = [history for history, answered_wrongly in played if answered_wrongly]
     refused = sum(not linear(*history) for history in wrong)
     assert len(wrong) > 20
     assert refused > len(wrong) * 0.5  # the others overlap what they do not see

@@ -71,7 +71,7 @@ async def test_without_faults_everything_arrives_once_in_order_and_in_time():
         nursery.cancel_scope.cancel()
 
 
-async def test_drop():
+async def test_messages_are_dropped_at_the_configured_rate():
     async with make(drop=0.2) as network, trio.open_nursery() as nursery:
         b = Counter(network, "b")
         await nursery.start(b.run)
@@ -92,7 +92,7 @@ async def test_duplicates_run_handlers_twice_and_answer_once():
         nursery.cancel_scope.cancel()
 
 
-async def test_reorder():
+async def test_messages_can_be_reordered():
     async with make(reorder=0.2) as network, trio.open_nursery() as nursery:
         b = Counter(network, "b")
         await nursery.start(b.run)
@@ -124,7 +124,7 @@ async def test_one_way_block():
         nursery.cancel_scope.cancel()
 
 
-async def test_partition_swallows_what_is_in_flight():
+async def test_a_partition_drops_messages_in_flight():
     async with make(delay=(0.1, 0.2)) as network, trio.open_nursery() as nursery:
         nodes = {name: Counter(network, name) for name in "abc"}
         for node in nodes.values():
@@ -146,7 +146,7 @@ async def test_partition_swallows_what_is_in_flight():
 
 
 @pytest.mark.parametrize(("reset", "error"), [(1.0, Unreachable), (0.0, DeadlineExceeded)])
-async def test_crash(reset, error):
+async def test_a_crash_ends_handlers_and_calls_until_the_restart(reset, error):
     async with make(reset=reset) as network, trio.open_nursery() as nursery:
         b = Counter(network, "b")
         await nursery.start(b.run)
