@@ -28,7 +28,7 @@ WITHDRAWN = {
 # Internal names without a successor: the access to pyfuse3's private parts, and helpers whose
 # callers no longer exist.
 REMOVED = {
-    "dfs.cli.common.client.connected",
+    "dfs.cli.client.connected",
     "dfs.cli.network.somebody_serves",
     "dfs.fuse.__main__.chunk_client",
     "dfs.fuse.alarm.Alarm",
