@@ -19,6 +19,7 @@ from dfs.errors import ConfigError, NotFound
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.waiting import wait_until_async
 
 DATA = random.Random(1).randbytes(BLOCK)
 
@@ -38,6 +39,8 @@ def read(cache, *chunk_ids):
         async with cache.filling():
             for chunk_id in chunk_ids:
                 assert await cache.read(chunk_id, 0, BLOCK) == DATA
+            # A thread that outlived this run of trio would keep the writer's slot in the next one.
+            await wait_until_async(lambda: not cache._writer.borrowed_tokens, 60, interval=0.001)
 
     trio.run(main)
     return cache.statistics()
