@@ -90,7 +90,7 @@ setup() {
     shift
     python=$(find_python) || exit 1
     packages=$(missing_for_python "$python")
-    [ "$extras" != test ] || packages="$packages $(missing_for_pyfuse3 "$python")"
+    [[ $extras != test* ]] || packages="$packages $(missing_for_pyfuse3 "$python")"
     for command in "$@"; do
         command -v "${command%:*}" >/dev/null || packages="$packages ${command#*:}"
     done

@@ -59,6 +59,11 @@ def pytest_configure(config):
         config.pluginmanager.register(Watchdog(limit), "watchdog")
 
 
+def pytest_ignore_collect(collection_path, config):
+    """The default tier does not install Playwright, so it cannot even import the browser tests."""
+    return (config.getoption("--quick") and collection_path.name == "test_web_browser.py") or None
+
+
 def pytest_collection_modifyitems(config, items):
     excluded = set() if config.getoption("--slow") else {"slow"}
     if config.getoption("--quick"):

@@ -23,14 +23,18 @@ case "$*" in
 esac
 
 # Each entry is a command, or COMMAND:PACKAGE where the Debian package has another name.
-tools=(fusermount3:fuse3 age git rsync sqlite3 tar attr curl openssl iptables ip:iproute2 fio stress-ng)
-tools+=(chromium) # for the tests of the dashboard
-# Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
-[ ! -x /usr/sbin/policy-rc.d ] ||
-    tools+=(dockerd:docker.io /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical)
-[ ! -x /usr/sbin/policy-rc.d ] || tools+=(prometheus)
+tools=(fusermount3:fuse3 git rsync sqlite3 tar attr curl openssl iptables ip:iproute2)
+extra=test-quick
+if [ "${tier[*]:-}" != --quick ]; then
+    extra="test"
+    tools+=(age chromium fio stress-ng)
+    # Docker, PostgreSQL and Prometheus are installed only where a policy keeps their packages from starting daemons.
+    [ ! -x /usr/sbin/policy-rc.d ] || tools+=(
+        dockerd:docker.io prometheus /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical
+    )
+fi
 [[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
-(setup test "${tools[@]}") || exit 1
+(setup "$extra" "${tools[@]}") || exit 1
 require_fuse
 
 # from_conda DIRECTORY PROGRAM PACKAGE...: install what Debian lacks, or has only in an old version.
@@ -43,10 +47,12 @@ from_conda() {
         micromamba create -q -y -p "$prefix" -c conda-forge "$@" </dev/null || say "$* could not be installed"
     fi
 }
-from_conda minio minio "minio-server>=2025"
 from_conda helm helm "kubernetes-helm=4.2" actionlint
 export PATH="$PATH:$VENV/helm/bin"
-[ "${tier[*]:-}" = --quick ] || from_conda s3-clients rclone "rclone>=1.73" "restic>=0.18"
+if [ "$extra" = test ]; then
+    from_conda minio minio "minio-server>=2025"
+    from_conda s3-clients rclone "rclone>=1.73" "restic>=0.18"
+fi
 if [[ " $* " == *" --slow "* ]]; then
     from_conda compose docker-compose docker-compose
     from_conda s3-slow-clients aws "awscli>=2"
@@ -131,9 +137,9 @@ if [ -v on_pyfuse3 ]; then
         --ignore-glob='*/sim/test_[m-z]*.py'
     priority=()
     tests mount "${tier[@]}" tests/mount
-    tests integration-1 "${tier[@]}" tests/integration/*/test_[a-d]*.py
-    tests integration-2 "${tier[@]}" tests/integration/*/test_[e-k]*.py
-    tests integration-3 "${tier[@]}" tests/integration --ignore-glob='*/test_[a-k]*.py'
+    tests integration-1 "${tier[@]}" tests/integration/cluster
+    tests integration-2 "${tier[@]}" tests/integration/{volumes,releases}
+    tests integration-3 "${tier[@]}" tests/integration --ignore=tests/integration/{cluster,volumes,releases}
     lane linters linters
     wait_for_lanes 7
     DFS_FUSE_TRANSPORT=pyfuse3 tests pyfuse3 "${on_pyfuse3[@]}"

@@ -534,7 +534,7 @@ def run_noted(seed, mode):
         raise
 
 
-@pytest.mark.parametrize("first", tiered(range(0, 15, 5)))
+@pytest.mark.parametrize("first", tiered(range(0, 15, 5), default=0))
 @pytest.mark.parametrize("mode", MODES)
 def test_concurrent_reads_and_stored_data_match_the_writes(mode, first):
     for seed in range(first, first + 5):

@@ -11,7 +11,7 @@ SEEDS = range(3)
 traced = functools.cache(scenario_appends.trace)
 
 
-@pytest.mark.parametrize("seed", tiered(SEEDS, full=1))
+@pytest.mark.parametrize("seed", tiered(SEEDS, default=0, full=1))
 def test_each_appended_line_appears_once(seed):
     assert traced(seed).violations == []
     assert traced(seed).synced

@@ -141,7 +141,7 @@ async def simulate(seed):
     return world.seen
 
 
-@pytest.mark.parametrize("first", tiered(range(0, 2000, 10), full=3))
+@pytest.mark.parametrize("first", tiered(range(0, 2000, 10), default=0, full=3))
 async def test_no_chain_breaks(first):
     seen = Counter()
     for seed in range(first, first + 10):

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 # The two large seeds found bugs.  In one, a segment was sealed while its sync failed.  In the other,
 # clients with different replication factors wrote the same data.
-@pytest.mark.parametrize("seed", tiered([14394648687, 276803340019, 0, 1, 2], default=2, full=2))
+@pytest.mark.parametrize("seed", tiered([14394648687, 276803340019, 0, 1, 2], default=0, full=2))
 def test_invariants_hold(seed):
     assert scenario.run(seed) == [], f"replay with scenario_chunks.run({seed})"
 

@@ -6,7 +6,7 @@ from dfs.testing.gc import scenario_collect, scenario_collect_stripes
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered([47, 31], full=1))
+@pytest.mark.parametrize("seed", tiered([47, 31], default=0, full=1))
 def test_invariants_hold_under_faults(seed):
     history = scenario_collect.trace(seed)
     assert history.violations == []

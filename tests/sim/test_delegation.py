@@ -16,6 +16,7 @@ def first_block():
     return [scenario_delegation.play(seed) for seed in range(BLOCK)]
 
 
+@pytest.mark.full
 def test_invariants_hold_under_faults():
     assert [v for _, found in first_block() for v in found] == []
 

@@ -6,7 +6,7 @@ from dfs.testing.gc import scenario_endings
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered(range(2), full=1))
+@pytest.mark.parametrize("seed", tiered(range(2), default=0, full=1))
 def test_invariants_hold_under_faults(seed):
     history = scenario_endings.trace(seed)
     assert history.violations == []

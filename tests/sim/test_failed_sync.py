@@ -50,7 +50,7 @@ async def fail_each_sync(life, seed):
     return fail - 1
 
 
-@pytest.mark.parametrize("seed", tiered(range(SEEDS)))
+@pytest.mark.parametrize("seed", tiered(range(SEEDS), default=0))
 @pytest.mark.parametrize("life", LIVES)
 async def test_nothing_acknowledged_is_lost(life, seed):
     assert await fail_each_sync(life, seed) >= 10

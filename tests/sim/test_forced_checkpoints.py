@@ -16,6 +16,7 @@ from tests.unit.client.support import write_file
 BUILD = 3.0  # simulated seconds
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("number", [entries.SAME, entries.JOURNALED])
 async def test_waiting_callers_build_no_backlog(number):
     def slow(builder):

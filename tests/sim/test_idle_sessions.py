@@ -60,6 +60,7 @@ async def lease_of(fs):
     raise AssertionError("the writer did not get the lease")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("mode", ["ro", "rw"])
 async def test_an_idle_session_costs_the_writer_no_round_trip(mode):
     async with two_clients(mode) as (_, writer, other):
@@ -108,6 +109,7 @@ def test_the_mutant_whose_following_view_is_fresh_is_found(monkeypatch):
         run_seeded(stalled_holder, seed=1)
 
 
+@pytest.mark.full
 async def test_writers_that_take_turns_do_not_pass_the_lease_back_and_forth():
     async with two_clients("rw") as (world, writer, other):
         for turn in range(40):

@@ -6,7 +6,7 @@ from dfs.testing.leader import scenario_intents
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered([0, 1], full=1))
+@pytest.mark.parametrize("seed", tiered([0, 1], default=0, full=1))
 def test_synced_data_is_in_every_later_state(seed):
     world, found = scenario_intents.play(seed)
     assert found == []

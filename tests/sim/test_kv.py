@@ -9,7 +9,7 @@ from dfs.testing.kv.simulation import run_cores
 from tests.support.plugins.tiers import tiered
 
 
-@pytest.mark.parametrize("seed", tiered(range(60, 72), default=2))
+@pytest.mark.parametrize("seed", tiered(range(60, 72), default=0))
 def test_invariants_hold_under_faults(seed):
     assert run(seed) == []
 

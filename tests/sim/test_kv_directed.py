@@ -14,6 +14,7 @@ from dfs.testing.kv.mutants import MUTANTS
 from tests.support.plugins.pinned import violates
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", dict.fromkeys(SCHEDULES.values()), ids=lambda f: f.__name__)
 def test_directed_schedules_keep_the_invariants(schedule):
     schedule(None)

@@ -120,6 +120,7 @@ async def test_idle_volumes_are_visited_only_by_the_full_scan(monkeypatch):
         assert await count_visits(cluster, 15) == (3 * len(VOLUMES), 3 * len(VOLUMES))
 
 
+@pytest.mark.full
 @pytest.mark.usefixtures("no_full_scans")
 async def test_a_new_map_moves_idle_journals_and_then_the_visits_stop():
     async with cluster_with_volumes() as (cluster, operator):

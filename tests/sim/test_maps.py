@@ -8,7 +8,7 @@ from tests.support.plugins.tiers import tiered
 MISSED_CONFIG = 937201263482  # a member is away while both others are replaced
 
 
-@pytest.mark.parametrize("seed", tiered([MISSED_CONFIG, 0, 1], full=1))
+@pytest.mark.parametrize("seed", tiered([MISSED_CONFIG, 0, 1], default=0, full=1))
 def test_invariants_hold_under_faults(seed):
     world, found = scenario_maps.play(seed)
     assert found == []

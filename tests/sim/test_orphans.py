@@ -8,7 +8,7 @@ from tests.support.plugins.tiers import tiered
 SEEDS = range(3)
 
 
-@pytest.mark.parametrize("seed", tiered(SEEDS, full=1))
+@pytest.mark.parametrize("seed", tiered(SEEDS, default=0, full=1))
 def test_open_files_outlive_their_names_and_then_are_gone(seed):
     found = scenario_orphans.trace(seed)
     assert found.violations == []

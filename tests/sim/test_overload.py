@@ -9,6 +9,7 @@ from dfs.testing.client.scenario_overload import OverloadShape
 SMALL = OverloadShape(shared=3, alone=2, idle=10, slowdown=50, seconds=45)
 
 
+@pytest.mark.full
 def test_writers_go_on_and_return_to_full_speed():
     found = scenario_overload.trace(1, SMALL)
     assert found.violations == []

@@ -21,6 +21,7 @@ from dfs.testing.simulator import limits
 from dfs.testing.simulator.limits import LIMITS, choose_limits, shrunk
 
 
+@pytest.mark.full
 def test_a_short_run_passes_through_every_kind_of_rollover():
     trace = scenario_rollovers.trace(1771)
     assert trace.violations == []

@@ -13,7 +13,7 @@ SEEDS = (4, 1, 2, 3, 5, 6, 7, 8, 16)  # the cheapest come first
 traced = functools.cache(scenario_volume.trace)
 
 
-@pytest.mark.parametrize("seed", tiered(SEEDS, default=2, full=2))
+@pytest.mark.parametrize("seed", tiered(SEEDS, default=0, full=2))
 def test_no_violation(seed):
     assert traced(seed).violations == []
 

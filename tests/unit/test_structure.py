@@ -93,3 +93,8 @@ def test_the_methods_and_files_that_a_design_note_names_exist(note):
     assert [f"{a}.{b}" for a, b in named if b not in members().get(a, ())] == []
     files = re.findall(r"`((?!test_)[\w/]+\.py)`", text)
     assert [f for f in files if not ((ROOT / f).exists() or any(directory.rglob(f)))] == []
+
+
+def test_no_file_imports_a_test_module():
+    pattern = re.compile(r"^ *(from \S+ import .*|from \S*|import \S*)\btest_", re.MULTILINE)
+    assert [f for f in (ROOT / "tests").rglob("*.py") if pattern.search(f.read_text())] == []

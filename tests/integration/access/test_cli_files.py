@@ -297,6 +297,7 @@ def past(dfs):
     dfs("volume", "delete", "--yes", "--force", "past")
 
 
+@pytest.mark.full
 def test_restore_validates_its_destination(dfs, past):
     def refused(text, *args, status=1):
         assert text in dfs("restore", "--at", "then", *args, status=status)
@@ -324,6 +325,7 @@ def test_a_volume_is_rolled_back_to_a_point_in_time(dfs, past):
     assert dfs("ls", "past:/docs/old") == b"name\n"
 
 
+@pytest.mark.full
 def test_history_commands_follow_symlinks(dfs, past, tmp_path):
     links = tmp_path / "links"
     links.mkdir()
@@ -341,6 +343,7 @@ def test_history_commands_follow_symlinks(dfs, past, tmp_path):
     assert "still in snapshots: delete them with `dfs snapshot delete past then`" in output
 
 
+@pytest.mark.full
 def test_restore_reports_lost_files_and_restores_the_rest(dfs, past, monkeypatch):
     dfs("mkdir", "past:/both")
     dfs("put", "-", "past:/both/large", stdin=os.urandom(100_000))

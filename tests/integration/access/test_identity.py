@@ -26,6 +26,7 @@ def run_as_user(shared_cluster):
         )
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "command",
     [
@@ -44,6 +45,7 @@ def test_another_user_is_refused_with_a_one_line_error(shared_cluster, run_as_us
     assert not done.stdout
 
 
+@pytest.mark.full
 def test_root_is_not_refused(shared_cluster, run_as_user):
     assert shared_cluster.dfs("get", "payroll:/secret", "-").stdout == "words"
     done = run_as_user("get", "payroll:/secret", "-", uid=0)

@@ -148,6 +148,7 @@ def test_a_paused_node_resumes_without_losing_data(five):
 # ------------------------------------------------------------------------------------------ clients
 
 
+@pytest.mark.full
 def test_one_live_seed_suffices_and_having_none_is_reported(five, tmp_path):
     file = json.loads((five.dir / "cluster.json").read_text())
     dead = [f"tcp://127.0.0.1:{free_ports(3) + i}" for i in range(3)]

@@ -380,6 +380,7 @@ def test_the_plugin_serves_the_volume_calls_of_docker(service):
     assert {"cloned", "original"} <= set(service.cluster.dfs("volume", "list").stdout.split())
 
 
+@pytest.mark.full
 def test_containers_share_a_volume_and_survive_process_kills(service, engine):
     docker, run = engine.docker, engine.run
     docker(

@@ -206,6 +206,7 @@ def stored(cluster):
     return sum(n["roles"]["chunkserver"]["chunk_bytes"] for n in cluster.status()["nodes"])
 
 
+@pytest.mark.full
 def test_mounts_of_both_versions_share_a_volume(released, tmp_path):
     """Old and new mounts share open files and append to them, on nodes of either version."""
     cluster = Versions(tmp_path)

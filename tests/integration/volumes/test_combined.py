@@ -90,6 +90,7 @@ def test_a_difference_is_reported_with_a_replay_command_and_nothing_is_left(tmp_
     assert not [mount for mount in mounts() if Path(mount.point).is_relative_to(tmp_path)]
 
 
+@pytest.mark.full
 def test_a_seed_always_gives_the_same_steps():
     arguments = ("--list", "--features", "all", "--seeds", 1, "--steps", 100)
     first, second = (run(*arguments, PYTHONHASHSEED=value) for value in "12")

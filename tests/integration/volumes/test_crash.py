@@ -251,6 +251,7 @@ def test_data_synced_by_any_method_survives(crashed):
     assert (top / "closed").exists()
 
 
+@pytest.mark.full
 def test_a_prefix_of_all_operations_is_left(crashed, tmp_path):
     """Names, attributes and content as they were after one of the operations since the last sync."""
     crashed[2].judge(tmp_path)

@@ -62,6 +62,7 @@ def log_of(cluster, volume):
     return "".join(p.read_text() for p in (cluster.dir / "log").glob(f"mount-{volume}*"))
 
 
+@pytest.mark.full
 def test_two_mounts_take_turns(cluster, tmp_path):
     cluster.dfs("volume", "create", "v")
     one, two = cluster.mount("v", tmp_path / "one"), cluster.mount("v", tmp_path / "two")

@@ -101,6 +101,7 @@ def server(cluster, base, options):
         cluster.umount(data)
 
 
+@pytest.mark.full
 def test_pgbench_survives_kills_of_the_server_and_of_a_storage_node(cluster, server):
     pg, acknowledged = server, set()
     began = time.monotonic()

@@ -59,6 +59,7 @@ def test_a_snapshot_is_created_used_and_deleted(dfs, tmp_path):
     dfs("volume", "delete", "--yes", "then")  # as in scripts that predate snapshots
 
 
+@pytest.mark.full
 @pytest.mark.mount
 def test_a_mounted_volume_is_rolled_back_only_with_force(shared_cluster, dfs, tmp_path):
     cluster = shared_cluster

@@ -264,6 +264,7 @@ def test_a_replica_starts_empty_only_if_it_has_never_started(
     assert {args[2] for _, method, args in cluster.asked if method == "node.boot"} == {0}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("old", ["member", "operator", "damaged", "staged", "leaving", "banned"])
 def test_only_the_credential_of_a_removed_node_is_replaced(cluster, machine, invited, old):
     authority = CertificateAuthority.create(cluster.map.cluster_id)

@@ -109,6 +109,7 @@ async def test_only_siblings_that_were_read_are_superseded(cluster):
     assert seen != b""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("value", "why"),
     [
@@ -328,6 +329,7 @@ async def test_a_step_is_refused_when_the_cluster_moved_on(cluster):
     assert await members.join(3) == ("node5",)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("step", ["join", "begin"])
 @pytest.mark.parametrize("error", [StaleEpoch("there is a newer map"), InvalidArgument("no step")])
 async def test_edits_are_staged_again_when_the_voters_refuse(cluster, step, error):

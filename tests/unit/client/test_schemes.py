@@ -47,6 +47,7 @@ async def test_enabling_is_idempotent_and_leaves_staged_changes(cluster):
     assert (await members.staged()).edits == (Drain("node1"),)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("method", "answer", "error", "text"),
     [

@@ -28,6 +28,7 @@ def promtool(*args):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.full
 @needs_prometheus
 def test_the_configuration_and_the_rules_are_valid(tmp_path):
     shutil.copytree(MONITORING, tmp_path, dirs_exist_ok=True)
@@ -36,6 +37,7 @@ def test_the_configuration_and_the_rules_are_valid(tmp_path):
     promtool("check", "rules", "--lint-fatal", tmp_path / "alerts.yaml")
 
 
+@pytest.mark.full
 @needs_prometheus
 def test_every_rule_fires_in_a_unit_test():
     file = MONITORING / "alerts.test.yaml"
@@ -45,6 +47,7 @@ def test_every_rule_fires_in_a_unit_test():
     assert fired == {rule["alert"] for rule in RULES}
 
 
+@pytest.mark.full
 @needs_prometheus
 @pytest.mark.parametrize("muted_until", [None, 1000])
 def test_every_warning_and_error_alerts_unless_it_is_muted(tmp_path, muted_until):
@@ -81,6 +84,7 @@ def test_every_runbook_exists():
     assert [x for x in runbooks if not exists(x, MONITORING.parents[1])] == []
 
 
+@pytest.mark.full
 @needs_prometheus
 def test_every_query_of_the_board_parses(tmp_path):
     rules = [{"record": f"q{i}", "expr": query} for i, (query, _) in enumerate(panel_queries())]

@@ -50,5 +50,7 @@ def test_a_chart_of_another_version_is_refused(tmp_path):
 
 @pytest.mark.skipif(not shutil.which("actionlint"), reason="actionlint is not installed")
 def test_actionlint_accepts_the_workflow():
-    done = subprocess.run(["actionlint", WORKFLOW], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        ["actionlint", *WORKFLOW.parent.iterdir()], capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stdout

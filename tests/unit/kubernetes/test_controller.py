@@ -172,6 +172,7 @@ def test_after_a_reinstallation_pods_return_to_their_data_even_if_a_node_is_gone
     assert (list(map(model.get, IDENTITY)), len(model.bootstrapped)) == (identity, 1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "lost", [*((path,) for path in IDENTITY), IDENTITY, (SECRETS, CONFIGMAPS, CLAIMS, PODS)]
 )

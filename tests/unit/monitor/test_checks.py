@@ -156,6 +156,7 @@ CASES = [
 ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("expected", "changes"), CASES)
 def test_an_observation_raises_exactly_its_codes(expected, changes):
     assert raised(**changes) == expected

@@ -26,6 +26,7 @@ def start(program, module, error, *args):
     return done.returncode, done.stdout, done.stderr
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("program", "module", "expected"),
     [

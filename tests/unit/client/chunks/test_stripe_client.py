@@ -213,6 +213,7 @@ async def receive(client, data):
     return stripe.chunk_id
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("down", [(1,), (1, 2), (1, 3)], ids=["disk", "host", "two-disks"])
 async def test_a_stripe_received_during_an_outage_survives_the_loss_of_any_host(down):
     async with written() as (cluster, client, _, _):

@@ -126,6 +126,7 @@ async def test_small_writes_that_split_many_inline_extents_are_synced(delegated)
         await fs.fsync(handle)
 
 
+@pytest.mark.full
 @both
 @pytest.mark.parametrize("how", ["overwrite", "compact", "truncate", "unlink", "replace"])
 async def test_more_extents_than_a_commit_can_name_are_removed_at_once(delegated, how):

@@ -19,6 +19,7 @@ def sites_in_conflict(start="write f 0"):
     return a, b, max(a.files())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("start", ["", "write f 0"])
 @pytest.mark.parametrize(("at_a", "at_b"), [*product(RESOLUTIONS, repeat=2)])
 def test_concurrent_resolutions_leave_exactly_the_chosen_versions(start, at_a, at_b):
@@ -33,6 +34,7 @@ def test_concurrent_resolutions_leave_exactly_the_chosen_versions(start, at_a, a
     assert converge(a, b) == ""
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("at_a", "at_b"), [*product(RESOLUTIONS, repeat=2)])
 def test_a_resolution_that_is_merged_but_not_yet_visible_keeps_its_version(at_a, at_b):
     a, b, copy = sites_in_conflict()

@@ -42,6 +42,7 @@ RULES = [
 ]  # fmt: skip
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("start", "at_a", "at_b", "result"), RULES)
 def test_concurrent_changes(start, at_a, at_b, result):
     a, b, c = make_sites(start, names="abc")
@@ -277,6 +278,7 @@ def test_a_rollback_by_an_older_client_is_a_local_change():
         assert converge(a, b) == f"f={text}"
 
 
+@pytest.mark.full
 def test_a_cycle_reads_as_much_for_one_change_in_a_large_volume_as_in_a_small_one():
     def reads(files):
         a, b = make_sites("".join(f"write f{n} 0;" for n in range(files)))

@@ -130,6 +130,7 @@ def test_the_later_edit_stays_after_a_cluster_had_its_clocks_in_the_future(edit)
     assert described(a.discarded()) == "f~a=3"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 def test_a_log_gets_each_line_once_in_any_order_of_merges(seed):
     random, sites = Random(seed), make_sites("", "*.log=union", names="abc")

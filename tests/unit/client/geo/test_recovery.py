@@ -90,6 +90,7 @@ def test_a_site_whose_bindings_are_unreadable_starts_without_them():
     assert converge(a, b) == "f=0 g=1"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(25))
 def test_no_content_is_lost_wherever_the_volume_and_the_named_trees_end(seed):
     random = Random(seed)

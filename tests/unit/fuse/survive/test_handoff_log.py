@@ -22,6 +22,7 @@ def contents(handoff):
     return {(kind, n): data for kind in range(1, 4) for n, data in handoff.records(kind)}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(20))
 def test_the_next_process_finds_a_consistent_log_after_a_kill_at_any_moment(
     file, seed, monkeypatch

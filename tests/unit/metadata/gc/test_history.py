@@ -36,6 +36,7 @@ async def restore_points(registry, volumes):
     ]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("max_rows", "commits"), [(history.MAX_ROWS, 1), (4, 2)])
 async def test_volumes_share_commits_of_a_bounded_size(monkeypatch, max_rows, commits):
     monkeypatch.setattr(history, "MAX_ROWS", max_rows)
@@ -50,6 +51,7 @@ async def test_volumes_share_commits_of_a_bounded_size(monkeypatch, max_rows, co
         assert report.states == 6
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name_reused", [False, True])
 async def test_a_volume_that_is_deleted_during_the_cycle_gets_no_restore_point(name_reused):
     async with new_volumes(3) as (world, registry, volumes):

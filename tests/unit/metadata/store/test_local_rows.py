@@ -276,6 +276,7 @@ async def lives(seed, crashes=8):
     return damaged
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 async def test_local_rows_survive_power_losses_and_damage(seed):
     assert await lives(seed) > 5

@@ -102,6 +102,7 @@ async def test_a_former_replica_discards_its_rows_and_digests():
         assert sum([await node.discard.run_once() for node in (two,)]) == 0
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("worker", [Discard, DuringTransitions])
 @pytest.mark.parametrize("maps", [(MOVING,), (MOVING, READING)])
 async def test_nothing_is_discarded_during_a_transition(worker, maps):

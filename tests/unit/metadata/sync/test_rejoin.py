@@ -51,6 +51,7 @@ def test_a_replica_that_misses_steps_of_one_transition_does_not_wait(restart):
         assert waiting(old, new, restart) == [], (old.epoch, new.epoch)
 
 
+@pytest.mark.full
 def test_a_replica_that_regains_partitions_waits(restart):
     maps = drain_and_undrain()
     assert [bool(m.written_to(METADATA, ME)) for m in maps] == [1, 1, 1, 0, 1, 1, 1]

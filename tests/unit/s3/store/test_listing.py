@@ -28,7 +28,7 @@ def expected(keys, prefix, delimiter, after):
     return sorted(row for row in rows if row > after)
 
 
-@pytest.mark.parametrize("seed", tiered(range(200), default=2, full=6))
+@pytest.mark.parametrize("seed", tiered(range(200), default=0, full=6))
 async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
     random, leader, keys = Random(seed), new_home(), set()
     for name, small in {"SMALL": 2, "RUN": 3, "BUDGET": 300, "MAX_CHANGES": 2}.items():
@@ -74,6 +74,7 @@ async def test_an_empty_directory_is_listed_and_a_name_that_is_no_key_is_not():
         assert await bucket.find_content() == b"latin-\xe4"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("restart", [False, True])
 async def test_deleting_page_by_page_takes_linear_work(restart, monkeypatch):
     count, work = 400, []
