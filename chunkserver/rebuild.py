@@ -77,13 +77,13 @@ class FragmentRebuilder:
             except DfsError:
                 stripe.unresponsive.add(number)
 
-        homes = {*replicas_of(peers.map(), stripe_id), *old_replicas_of(peers.map(), stripe_id)}
-        await for_each([n for n in peers.addressable() if n in homes], ask)
+        servers = {*replicas_of(peers.map(), stripe_id), *old_replicas_of(peers.map(), stripe_id)}
+        await for_each([n for n in peers.addressable() if n in servers], ask)
         if not self.can_obtain(chunk_id, stripe):
-            await for_each([n for n in peers.addressable() if n not in homes], ask)
+            await for_each([n for n in peers.addressable() if n not in servers], ask)
         if not self.can_obtain(chunk_id, stripe):  # A sibling may have been handed over meanwhile.
-            homes -= stripe.unresponsive
-            await for_each([n for n in peers.addressable() if n in homes], ask)
+            servers -= stripe.unresponsive
+            await for_each([n for n in peers.addressable() if n in servers], ask)
         return stripe
 
     async def obtain(self, chunk_id: bytes, stripe: StripeSurvey) -> FetchedChunk:
@@ -137,8 +137,8 @@ class FragmentRebuilder:
                     copy = await self._peers.fetch_from(number, chunk_id)
             except (NotFound, Corrupt) as e:
                 log.debug("a listed fragment is gone: %s", e)
-                homes = replicas_of(self._peers.map(), chunk_id)  # It may have been handed over.
-                sources.extend(home for home in homes if home not in sources)
+                servers = replicas_of(self._peers.map(), chunk_id)  # It may have been handed over.
+                sources.extend(server for server in servers if server not in sources)
             except DfsError:
                 stripe.unresponsive.add(number)
             else:

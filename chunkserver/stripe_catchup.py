@@ -135,11 +135,11 @@ class StripePass:
                     stripes[whole_id(chunk.chunk_id)].add(number, chunk)
 
         # The summaries may be hours old, and a holder may have handed over to a home since.
-        homes = self._peers.replicas(partition, self._scheme.redundancy())
-        await for_each(sorted(self._holders[partition].union(homes) - silent), list_server)
+        servers = self._peers.replicas(partition, self._scheme.redundancy())
+        await for_each(sorted(self._holders[partition].union(servers) - silent), list_server)
         if any(len(stripe.holders) < self._scheme.k for stripe in stripes.values()):
             # A fragment that was handed over between two listings is in neither of them.
-            await for_each(sorted(set(homes) - silent), list_server)
+            await for_each(sorted(set(servers) - silent), list_server)
         return stripes, silent
 
     def _is_missing(self, chunk_id: bytes, stripe: StripeSurvey) -> bool:

@@ -216,8 +216,8 @@ def _forks(cluster: ClusterMap, answers: Answers) -> list[dict[str, Any]]:
 
 def _redundancy(cluster: ClusterMap, answers: Answers) -> dict[str, Any] | None:
     """Return the report on nodes that are down or still out, or None if there are none."""
-    said = (x.get("redundancy") for x in answers.values() if isinstance(x, dict))
-    reported = next(filter(None, said), None)
+    reports = (x.get("redundancy") for x in answers.values() if isinstance(x, dict))
+    reported = next(filter(None, reports), None)
     if reported is None:
         return None
     known = {node.number: node.name for node in cluster.nodes}

@@ -55,9 +55,9 @@ def unmount(path: Path, *, lazy: bool = False) -> None:
     errors = [error for error in errors if exited or error != UNFINISHED]
     # A supervisor, a process that it has started since, and older releases only write to the log.
     for log, before in logs if exited else ():
-        said = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
-        if said.startswith("error: "):
-            errors.append(said.removeprefix("error: "))
+        output = log.read_bytes()[before:].decode(errors="replace").strip().rpartition("\n")[2]
+        if output.startswith("error: "):
+            errors.append(output.removeprefix("error: "))
     for error in filter(None, errors):
         raise DfsError(
             f"{path} is unmounted, but its last writes did not reach the cluster: {error}"
@@ -128,12 +128,12 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         env={**os.environ, "LC_ALL": "C"},  # its messages are parsed
     )
     try:
-        _, said = process.communicate(timeout=REPORT_AFTER)
+        _, output = process.communicate(timeout=REPORT_AFTER)
     except subprocess.TimeoutExpired:
         _refuse_stopped(f"{mount.point} is not unmounted yet", servers)
         log.warning(f"{mount.point}: waiting for the kernel to flush cached writes")
         try:
-            _, said = process.communicate(timeout=TIMEOUT)
+            _, output = process.communicate(timeout=TIMEOUT)
         except subprocess.TimeoutExpired:
             raise DfsError(
                 f"{mount.point} is not unmounted after {TIMEOUT:g} s: process {_list(servers)} "
@@ -141,7 +141,7 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
             ) from None
     if process.returncode == 0:
         return
-    text = " ".join(said.decode(errors="replace").split())
+    text = " ".join(output.decode(errors="replace").split())
     # The unmount programs report EBUSY only in words.  The path may contain the same word.
     if "busy" in text.replace(" ".join(mount.point.split()), ""):
         found = (
@@ -211,8 +211,8 @@ def _flush_elsewhere(mount: MountEntry, servers: list[int], elsewhere: list[Moun
         stderr=subprocess.PIPE,
     )
     try:
-        _, said = sync.communicate(timeout=SYNC_TIMEOUT)
-        why = said.decode(errors="replace").strip()
+        _, output = sync.communicate(timeout=SYNC_TIMEOUT)
+        why = output.decode(errors="replace").strip()
     except subprocess.TimeoutExpired:
         why = f"no answer in {SYNC_TIMEOUT:g} s"
     if sync.returncode != 0:

@@ -406,8 +406,8 @@ class _Waits:
     def fence(self, p: int, nodes: Iterable[int], reports: Mapping[int, Any]) -> None:
         for a in nodes:
             report = reports.get(a)
-            said = "has not reported" if report is None else f"is still at epoch {report.epoch}"
-            self._add(p, f"node {self._map.node(a).name} {said}")
+            progress = "has not reported" if report is None else f"is still at epoch {report.epoch}"
+            self._add(p, f"node {self._map.node(a).name} {progress}")
         self._partitions[p] = None
 
     def push(self, p: int, gaps: Iterable[tuple[int, int]]) -> None:

@@ -328,11 +328,11 @@ class _Daemon:
 async def _notify_systemd(service: DaemonService) -> None:
     if SOCKET not in os.environ:
         return
-    said = None
+    reported = None
     pause = min(NOTIFY_INTERVAL, watchdog() / 3 or NOTIFY_INTERVAL)
     while True:
-        if said != (said := str(service.health) or "serving"):
-            notify(ALIVE, status(said))
+        if reported != (reported := str(service.health) or "serving"):
+            notify(ALIVE, status(reported))
         else:
             notify(ALIVE)
         await trio.sleep(pause)

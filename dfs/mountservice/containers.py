@@ -94,8 +94,8 @@ class ContainerMounts:
             [sys.executable, "-P", "-m", *words], stderr=subprocess.PIPE, text=True
         )
         try:
-            said = helper.communicate(timeout=REPLACE_TIMEOUT)[1].strip()
-            problem = (said or f"exit status {helper.returncode}") if helper.returncode else ""
+            stderr = helper.communicate(timeout=REPLACE_TIMEOUT)[1].strip()
+            problem = (stderr or f"exit status {helper.returncode}") if helper.returncode else ""
         except subprocess.TimeoutExpired:
             helper.kill()  # and do not wait: it ends only when the FUSE mount answers
             problem = f"a mount did not answer within {REPLACE_TIMEOUT:g} s"

@@ -383,10 +383,10 @@ class _Repair:
             inode.nlink, inode.size = nlink, len(records)
         self.usage = items.encode_usage(total, len(self.inodes))
         if self.counted != (total, len(self.inodes)):
-            said = "it was not there"
+            previous = "it was not there"
             if self.counted is not None:
-                said = f"it said {self.counted[0]} bytes in {self.counted[1]}"
-            self.note("V2", f"the usage is {total} bytes in {len(self.inodes)} inodes; {said}")
+                previous = f"it said {self.counted[0]} bytes in {self.counted[1]}"
+            self.note("V2", f"the usage is {total} bytes in {len(self.inodes)} inodes; {previous}")
 
     # ------------------------------------------------------------------------------- the outcome
 

@@ -79,9 +79,9 @@ def _mount_by_helper(mountpoint: str, options: Collection[str]) -> int:
         theirs.close()
         device = _received(ours)
     if done.returncode or device is None:
-        said = done.stderr.decode(errors="replace").strip().replace("\n", "; ")
+        stderr = done.stderr.decode(errors="replace").strip().replace("\n", "; ")
         raise ConfigError(
-            f"cannot mount on {mountpoint}: {said or f'{HELPER}: status {done.returncode}'}"
+            f"cannot mount on {mountpoint}: {stderr or f'{HELPER}: status {done.returncode}'}"
         )
     os.set_inheritable(device, False)
     return device

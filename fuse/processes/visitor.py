@@ -28,8 +28,8 @@ async def run_visitor(*command: str) -> str:
             env={**os.environ, "LC_ALL": "C"},
             check=False,
         )
-        said = done.stderr.decode(errors="replace").strip()
-        return said or (f"{command[0]}: status {done.returncode}" if done.returncode else "")
+        stderr = done.stderr.decode(errors="replace").strip()
+        return stderr or (f"{command[0]}: status {done.returncode}" if done.returncode else "")
 
     return await trio.to_thread.run_sync(run, abandon_on_cancel=True)
 

@@ -230,7 +230,7 @@ class GcCycle:
                     return
             marks[info.volume_id] = found
             older = [
-                name or "a session without a name" for name, tells in found.writers if not tells
+                name or "a session without a name" for name, reports in found.writers if not reports
             ]
             if older:
                 self._hold(
@@ -307,8 +307,8 @@ class GcCycle:
             gone = [state for state in gone if state in kept]
             pins = await session.read(partial(expired, volume_id=volume, now=expiry))
             if new or gone or pins:
-                heirs = inherit_writers([*kept, *new], gone_seqs)
-                changes.append(HistoryChange(info, [*new, *heirs], gone, pins))
+                successors = inherit_writers([*kept, *new], gone_seqs)
+                changes.append(HistoryChange(info, [*new, *successors], gone, pins))
             self.report.states += len(kept) + len(new) - len(gone)
             self.report.dropped += len(gone)
         # A failed commit ends the cycle: it may still take effect after the roots have been read.

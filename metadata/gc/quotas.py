@@ -108,8 +108,8 @@ class QuotaEnforcer:
             if self._members[family] == 1:
                 most = CHUNKS * limits[0] * self._states[family]
                 self._update_note(f"{name} chunks", self._chunks_of(family), most, BYTES)
-            said = (0, 0) if usage is None else items.decode_usage(usage)
-            wrong = size.files - said[0], size.inodes - said[1]
+            claimed = (0, 0) if usage is None else items.decode_usage(usage)
+            wrong = size.files - claimed[0], size.inodes - claimed[1]
             if any(wrong) or (self._is_closed(info) and not was_closed):
                 log.warning(
                     "volume %s held (bytes, inodes) %s more than its usage record said",

@@ -46,13 +46,13 @@ class OpenOrphanReports:
         if known is None or have >= known[0]:
             self._reports[sid] = have, inos
         if len(self._reports) > 2 * len(sessions) + SPARE:
-            self._reports = {s: told for s, told in self._reports.items() if s in sessions}
+            self._reports = {s: reported for s, reported in self._reports.items() if s in sessions}
 
     def usage(
         self, seq: int, sessions: Iterable[SessionRecord], idle_time: Callable[[SessionId], float]
     ) -> OrphanUsage:
         """Combine the reports, for the orphans that were removed up to entry `seq`."""
-        told: Mapping[SessionId, tuple[int, tuple[int, ...]]] = self._reports
+        reported: Mapping[SessionId, tuple[int, tuple[int, ...]]] = self._reports
         inos: dict[int, None] = {}
         all_report = True
         for session in sessions:
@@ -61,7 +61,7 @@ class OpenOrphanReports:
             if not session.reports_orphans:
                 all_report = all_report and not session.writes
                 continue
-            have, open_inos = told.get(session.sid, (-1, ()))
+            have, open_inos = reported.get(session.sid, (-1, ()))
             if have < seq:
                 return OrphanUsage(read=False, told=False, inos=())
             inos.update(dict.fromkeys(open_inos))

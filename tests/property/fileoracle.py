@@ -42,7 +42,7 @@ class Model:
 
     @property
     def newest(self) -> bytes:
-        """A content that it may have now."""
+        """One of the possible current contents."""
         return self.states[-1][0]
 
     def _push(self, states: list[tuple[bytes, bool]]) -> None:
@@ -58,7 +58,7 @@ class Model:
         self._push(states)
 
     def begin_cut(self, size: int) -> None:
-        """A truncation was asked for."""
+        """Record the start of a truncation."""
         self.cutting = size
         self.edges.add(size)
         self._push(self.states + [(resized(c, size), True) for c, _ in self.states])
@@ -140,8 +140,8 @@ def describe(got: Buffer, at: int, wanted: "set[bytes] | list[bytes]") -> str:
 class Disk:
     """The state after a client crash: the leader's applied journal and the durable chunks."""
 
-    def __init__(self, home) -> None:
-        self.home = home
+    def __init__(self, leader) -> None:
+        self.leader = leader
         self.items: dict[bytes, bytes] = {}
         self.seq = 0
 
@@ -160,7 +160,7 @@ class Disk:
 
     def look(self) -> None:
         """Apply the entries that were committed since the last call."""
-        log = self.home.volumes[VOLUME].log
+        log = self.leader.volumes[VOLUME].log
         for data in log[self.seq :]:
             fx.apply(self, fx.of_entry(entries.decode(data)))
         self.seq = len(log)
@@ -176,7 +176,7 @@ class Disk:
         parts = []
         for piece in extents.plan_read(found, 0, items.Inode.decode(value).size):
             if piece.kind == extents.CHUNK:
-                chunks = self.home.chunks
+                chunks = self.leader.chunks
                 assert piece.chunk_id in chunks.durable, "a chunk that is committed is not durable"
                 chunk = chunks.stored[piece.chunk_id]
                 parts.append(chunk[piece.chunk_offset : piece.chunk_offset + piece.length])

@@ -44,8 +44,8 @@ small = st.integers(0, 7)
 class Pair:
     """A FileSystem and the oracle, run side by side."""
 
-    def __init__(self, home, fs, sizes=SIZES):
-        self.home = home
+    def __init__(self, leader, fs, sizes=SIZES):
+        self.leader = leader
         self.fs = fs
         self.sizes = sizes
         self.oracle = PosixModel()
@@ -161,7 +161,7 @@ class Pair:
             handle = await fs.open(self.ino(file), readable=True, writable=True)
             self.handles.append((file, handle))
         elif what == "checkpoint":
-            self.home.checkpoint(VOLUME)
+            self.leader.checkpoint(VOLUME)
         elif what == "wait":
             await trio.sleep(0.4 * a)
         elif self.handles:
@@ -226,7 +226,7 @@ class Pair:
         return len(files)
 
 
-def volume_items(home):
-    volume = home.volumes[VOLUME]
-    home.checkpoint(VOLUME)
-    return dict(tree.scan(lambda name: tree.decode(home.blobs.stored[name]), volume.root))
+def volume_items(leader):
+    volume = leader.volumes[VOLUME]
+    leader.checkpoint(VOLUME)
+    return dict(tree.scan(lambda name: tree.decode(leader.blobs.stored[name]), volume.root))

@@ -93,7 +93,7 @@ def small(monkeypatch):
 
 
 class Moody(FakeChunks):
-    """Chunkservers that are slow now and then, or refuse."""
+    """Chunkservers that are sometimes slow, and sometimes refuse requests."""
 
     def __init__(self, store, rnd, fails):
         super().__init__(store)
@@ -138,14 +138,14 @@ class Handle:
 
 
 class Crowd:
-    """Tasks at work on one client's files."""
+    """Concurrent tasks that use one client's files."""
 
-    def __init__(self, home, fs, rnd, **mode):
-        self.home, self.fs, self.rnd = home, fs, rnd
+    def __init__(self, leader, fs, rnd, **mode):
+        self.leader, self.fs, self.rnd = leader, fs, rnd
         self.limited, self.fails = mode.get("quota"), mode.get("fails", False)
         self.loses, self.delegates = mode.get("loses", False), mode.get("delegates", False)
         self.rivals = mode.get("rivals", False)
-        self.disk = Disk(home)
+        self.disk = Disk(leader)
         self.models = []
         self.handles = []
         self.names = {}
@@ -157,7 +157,7 @@ class Crowd:
     # ------------------------------------------------------------------ expected failures
 
     def excuse(self, e, *more):
-        """Raise an error that nothing explains."""
+        """Raise the error unless an injected fault explains it."""
         if e.errno in more or (self.fails and e.errno in (errno.EIO, errno.ENOSPC)):
             return
         raise AssertionError(f"nothing explains {e!r}") from e
@@ -175,7 +175,7 @@ class Crowd:
                 model.rebase(left)
 
     def total(self):
-        """Bytes in files, at most."""
+        """An upper bound of the bytes in all files."""
         return sum(max(map(len, m.versions[-1])) for m in self.models if not m.gone)
 
     def check_limit(self):
@@ -227,18 +227,18 @@ class Crowd:
 
     async def lose(self):
         await trio.sleep(self.rnd.uniform(0, 1.5))
-        v = self.home.volumes[VOLUME]
+        v = self.leader.volumes[VOLUME]
         if v.holder:
-            self.home.revoke(VOLUME)
+            self.leader.revoke(VOLUME)
         else:
-            self.home.fence(VOLUME, self.fs.session.sid)
+            self.leader.fence(VOLUME, self.fs.session.sid)
 
     async def look_from_elsewhere(self):
         """Other clients see the synced data, and recall the write lease."""
         for seed in range(2, 6):
             await trio.sleep(self.rnd.choice([0.01, 0.1, 0.5]))
             mode = self.rnd.choice(["ro", "rw"])
-            async with filesystem(self.home, seed=seed, mode=mode) as other:
+            async with filesystem(self.leader, seed=seed, mode=mode) as other:
                 for model in [m for m in self.models if m.names]:
                     since = model.floor
                     try:
@@ -327,7 +327,7 @@ class Crowd:
                     before, max(0, at + len(data) - min(map(len, model.versions[since])))
                 )
                 return
-            self.told(model, e)
+            self.reported(model, e)
             self.excuse(e)
         finally:
             self.witness.writing.pop(me, None)
@@ -415,7 +415,7 @@ class Crowd:
         try:
             await self.fs.fsync(h.number)
         except FsError as e:
-            self.told(model, e)
+            self.reported(model, e)
             self.excuse(e)
             return
         assert not model.owed, "fsync does not tell what was lost"
@@ -426,7 +426,7 @@ class Crowd:
         try:
             await self.fs.flush(h.number)
         except FsError as e:
-            self.told(model, e)
+            self.reported(model, e)
             self.excuse(e)
             return
         if not self.delegates:
@@ -437,7 +437,7 @@ class Crowd:
         model.check_disk(self.disk.content(model.ino), since)
         model.floor = since
 
-    def told(self, model, e):
+    def reported(self, model, e):
         if e.errno == errno.EIO:
             model.owed = False
 
@@ -473,7 +473,7 @@ class Crowd:
         with contextlib.suppress(*lost):
             await fs.session.commit_pending()
         if self.rivals:  # they have ended without a word, and hold nothing after a while
-            self.home.silent |= self.home.volumes[VOLUME].sessions.keys() - {fs.session.sid}
+            self.leader.silent |= self.leader.volumes[VOLUME].sessions.keys() - {fs.session.sid}
             await trio.sleep(2 * INTERVAL)
         await trio.sleep(20)  # compaction has ended too
         assert fs.session.statistics()["opens"] == 1 + self.loses
@@ -492,7 +492,7 @@ class Crowd:
             assert self.disk.content(model.ino) == content
             model.rebase(content)
             assert (await fs.getattr(model.ino)).size == len(content)
-        async with filesystem(self.home, seed=1, mode="ro") as other:
+        async with filesystem(self.leader, seed=1, mode="ro") as other:
             for model in alive:
                 assert await read_file(other, model.ino) == model.newest
         left = {k for k in self.disk.items if k[8] == items.INODE}
@@ -505,16 +505,16 @@ class Crowd:
 async def run(seed, mode):
     rnd = random.Random(seed)
     settings = MODES[mode]
-    home = new_home(**({"quota_bytes": LIMIT} if settings.get("quota") else {}))
-    home.delegates = settings.get("delegates", False)
-    home.latency = rnd.choice([0.0005, 0.02, 0.1])
+    leader = new_home(**({"quota_bytes": LIMIT} if settings.get("quota") else {}))
+    leader.delegates = settings.get("delegates", False)
+    leader.latency = rnd.choice([0.0005, 0.02, 0.1])
     fails = rnd.choice([0.1, 0.3]) if settings.get("fails") else 0.0
-    home.chunk_client = lambda: Moody(home.chunks, rnd, fails)
+    leader.chunk_client = lambda: Moody(leader.chunks, rnd, fails)
     with trio.fail_after(2000):
         async with filesystem(
-            home,
+            leader,
             mode=settings.get("mode", "rw"),
-            delegate=home.delegates,
+            delegate=leader.delegates,
             kernel_times=False,
             flush=not settings.get("discards"),  # It would report the losses of closed files.
         ) as fs:
@@ -522,7 +522,7 @@ async def run(seed, mode):
                 fs.session.set_reintegrator(None)
             if fails:
                 fs.rpc.lose_request, fs.rpc.lose_answer = 0.05, 0.05
-            await Crowd(home, fs, rnd, **settings).run()
+            await Crowd(leader, fs, rnd, **settings).run()
 
 
 def run_noted(seed, mode):

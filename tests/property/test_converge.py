@@ -90,8 +90,8 @@ async def content(fs, ino, seen):
 
 
 async def run(seed, lossy):
-    home, rng = new_home(), random.Random(seed)
-    async with filesystem(home, seed=1) as a, filesystem(home, seed=2) as b:
+    leader, rng = new_home(), random.Random(seed)
+    async with filesystem(leader, seed=1) as a, filesystem(leader, seed=2) as b:
         for fs in (a, b):
             fs.rpc.lose_answer = fs.rpc.lose_request = lossy
             fs.rpc.delay = rng.random() * 0.003
@@ -100,17 +100,17 @@ async def run(seed, lossy):
                 for _ in range(2):
                     nursery.start_soon(work, fs, random.Random(rng.random()), 25)
             await trio.sleep(0.1)
-            home.checkpoint(VOLUME)
+            leader.checkpoint(VOLUME)
         for fs in (a, b):
             fs.rpc.lose_answer = fs.rpc.lose_request = 0
             await fs.session.refresh()
         seen = await content(a, ROOT_INO, set())
         assert seen == await content(b, ROOT_INO, set())
-        async with filesystem(home, seed=3) as cold:
+        async with filesystem(leader, seed=3) as cold:
             assert seen == await content(cold, ROOT_INO, set())
-    home.checkpoint(VOLUME)
-    root = home.volumes[VOLUME].root
-    stored = tree.scan(lambda name: tree.decode(home.blobs.stored[name]), root)
+    leader.checkpoint(VOLUME)
+    root = leader.volumes[VOLUME].root
+    stored = tree.scan(lambda name: tree.decode(leader.blobs.stored[name]), root)
     assert not check(stored, PARAMS["salt"]).problems
     return a.session.statistics()["conflicts"] + b.session.statistics()["conflicts"]
 

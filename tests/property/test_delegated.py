@@ -84,8 +84,8 @@ async def tree_of(fs):
 class Delegated(Pair):
     """The pair, with a holder of the delegation; every write is committed at once."""
 
-    def __init__(self, home, fs):
-        super().__init__(home, fs, SIZES)
+    def __init__(self, leader, fs):
+        super().__init__(leader, fs, SIZES)
         self.states = [self.tree()]  # after each step
         self.floor = 0  # number of the oldest state that may be found after a loss
 
@@ -107,7 +107,7 @@ class Delegated(Pair):
 
     async def step(self, what, a, b, c, d):
         if what == "look":
-            async with filesystem(self.home, seed=9, mode="ro") as other:
+            async with filesystem(self.leader, seed=9, mode="ro") as other:
                 assert await tree_of(other) == self.tree()
             self.durable()
         elif what == "lose":
@@ -151,49 +151,49 @@ def small_batches(monkeypatch):
 
 @contextlib.asynccontextmanager
 async def holder(bits, latency, **options):
-    home = new_home()
-    home.delegates = True
-    async with filesystem(home, hash_bits=bits, delegate=True, **options) as fs:
+    leader = new_home()
+    leader.delegates = True
+    async with filesystem(leader, hash_bits=bits, delegate=True, **options) as fs:
         for i in range(5):  # enough to be given the delegation, and it leaves nothing
             await fs.mkdir(ROOT_INO, b"warm%d" % i, 0o700)
             await fs.rmdir(ROOT_INO, b"warm%d" % i)
             await trio.sleep(0.2)
         assert fs.session.commits_locally
         await fs.session.commit_pending()
-        home.latency = latency
-        yield home, fs
+        leader.latency = latency
+        yield leader, fs
 
 
 async def run(steps, bits, latency):
-    async with holder(bits, latency) as (home, fs):
-        pair = Delegated(home, fs)
+    async with holder(bits, latency) as (leader, fs):
+        pair = Delegated(leader, fs)
         for step in steps:
             await pair.step(*step)
         for _, handle in pair.handles:
             await fs.release(handle)
         pair.handles.clear()
-        home.silent |= home.volumes[VOLUME].sessions.keys() - {fs.session.sid}  # it only read
+        leader.silent |= leader.volumes[VOLUME].sessions.keys() - {fs.session.sid}  # it only read
         await trio.sleep(2 * INTERVAL)  # until nothing of them is waited for
         await pair.compare_all(fs)
-        async with filesystem(home, seed=1, hash_bits=bits, delegate=True) as other:
+        async with filesystem(leader, seed=1, hash_bits=bits, delegate=True) as other:
             await pair.compare_all(other)
-        left = {key[8] for key in volume_items(home) if key[:8] == bytes(8)}
+        left = {key[8] for key in volume_items(leader) if key[:8] == bytes(8)}
         assert left <= {items.USAGE}, "orphans were left"
 
 
 async def run_revoked(steps, bits, latency, *, rolled_back=False):
     """Others see a prefix at first. The holder then adds the rest, except after a rollback."""
-    async with holder(bits, latency, flush=not rolled_back) as (home, fs):
-        pair = Delegated(home, fs)
+    async with holder(bits, latency, flush=not rolled_back) as (leader, fs):
+        pair = Delegated(leader, fs)
         for step in steps:
             await pair.step(*step)
         fs.rpc.lose_answer = fs.rpc.lose_request = 0.0
         fs.rpc.down = {1, 2, 3}
-        home.revoke(VOLUME)
+        leader.revoke(VOLUME)
         if rolled_back:
-            home.volumes[VOLUME].params[entries.TIMELINE] = 1
-        home.delegates = False
-        async with filesystem(home, seed=1, hash_bits=bits, mode="ro") as cold:
+            leader.volumes[VOLUME].params[entries.TIMELINE] = 1
+        leader.delegates = False
+        async with filesystem(leader, seed=1, hash_bits=bits, mode="ro") as cold:
             found = await tree_of(cold)
             assert found in pair.states[pair.floor :], "not a prefix of what was done"
             found = found if rolled_back else pair.states[-1]
@@ -208,7 +208,7 @@ async def run_revoked(steps, bits, latency, *, rolled_back=False):
             await cold.session.refresh()
             assert await tree_of(cold) == found
         if bits == items.HASH_BITS:
-            assert not check(volume_items(home).items(), PARAMS["salt"]).problems
+            assert not check(volume_items(leader).items(), PARAMS["salt"]).problems
 
 
 run_rolled_back = partial(run_revoked, rolled_back=True)

@@ -26,31 +26,31 @@ quick = settings(
 
 
 async def run(steps, bits):
-    home = new_home()
-    async with filesystem(home, hash_bits=bits) as fs:
-        pair = Pair(home, fs)
+    leader = new_home()
+    async with filesystem(leader, hash_bits=bits) as fs:
+        pair = Pair(leader, fs)
         for step in steps:
             await pair.step(*step)
         for _, handle in pair.handles:
             await fs.release(handle)
         pair.handles.clear()
         await pair.compare_all(fs)
-        async with filesystem(home, seed=1, hash_bits=bits) as other:
+        async with filesystem(leader, seed=1, hash_bits=bits) as other:
             await other.session.refresh()
             count = await pair.compare_all(other)
-            home.checkpoint(VOLUME)
-        async with filesystem(home, seed=2, hash_bits=bits, mode="ro") as cold:
+            leader.checkpoint(VOLUME)
+        async with filesystem(leader, seed=2, hash_bits=bits, mode="ro") as cold:
             await pair.compare_all(cold)
-        left = {key[8] for key in volume_items(home) if key[:8] == bytes(8)}
+        left = {key[8] for key in volume_items(leader) if key[:8] == bytes(8)}
         assert left <= {items.USAGE}, "orphans were left"
-        inodes = [key for key in volume_items(home) if key[8] == items.INODE]
+        inodes = [key for key in volume_items(leader) if key[8] == items.INODE]
         assert len(inodes) == count, "inodes that no name leads to"
-        check_backlinks(home, bits)
+        check_backlinks(leader, bits)
 
 
-def check_backlinks(home, bits):
+def check_backlinks(leader, bits):
     """Each file's names are its primary one plus its BACKLINKs, and nothing else."""
-    found = volume_items(home)
+    found = volume_items(leader)
     if bits == items.HASH_BITS:
         assert not check(found.items(), PARAMS["salt"]).problems
     places, recorded = {}, {}

@@ -290,15 +290,15 @@ def test_attribute_replies_match_the_kernel_layout(kind, data):
         setattr(entry, f"st_{name}", value)
     entry.entry_timeout, entry.attr_timeout = 1.5, 2.25
     made = EntryOut.from_buffer_copy(replies.entry(entry))
-    told = AttrOut.from_buffer_copy(replies.attributes(entry))
+    reported = AttrOut.from_buffer_copy(replies.attributes(entry))
     assert (made.nodeid, made.entry_valid, made.entry_valid_nsec) == (
         numbers["ino"],
         1,
         500_000_000,
     )
     assert (made.attr_valid, made.attr_valid_nsec) == (2, 250_000_000)
-    assert (told.attr_valid, told.attr_valid_nsec) == (2, 250_000_000)
-    for attr in (made.attr, told.attr):
+    assert (reported.attr_valid, reported.attr_valid_nsec) == (2, 250_000_000)
+    for attr in (made.attr, reported.attr):
         assert {name: getattr(attr, name) for name in numbers} == numbers
         for name, time in times.items():
             assert getattr(attr, name) * 10**9 + getattr(attr, f"{name}nsec") == time
@@ -485,7 +485,7 @@ def test_an_unsupported_kernel_protocol_version_is_refused(version):
 
 
 def test_notifications_match_the_kernel_layout(tmp_path):
-    def told(fn, *args, **how):
+    def encoded(fn, *args, **how):
         with (tmp_path / "device").open("wb") as f:
             fn(f.fileno(), *args, **how)
         data = (tmp_path / "device").read_bytes()
@@ -496,18 +496,18 @@ def test_notifications_match_the_kernel_layout(tmp_path):
     def numbers(*fields):
         return b"".join(bytes(kind(value)) for kind, value in fields)
 
-    assert told(notifications.invalidate_inode, 5) == (2, numbers((u64, 5), (s64, 0), (s64, 0)))
-    assert told(notifications.invalidate_inode, 5, attr_only=True) == (
+    assert encoded(notifications.invalidate_inode, 5) == (2, numbers((u64, 5), (s64, 0), (s64, 0)))
+    assert encoded(notifications.invalidate_inode, 5, attr_only=True) == (
         2,
         numbers((u64, 5), (s64, -1), (s64, 0)),
     )
     head = numbers((u64, 5), (u32, 4), (u32, 1))  # expire only
-    assert told(notifications.invalidate_entry, 5, NAME) == (3, head + NAMES[0])
+    assert encoded(notifications.invalidate_entry, 5, NAME) == (3, head + NAMES[0])
     head = numbers((u64, 5), (u64, 6), (u32, 4), (u32, 0))
-    assert told(notifications.delete, 5, NAME, 6) == (6, head + NAMES[0])
-    assert told(notifications.store, 5, 6, b"data") == (4, head + b"data")
+    assert encoded(notifications.delete, 5, NAME, 6) == (6, head + NAMES[0])
+    assert encoded(notifications.store, 5, 6, b"data") == (4, head + b"data")
     head = numbers((u32, 2), (u32, 0), (u64, 0), (u64, 3), (u64, 1 << 60))
-    assert told(notifications.prune, [3, 1 << 60]) == (9, head)
+    assert encoded(notifications.prune, [3, 1 << 60]) == (9, head)
 
 
 def test_every_request_that_is_served_is_tested():

@@ -61,7 +61,7 @@ class Model:
                 self.kinds[place, want.owner, byte] = kind
 
     def circular(self, place, want):
-        """By the closure of "waits for" over all owners."""
+        """Detect a deadlock from the transitive closure of the waits-for relation."""
         edges = {(want.owner, rival) for rival in self.rivals(place, want)}
         for _, where, other in self.queue:
             if not where.flock:
@@ -188,7 +188,7 @@ class Deaf(LockTable):
 
 
 class Greedy(LockTable):
-    """To unlock a part ends all of the lock."""
+    """A mutant in which unlocking a part of a lock releases all of it."""
 
     def free(self, place, what):
         super().free(place, what._replace(start=0, end=END))

@@ -13,7 +13,7 @@ steps = st.lists(st.tuples(st.sampled_from(["apply", "refuse", "unsure", "restar
 
 
 def apply(digests_class, sequence):
-    """Play it; whether digests and data agree at the end."""
+    """Run the steps, and return whether the digests match the data."""
     store = Rows()
     digests = digests_class(store)
     digests.load()

@@ -76,9 +76,9 @@ async def step(fs, rnd, model, handles):
 
 
 async def run(seed, delegates):
-    rnd, home, model, handles = random.Random(seed), new_home(quota_bytes=LIMIT), Model(), {}
-    home.delegates = delegates
-    async with filesystem(home, delegate=delegates) as fs:
+    rnd, leader, model, handles = random.Random(seed), new_home(quota_bytes=LIMIT), Model(), {}
+    leader.delegates = delegates
+    async with filesystem(leader, delegate=delegates) as fs:
         for _ in range(STEPS):
             await step(fs, rnd, model, handles)
             assert (await fs.statfs()).free == LIMIT - model.used()

@@ -169,7 +169,7 @@ class Driver:
             self.disk.crash()
 
     async def find_state(self):
-        """After a power loss: which past state is this?"""
+        """Find the earlier state that the store has after a power loss."""
         await self.open()
         found = self.store.scan(b"", limit=10**6)
         for i in range(len(self.past) - 1, self.acked - 1, -1):

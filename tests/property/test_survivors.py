@@ -82,7 +82,7 @@ async def work(fs, random, model):
 
 
 def slow(write, random):
-    """Commits get in between the writes."""
+    """Commits are interleaved with the writes."""
 
     async def slowly(*args):
         await write(*args)
@@ -93,15 +93,15 @@ def slow(write, random):
 
 async def live(seed):
     """Return the violations that the clients of one schedule find."""
-    random, home, model = Random(seed), new_home(), {}
-    home.delegates = random.random() < 0.8
+    random, leader, model = Random(seed), new_home(), {}
+    leader.delegates = random.random() < 0.8
     file = os.memfd_create("handoff")
     try:
         for life in range(LIVES):
             handoff = HandoffLog(file, 1 << 22)
             sessions = LoggedSessions(handoff, SessionRecovery())
             options = {"flush": False, "delegate": True, "succession": sessions}
-            async with filesystem(home, seed=seed * 100 + life, **options) as fs:
+            async with filesystem(leader, seed=seed * 100 + life, **options) as fs:
                 changes = LoggedChanges(handoff)
                 fs.files.dirty.recorder = changes
                 fs.session.set_change_recorder(changes)
@@ -141,7 +141,7 @@ async def test_acknowledged_writes_survive_client_crashes(block):
 
 
 def forgetful(self, ino, upto):
-    """Takes a commit for one of all that was written by its end."""
+    """A mutant that assumes that a commit covers all writes made before it ended."""
     numbers = self._written.pop(ino, ())
     self._handoff.drop(RecordKind.WRITE, *numbers)
 

@@ -446,8 +446,8 @@ async def successor_of_a_holder_with_two_leases():
         recovery = SessionRecovery()
         recovery.predecessors = (holder.session._state.nonce,)
         world.network.isolate("client0")
-        async with world.filesystem(world.connect("heir"), "v", succession=recovery) as heir:
-            assert subtrees(heir).own.keys() == {a, b}, "lost"
+        async with world.filesystem(world.connect("heir"), "v", succession=recovery) as successor:
+            assert subtrees(successor).own.keys() == {a, b}, "lost"
         await require_consistent(other)
 
 

@@ -24,7 +24,7 @@ SEEDS = 3  # for each sync; they vary which pages reach the disk and which are d
 
 
 async def outlive(life, fail, seed):
-    """Four lives on one disk, sync `fail` of which fails; whether there was such a one."""
+    """Run four processes on a disk whose sync number `fail` fails; return whether it did."""
     random = Random(seed)
     disk = SimDisk(random, sync_delay=0.003)
     disk.fail_sync = fail

@@ -152,7 +152,7 @@ async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, ev
         client = await routing.opened(c)
         seq, _ = await client.commit(routing.txn([routing.put(5)]))
         await trio.sleep(3)
-        first, second, _ = routing.homes(c)
+        first, second, _ = routing.replicas_of(c)
         volumes = c.nodes[second if event == "failover" else first].node.homes
         replica = volumes.find(routing.VOLUME)
         if event == "failover":

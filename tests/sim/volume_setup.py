@@ -10,5 +10,5 @@ async def make_volume(world, name):
 
 
 def leader(world, volume):
-    (home,) = (n.homes.find(volume) for n in world.nodes(METADATA) if n.homes.leads(volume))
-    return home
+    (replica,) = (n.homes.find(volume) for n in world.nodes(METADATA) if n.homes.leads(volume))
+    return replica

@@ -290,8 +290,8 @@ def _failure(cluster: ClusterMap, chunk_id: bytes, failures: dict[int, DfsError]
     what, shown = f"chunk {chunk_id.hex()[:16]}", failures
     if index_of(chunk_id) != WHOLE:  # Other servers are not expected to have it.
         what = f"fragment {index_of(chunk_id)}"
-        homes = chunk_replicas.replicas_of(cluster, chunk_id)
-        shown = {n: e for n, e in failures.items() if n in homes} or failures
+        replicas = chunk_replicas.replicas_of(cluster, chunk_id)
+        shown = {n: e for n, e in failures.items() if n in replicas} or failures
     reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in shown.items())
     text = f"{what} cannot be read: {reasons}"
     if failures and all(isinstance(e, NotFound) for e in failures.values()):

@@ -114,10 +114,10 @@ class StripeReader:
 
     async def _run(self, search: "_Search") -> None:
         """Request fragments until the search is complete, or raise."""
-        homes = chunk_replicas.replicas_of(self._get_map(), search.stripe_id)
+        servers = chunk_replicas.replicas_of(self._get_map(), search.stripe_id)
         avoids = self._unresponsive.avoids
         order = sorted(
-            range(len(homes)), key=lambda i: (avoids(CHUNK, homes[i]), i != search.index)
+            range(len(servers)), key=lambda i: (avoids(CHUNK, servers[i]), i != search.index)
         )
         search.queue.extend(order)
         pause = min(HEDGE_HIGH, max(HEDGE_LOW, 4 * self._latency)) if self._hedges else inf
@@ -133,7 +133,7 @@ class StripeReader:
                 if silence.cancelled_caught:
                     search.slow |= search.running
             for index in search.slow.difference(search.errors):
-                self._unresponsive.failed(CHUNK, homes[index])  # until it answers
+                self._unresponsive.failed(CHUNK, servers[index])  # until it answers
             nursery.cancel_scope.cancel()
         if not search.complete:
             raise search.invalid or search.error()

@@ -157,10 +157,10 @@ class _Attempt:
 
     async def run(self, patience: float) -> bool:
         """Return whether the quorum was met before `patience` seconds passed without a reply."""
-        homes = self.quorum.homes
+        servers = self.quorum.homes
         # A server with a large backlog gets its fragment only if the quorum needs it.
-        wanted = [i for i in range(len(homes)) if i not in self.errors]
-        backlogged = [i for i in wanted if not self._client.has_room(homes[i])]
+        wanted = [i for i in range(len(servers)) if i not in self.errors]
+        backlogged = [i for i in wanted if not self._client.has_room(servers[i])]
         for index in wanted:
             if index not in backlogged:
                 self._send(index)
@@ -201,9 +201,11 @@ class _Attempt:
     async def _store_elsewhere(self, index: int) -> None:
         """Put a fragment on stand-ins, and count it if they keep it as safe as its home would."""
         chunk_id, host_of = fragment_id(self._stripe.chunk_id, index), self.map.host_of
-        (home,), others = chunk_replicas.preference(self.map, chunk_id)
+        (server,), others = chunk_replicas.preference(self.map, chunk_id)
         cycles: dict[str | None, int] = {}  # by host
-        for node in sorted(others, key=lambda n: (n in self._failed, host_of(n) != host_of(home))):
+        for node in sorted(
+            others, key=lambda n: (n in self._failed, host_of(n) != host_of(server))
+        ):
             if host_of(node) in cycles:
                 continue
             try:
@@ -223,7 +225,7 @@ class _Attempt:
             else:
                 if cycle >= self._least:
                     cycles[host_of(node)] = cycle
-            if host_of(home) in cycles or len(cycles) > 1:
+            if host_of(server) in cycles or len(cycles) > 1:
                 self.gc_cycles[index] = min(cycles.values())
                 return
 
@@ -273,8 +275,8 @@ class _Attempt:
 
     def error(self) -> DfsError:
         """Return `DiskFull` if only space is missing, otherwise `NoQuorum` with each reason."""
-        name, homes = self.map.name_of, self.quorum.homes
-        reasons = "; ".join(f"{name(homes[i])}: {e}" for i, e in sorted(self.errors.items()))
+        name, servers = self.map.name_of, self.quorum.homes
+        reasons = "; ".join(f"{name(servers[i])}: {e}" for i, e in sorted(self.errors.items()))
         message = (
             f"chunk {self._stripe.chunk_id.hex()[:16]}: not written, because too few of its "
             f"{self.quorum.scheme} fragments can be stored to survive the loss of a host; {reasons}"

@@ -19,7 +19,7 @@ from dfs.wire.geo_report import GeoReport
 
 log = logging.getLogger(__name__)
 
-CHECKPOINT_TIMEOUT, PATIENCE = 600.0, 20.0  # seconds for a checkpoint, and for any reply
+CHECKPOINT_TIMEOUT, REPLY_TIMEOUT = 600.0, 20.0  # seconds for a checkpoint, and for any reply
 MAX_LINEAGE = 200  # workers whose checkpoints a mirror can continue from
 
 
@@ -59,7 +59,7 @@ class VolumeRole:
     async def _checkpoint(self) -> ForcedCheckpoint:
         cluster, volume = self._store.volumes.cluster, self._store.info.volume_id
         return await force_checkpoint(
-            cluster, volume, JOURNALED, deadline=CHECKPOINT_TIMEOUT, patience=PATIENCE
+            cluster, volume, JOURNALED, deadline=CHECKPOINT_TIMEOUT, patience=REPLY_TIMEOUT
         )
 
     async def _mark(self) -> bytes:

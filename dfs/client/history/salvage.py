@@ -164,7 +164,7 @@ class _Job:
         fills, used = await self._fill(gaps, _newest_first(root, (*listed, *checkpoints)))
         job = Salvage(found, gaps, fills, journal, covered)
         _, built = tree.build(job.checkpoint(), salt)
-        mended = job.prove(built)
+        repaired = job.prove(built)
         await session.refresh()  # a heartbeat, because the computation takes a while
         now = self._volumes.cluster.clock.time_ns()
         exact = not job.gaps
@@ -176,7 +176,7 @@ class _Job:
             )
         outcome = job.complete(salt, now, session.mint_ino)
         if repair:
-            await self._put(mended)
+            await self._put(repaired)
             if not exact:
                 await session.refresh()
                 await self._replace(root, outcome, [s for s in used if s in listed], now)

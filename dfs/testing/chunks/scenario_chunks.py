@@ -425,15 +425,15 @@ class _Scenario:
             await self.condemn_again()
         await trio.sleep(450)
         for chunk_id in self.acked:
-            homes = set(replicas_of(self.cluster.map, chunk_id))
-            missing = homes - await self.good_copies(chunk_id)
-            if missing and len(homes) == 1 and any(i == chunk_id for _, i in self.damaged):
+            replicas = set(replicas_of(self.cluster.map, chunk_id))
+            missing = replicas - await self.good_copies(chunk_id)
+            if missing and len(replicas) == 1 and any(i == chunk_id for _, i in self.damaged):
                 with suppress(DfsError):  # it cannot be repaired, but must not return wrong bytes
                     await self.read(client, chunk_id)
                 continue
             if missing:
                 self.violations.append(
-                    f"C1b: chunk {chunk_id.hex()[:16]} is still not at homes {sorted(missing)}"
+                    f"C1b: chunk {chunk_id.hex()[:16]} is still not on servers {sorted(missing)}"
                 )
             try:
                 await self.read(client, chunk_id)

@@ -35,7 +35,7 @@ from dfs.testing.simulator.seeded import run_seeded
 NAME = "stripes"
 MUTANTS = {
     "copy-only": "a fragment that no server has is not rebuilt",
-    "rebuild-only": "a fragment that moves is rebuilt although its old home has it",
+    "rebuild-only": "a fragment that moves is rebuilt although its old server has it",
     "old-stamp": "a rebuilt fragment does not get the newest stamp of its siblings",
     "new-stamp": "a rebuilt fragment counts as newly written",
     "retry-parity": "a stripe with wrong parity is read again in every pass",
@@ -110,7 +110,7 @@ class _StripeScenario:
         self.random.shuffle(faults)
         for fault in self.write_and_lose_a_host, *faults:
             await fault()
-            self.expect_none("F2: not at home", await self.cluster.misplaced(self.acked))
+            self.expect_none("F2: misplaced", await self.cluster.misplaced(self.acked))
             if self.violations:
                 return
 

@@ -338,7 +338,7 @@ class FakeLeader:
         if sid not in v.sessions:
             raise Fenced(f"session {sid:x} is over")
         if v.holder == sid:
-            v.told = v.delegation
+            v.reported_lease = v.delegation
         reset = None
         if have < v.covered:
             reset = (v.covered, v.root)
@@ -367,7 +367,7 @@ class FakeLeader:
     @staticmethod
     def _untold(v: FakeVolume, sid: int) -> bool:
         """Whether the session holds a recalled lease and no watch has reported the recall yet."""
-        return v.holder == sid and v.wanted_at is not None and v.told != v.delegation
+        return v.holder == sid and v.wanted_at is not None and v.reported_lease != v.delegation
 
     async def _sync(self, v: FakeVolume) -> Any:
         await self._admit(v, -1)
@@ -412,8 +412,8 @@ class FakeRpc:
     executed.
     """
 
-    def __init__(self, home: FakeLeader, name: str, random: Random | None = None) -> None:
-        self.home = home
+    def __init__(self, leader: FakeLeader, name: str, random: Random | None = None) -> None:
+        self.home = leader
         self.name = name
         self.random = random or Random(name)
         self.delay = 0.0

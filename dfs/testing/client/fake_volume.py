@@ -33,7 +33,8 @@ class FakeVolume:
         self.epoch = 0  # of the write lease
         self.holder = 0
         self.wanted_at: float | None = None  # when the write lease was recalled
-        self.told: tuple[int, int, bool] | None = None  # lease state in the holder's last watch
+        # lease state in the holder's last watch
+        self.reported_lease: tuple[int, int, bool] | None = None
         self.window = ConflictWindow(0, 1 << 40)
         self.named: set[bytes] = set()  # chunks that some commit named
         self.deleted = False

@@ -16,11 +16,11 @@ from dfs.volume.view import LOCAL, View
 
 HOLDERS = {
     "newest_first": "batches are sent out of order",
-    "early_sync": "fsync does not wait until what was done is durable",
+    "early_sync": "fsync does not wait until the changes are durable",
     "past_lease": "a holder serves although its lease is over",
-    "returned_first": "a recalled delegation is returned before what is pending was sent",
+    "returned_first": "a recalled delegation is returned before pending changes were sent",
     "old_lease": "a lease counts from the answer, not from the question",
-    "view_kept": "the view keeps what was lost with the session",
+    "view_kept": "the view keeps changes that were lost with the session",
     "data_kept": "data written before a loss is committed afterwards",
     "late_values": "a batch takes values of operations after it",
 }

@@ -33,8 +33,8 @@ COMMIT_TIMEOUT = 2.0  # virtual seconds after which a commit times out
 SETTLE = 20.0
 
 MUTANTS = {
-    "again": "what was sent and not answered is committed again",
-    "fixed": "what is appended goes where the client believed the end to be",
+    "again": "an unanswered append is committed again",
+    "fixed": "appended data goes where the client believed the end to be",
 }
 
 

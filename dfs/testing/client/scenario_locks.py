@@ -45,12 +45,12 @@ RECORDS = ((b"whole", True, 0), (b"parts", False, 0), (b"parts", False, SIZE))
 LIVES = (((60, 60, 5), (60,), 5.0), ((5, 20, 60), (5, 20, 60), 10.0), ((60,), (2, 8), 25.0))
 
 MUTANTS = {
-    "forgetful": "a home that takes over does not ask what sessions have",
+    "forgetful": "a new leader does not ask sessions for their locks",
     "unfenced": "the locks of a silent session go to others, and it lives on",
-    "kept_book": "a home does not ask who answered alone what he has",
-    "unlock_first": "a lock is given up before what was written is committed",
-    "blind": "a lock comes without what others have committed",
-    "data_kept": "what was written under a lock is committed after the session was lost",
+    "kept_book": "the leader does not ask for the locks that a lone session granted locally",
+    "unlock_first": "a lock is released before the writes are committed",
+    "blind": "a lock is granted without the commits of other sessions",
+    "data_kept": "data written under a lock is committed after the session was lost",
 }
 
 
@@ -143,9 +143,9 @@ class LockingProgram:
         shared = random.random() < 0.3
         claim = LockClaim(self.owner, flock, at, at + SIZE - 1)
         try:
-            with trio.move_on_after(random.choice((0.05, 60))) as patience:
+            with trio.move_on_after(random.choice((0.05, 60))) as timeout_scope:
                 await fs.lock(handle, claim, shared=shared, wait=random.random() < 0.7)
-            if patience.cancelled_caught:
+            if timeout_scope.cancelled_caught:
                 self.history.counts["interrupted"] += 1
                 return
             self.history.counts["local"] += fs.session.locks.answers_locally(
@@ -161,7 +161,7 @@ class LockingProgram:
         """Check a locked record, change it if the lock is exclusive, and unlock it."""
         fs, random, history = self.fs, self.random, self.history
         if fs.session.fresh and record.is_owned(shared=shared):
-            history.violations.append(f"{self.name} got a lock that somebody else has")
+            history.violations.append(f"{self.name} got a lock that another client holds")
         mine = (self.name, fs, fs.handles.file(handle), shared)
         record.owners.append(mine)
         try:

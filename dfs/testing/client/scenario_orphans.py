@@ -37,9 +37,9 @@ SETTLE = 75.0  # virtual, without faults
 NAMES = [b"%d" % n for n in range(4)]
 
 MUTANTS = {
-    "deaf": "a home lets orphans be purged that not every session has read of",
-    "trusting": "a home that took over does not wait until the sessions have told what is open",
-    "silent": "clients do not tell what they have open",
+    "deaf": "the leader lets orphans be purged before every session has seen their removal",
+    "trusting": "a new leader does not wait until the sessions have reported their open files",
+    "silent": "clients do not report their open files",
 }
 
 

@@ -100,7 +100,7 @@ class _Run:
         self.world, self.found = world, found
         self.faulty = world.random.random() < 0.75
         self.until = math.inf
-        self.homes: list[list[int]] = []  # the directories of each writer; the first is the top
+        self.areas: list[list[int]] = []  # the directories of each writer; the first is the top
         self.places: dict[int, tuple[int, bytes]] = {}  # movable directory -> (parent, name)
         self.files: list[_File] = []  # one for each writer
         self.locked: list[_File] = []
@@ -113,14 +113,14 @@ class _Run:
     async def build(self, fs: FileSystem) -> None:
         top = (await fs.mkdir(ROOT_INO, b"top", 0o755)).ino
         for n in range(WRITERS):
-            home = (await fs.mkdir(top if n else ROOT_INO, b"home%d" % n, 0o755)).ino
+            area = (await fs.mkdir(top if n else ROOT_INO, b"home%d" % n, 0o755)).ino
             names = [b"dir%d-%d" % (n, i) for i in range(2)]
-            below = [(await fs.mkdir(home, name, 0o755)).ino for name in names]
-            self.places[below[1]] = home, names[1]
-            self.homes.append([home, *below])
+            below = [(await fs.mkdir(area, name, 0o755)).ino for name in names]
+            self.places[below[1]] = area, names[1]
+            self.areas.append([area, *below])
             self.files.append(_File((await fs.mknod(below[0], b"file", 0o644)).ino))
-            self.locked.append(_File((await fs.mknod(home, b"lock", 0o644)).ino))
-        self.homes.append([ROOT_INO, top])
+            self.locked.append(_File((await fs.mknod(area, b"lock", 0o644)).ino))
+        self.areas.append([ROOT_INO, top])
 
     def judge(self, journal: dict[int, bytes], salt: bytes) -> Iterator[str]:
         audit = self.found.audit
@@ -179,23 +179,23 @@ class _Client:
         while trio.current_time() < run.until:
             await trio.sleep(random.uniform(0, 1.5))
             own = self.number < WRITERS and random.random() < 0.85
-            home = self.number if own else random.randrange(len(run.homes))
+            area = self.number if own else random.randrange(len(run.areas))
             async with trio.open_nursery() as nursery:
                 if self.number < WRITERS and random.random() < 0.15:  # a second program
-                    nursery.start_soon(self._burst, random.randrange(len(run.homes)), self._STIRS)
+                    nursery.start_soon(self._burst, random.randrange(len(run.areas)), self._STIRS)
                 reading = self.number >= WRITERS or random.random() < 0.15
-                await self._burst(home, self._READS if reading else self._MIXED)
+                await self._burst(area, self._READS if reading else self._MIXED)
         self.finished.set()
         await trio.sleep_forever()
 
-    async def _burst(self, home: int, steps: "tuple[_Step, ...]") -> None:
+    async def _burst(self, area: int, steps: "tuple[_Step, ...]") -> None:
         run, random = self.run, self._random
         if random.random() < 0.5:  # Otherwise the burst soon crosses a border.
             self._scratch = []
         for _ in range(random.randint(10, 40)):
             began, step = trio.current_time(), random.choice(steps)
             try:
-                await step(self, home if random.random() < 0.98 else random.randrange(WRITERS))
+                await step(self, area if random.random() < 0.98 else random.randrange(WRITERS))
             except FsError as e:
                 if e.errno not in EXPECTED and not run.faulty:
                     run.found.violations.append(f"S6: {step.__name__} failed: {e}")
@@ -205,8 +205,8 @@ class _Client:
             run.found.local += not took and len(self.fs.session._state.leases.writers) > 1
             await trio.sleep(random.choice((0, 0.005, 0.05)))
 
-    def _directory(self, home: int) -> int:
-        return self._random.choice(self.run.homes[home])
+    def _directory(self, area: int) -> int:
+        return self._random.choice(self.run.areas[area])
 
     def _new_name(self) -> bytes:
         self._count += 1
@@ -220,13 +220,13 @@ class _Client:
 
     # ------------------------------------------------------------------ changes
 
-    async def _create(self, home: int) -> None:
-        directory, name, sid = self._directory(home), self._new_name(), self.fs.session.sid
+    async def _create(self, area: int) -> None:
+        directory, name, sid = self._directory(area), self._new_name(), self.fs.session.sid
         await self.fs.mknod(directory, name, 0o644)
         if (done := self._done(sid)).session:
             self.run.names.append((directory, name, done))
 
-    async def _sync(self, _home: int) -> None:
+    async def _sync(self, _area: int) -> None:
         session, covered, self._unsynced = self.fs.session, self._unsynced, []
         sid, was_open = session.sid, not session.over
         await session.sync()
@@ -234,7 +234,7 @@ class _Client:
             if was_open and done.session == sid == session.sid and not session.over:
                 done.synced_at = trio.current_time()
 
-    async def _write(self, _home: int) -> None:
+    async def _write(self, _area: int) -> None:
         file, sid = self.run.files[self.number], self.fs.session.sid
         handle = await self.fs.open(file.ino, writable=True)
         try:
@@ -248,8 +248,8 @@ class _Client:
         await self.fs.flush(handle)
         file.versions[version] = self._done(sid)
 
-    async def _update_under_lock(self, home: int) -> None:
-        fs, file, sid = self.fs, self.run.locked[home % WRITERS], self.fs.session.sid
+    async def _update_under_lock(self, area: int) -> None:
+        fs, file, sid = self.fs, self.run.locked[area % WRITERS], self.fs.session.sid
         handle = await fs.open(file.ino, writable=True)
         try:
             claim = LockClaim(handle, flock=True)
@@ -269,15 +269,15 @@ class _Client:
                 )
                 await trio.sleep(self._random.choice((0, 0.02, 0.3)))
                 if self._random.random() < 0.5:
-                    await self._write(home)
+                    await self._write(area)
                 await self._store(file, handle, sid)
             finally:
                 file.owner, file.unlocked = 0, (self.number, trio.current_time())
         finally:
             await fs.release(handle)
 
-    async def _add_scratch(self, home: int) -> None:
-        directory, name = self._directory(home), self._new_name()
+    async def _add_scratch(self, area: int) -> None:
+        directory, name = self._directory(area), self._new_name()
         _, handle = await self.fs.create(directory, name, 0o644)
         self._scratch.append((directory, name))
         try:
@@ -285,12 +285,12 @@ class _Client:
         finally:
             await self.fs.release(handle)
 
-    async def _stir_scratch(self, home: int) -> None:
+    async def _stir_scratch(self, area: int) -> None:
         """Remove, move or link one of the last files, which may lie in another lease."""
         if not self._scratch:
-            return await self._add_scratch(home)
+            return await self._add_scratch(area)
         old = self._scratch.pop(-self._random.randint(1, min(2, len(self._scratch))))
-        new, choice = (self._directory(home), self._new_name()), self._random.random()
+        new, choice = (self._directory(area), self._new_name()), self._random.random()
         if choice < 0.4:
             await self.fs.unlink(*old)
             return None
@@ -301,9 +301,9 @@ class _Client:
             self._scratch.append(old)
         return self._scratch.append(new)
 
-    async def _remove_tree(self, home: int) -> None:
+    async def _remove_tree(self, area: int) -> None:
         """Leave an orphan whose directory is gone."""
-        directory, name = self._directory(home), self._new_name()
+        directory, name = self._directory(area), self._new_name()
         made = await self.fs.mkdir(directory, name, 0o755)
         _, handle = await self.fs.create(made.ino, b"orphan", 0o644)
         try:
@@ -313,9 +313,9 @@ class _Client:
         finally:
             await self.fs.release(handle)
 
-    async def _move_directory(self, home: int) -> None:
+    async def _move_directory(self, area: int) -> None:
         if self._random.random() < 0.1:
-            ino, target = self._random.choice([*self.run.places]), self._directory(home)
+            ino, target = self._random.choice([*self.run.places]), self._directory(area)
             parent, name = self.run.places[ino]
             await self.fs.rename(parent, name, target, name)
             self.run.places[ino] = target, name
@@ -326,16 +326,16 @@ class _Client:
         if missed and (sid == self.fs.session.sid or not text.startswith("S5")):
             self.run.seen.append(_Seen(text, missed))
 
-    async def _look_up(self, home: int) -> None:
-        directories = self.run.homes[home]
+    async def _look_up(self, area: int) -> None:
+        directories = self.run.areas[area]
         known = [each for each in self.run.names[-40:] if each[0] in directories]
         if not known:
-            await self.fs.find(self._directory(home), b"absent")
+            await self.fs.find(self._directory(area), b"absent")
         elif await self.fs.find(*known[-1][:2]) is None:
             self._saw(f"S1: {known[-1][1]!r} was not found", [known[-1][2]], 0)
 
-    async def _read(self, home: int) -> None:
-        file, began = self.run.files[home % WRITERS], trio.current_time()
+    async def _read(self, area: int) -> None:
+        file, began = self.run.files[area % WRITERS], trio.current_time()
         handle = await self.fs.open(file.ino)
         try:
             version = int.from_bytes(bytes(await self.fs.read(handle, 0, 8)))
@@ -343,14 +343,14 @@ class _Client:
             await self.fs.release(handle)
         self._saw("S2: an open saw an old version", file.missed(version, began), 0)
 
-    async def _stat(self, home: int) -> None:
-        file, began = self.run.files[home % WRITERS], trio.current_time()
+    async def _stat(self, area: int) -> None:
+        file, began = self.run.files[area % WRITERS], trio.current_time()
         version = (await self.fs.getattr(file.ino)).size - 8
         self._saw("S2: a stat saw an old version", file.missed(version, began - FRESH_SECONDS), 0)
 
-    async def _stat_by_name(self, home: int) -> None:
-        file, began = self.run.files[home % WRITERS], trio.current_time()
-        directory = self.run.homes[home % WRITERS][1]
+    async def _stat_by_name(self, area: int) -> None:
+        file, began = self.run.files[area % WRITERS], trio.current_time()
+        directory = self.run.areas[area % WRITERS][1]
         if self._random.random() < 0.5:
             attr = await self.fs.lookup(directory, b"file")
         else:

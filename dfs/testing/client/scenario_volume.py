@@ -56,7 +56,7 @@ SIZES = (0, 10, 3000, 5000, 70_000, 200_000)
 
 MUTANTS = {
     "no_barrier": "fsync does not wait until the chunks are durable",
-    "fold_drops": "a checkpoint forgets one of the items it folds",
+    "fold_drops": "a checkpoint forgets one of its items",
     "wrong_nlink": "removing a directory does not lower its parent's link count",
     **{name: HOLDERS[name] for name in SEEDED},
 }

@@ -212,8 +212,8 @@ class MapCluster:
         current = self.newest
         params = {"salt": SALT, "name": "test"}
         entry = entries.encode(entries.GENESIS, 1, params, 1, current.volume_replicas(volume))
-        for home in current.volume_replicas(volume):
-            address = current.address("metadata", home)
+        for replica in current.volume_replicas(volume):
+            address = current.address("metadata", replica)
             await client.call(
                 address, "jrnl.genesis", (volume, entry), timeout=60, epoch=current.epoch
             )

@@ -160,12 +160,12 @@ class RawVolumeClient:
 
     async def ask(self, method: str, volume: bytes, *args: Any, within: float = 30.0) -> Any:
         """Try the replicas in turn until one returns a result or a permanent error."""
-        clock, homes = self.cluster.clock, self.cluster.map().volume_replicas(volume)
+        clock, replicas = self.cluster.clock, self.cluster.map().volume_replicas(volume)
         deadline = clock.monotonic() + within
         turn = 0
         while True:
             try:
-                return await self.call(homes[turn % len(homes)], method, volume, *args)
+                return await self.call(replicas[turn % len(replicas)], method, volume, *args)
             except DfsError as e:
                 if type(e).__name__ not in TRANSIENT or clock.monotonic() > deadline:
                     raise

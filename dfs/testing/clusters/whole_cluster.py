@@ -138,11 +138,11 @@ class WholeCluster:
         for machine in self.machines:
             await machine.start()
         params = {"salt": b"system volume ..", "n": 3, "w": 2}
-        homes = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
-        genesis = entries.encode(entries.GENESIS, 1, params, 1, homes)
+        replicas = tuple(sorted(self.map.volume_replicas(SYSTEM_VOLUME)))
+        genesis = entries.encode(entries.GENESIS, 1, params, 1, replicas)
         operator = self.network.endpoint("operator")
-        for home in homes:
-            address = self.map.address(METADATA, home)
+        for replica in replicas:
+            address = self.map.address(METADATA, replica)
             await operator.call(address, "jrnl.genesis", (SYSTEM_VOLUME, genesis), timeout=30)
 
     def nodes(self, role: str) -> list[Any]:

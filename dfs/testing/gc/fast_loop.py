@@ -106,7 +106,7 @@ class Loop:
         heap = self._heap
         while not task.over:
             if not heap:
-                raise RuntimeError("everybody waits for somebody else")
+                raise RuntimeError("deadlock: all tasks are waiting")
             self.now, _, what = heapq.heappop(heap)
             what()
         if task.error is not None:

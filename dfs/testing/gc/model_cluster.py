@@ -239,7 +239,7 @@ class SweepCluster:
         self.deaf = ""  # address of a server that misses announcements of GC cycles
         self.hearing = WAY  # maximum seconds until the other servers receive them
         self.latest = MAX_LATE_DELAY
-        self._homes: dict[tuple[int, str, bytes], frozenset[int]] = {}
+        self._replicas: dict[tuple[int, str, bytes], frozenset[int]] = {}
         self.made: dict[bytes, bytes] = {}  # every blob ever stored, by its hash
         self.others: dict[str, Handler] = {}  # further methods of metadata nodes
         self.chunkservers = [SweepServer(self, CHUNK, i + 1) for i in range(NODES)]
@@ -358,7 +358,7 @@ class SweepCluster:
                 at_once(server.blobs.discard(foreign, lambda: True))
 
     def _foreign(self, server: SweepServer, name: bytes) -> bool:
-        return server.number not in self.homes(server.role, name)
+        return server.number not in self.replicas(server.role, name)
 
     def whole(self) -> bool:
         """Whether all servers are up and have all their data."""
@@ -367,16 +367,16 @@ class SweepCluster:
             for servers in (self.chunkservers, self.metadata)
             for source in servers
             for name in source.names()
-            for number in self.homes(source.role, name)
+            for number in self.replicas(source.role, name)
         )
 
-    def homes(self, role: str, name: bytes) -> Collection[int]:
+    def replicas(self, role: str, name: bytes) -> Collection[int]:
         """Return the nodes that should store a chunk or blob."""
         key = self.step, role, name
-        found = self._homes.get(key)
+        found = self._replicas.get(key)
         if found is None:
             rows = self.map.write_sets(role, partition_of(name))
-            found = self._homes[key] = frozenset(number for row in rows for number in row)
+            found = self._replicas[key] = frozenset(number for row in rows for number in row)
         return found
 
     def repairs(self, role: str, name: bytes) -> bool:
@@ -384,8 +384,10 @@ class SweepCluster:
         if role != CHUNK:
             return False
         source = next(server for server in self.chunkservers if server.holds(name))
-        homes = [self.chunkservers[number - 1] for number in self.homes(role, name)]
-        return all(home.holds(name) or self._lacks(home, name, source) for home in homes)
+        replicas = [self.chunkservers[number - 1] for number in self.replicas(role, name)]
+        return all(
+            replica.holds(name) or self._lacks(replica, name, source) for replica in replicas
+        )
 
     def _lacks(self, server: SweepServer, name: bytes, source: SweepServer) -> bool:
         """Whether `server` should copy the object from `source`."""

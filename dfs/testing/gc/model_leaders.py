@@ -48,19 +48,19 @@ REPLY_TIMEOUT = 3.0  # seconds that the leader has to reply
 class SweepVolume:
     """One volume: its journal, its current leader and its contents."""
 
-    def __init__(self, homes: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
-        self.homes = homes
+    def __init__(self, leaders: "SweepLeaders", volume: bytes, genesis: bytes) -> None:
+        self.leaders = leaders
         self.volume = volume
         self.log: list[bytes] = []
         self.core = LeaderCore()
         self.ended = False
         self.is_leader = True
-        self.checkpoint_at = self.control_entry_at = homes.loop.now
-        self.folder_blobs = SweepBlobs(homes.cluster)
-        self.clock = homes.cluster.clock()
+        self.checkpoint_at = self.control_entry_at = leaders.loop.now
+        self.folder_blobs = SweepBlobs(leaders.cluster)
+        self.clock = leaders.cluster.clock()
         self.state = ModelState()
         self._absorb(genesis)
-        self.state = ModelState(homes.holds(self.core.root))
+        self.state = ModelState(leaders.holds(self.core.root))
         self.checkpoints = Checkpointer(cast("Any", self), self.clock, cast("Any", self), self.fold)
 
     # The parts of a `VolumeReplica` that a `Checkpointer` uses: journal, tail, term and nursery.
@@ -89,14 +89,14 @@ class SweepVolume:
         return list(enumerate(self.log[after:], after + 1))
 
     def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *args: Any) -> None:
-        self.homes.loop.start(function(*args))
+        self.leaders.loop.start(function(*args))
 
     async def execute(self, request: Request) -> Answer:
         return self.decide(request)
 
     async def fold(self, root: bytes, salt: bytes, data: Sequence[bytes]) -> tuple[bytes, int]:
         """Act as a `TreeBuilder` that is sometimes slow."""
-        cluster, nodes = self.homes.cluster, NodeCache()
+        cluster, nodes = self.leaders.cluster, NodeCache()
         wanted = [e for entry in data for e in effects.of_entry(entries.decode(entry))]
         while True:
             try:
@@ -104,7 +104,7 @@ class SweepVolume:
                 break
             except Missing as e:
                 nodes.add(await self.folder_blobs.get_many(e.hashes))
-        slow = 2.0 if cluster.random.random() < self.homes.slow_folds else 0.0
+        slow = 2.0 if cluster.random.random() < self.leaders.slow_folds else 0.0
         if made:
             await cluster.pause(slow)
             await self.folder_blobs.put_many(list(made.values()))
@@ -136,9 +136,9 @@ class SweepVolume:
         answers = self.core.apply_entry(seq, entry)
         decoded = entries.decode(entry)
         if decoded.kind == entries.CHECKPOINT:
-            self.checkpoint_at = self.homes.loop.now
+            self.checkpoint_at = self.leaders.loop.now
         if entries.rolls_back(decoded, seq):
-            self.state = ModelState(self.homes.holds(self.core.root))
+            self.state = ModelState(self.leaders.holds(self.core.root))
         else:
             effects.apply(self.state, effects.of_entry(decoded))
         return answers
@@ -154,24 +154,24 @@ class SweepVolume:
 
     def open(self, mode: str, name: str, *, force: bool) -> int:
         """Open a session; `force` closes conflicting sessions."""
-        nonce = entries.REPORTS_GC_CYCLE + self.homes.cluster.random.randbytes(12)
-        self.homes.sids += 1
-        request = Open(self.homes.sids, mode, nonce, name)
+        nonce = entries.REPORTS_GC_CYCLE + self.leaders.cluster.random.randbytes(12)
+        self.leaders.sids += 1
+        request = Open(self.leaders.sids, mode, nonce, name)
         try:
             return int(self.decide(request))
         except Excluded as e:
             if not force:
-                raise InUse("somebody else has the volume open") from None
+                raise InUse("another session has the volume open") from None
             self.decide(Close(tuple(session.sid for session in e.rivals)))
         return int(self.decide(request))
 
     async def mark(self, number: int) -> tuple[Any, ...]:
         number = self.decide(Mark(number))
         marked = self.core.marked
-        until, pause = self.homes.loop.now + 2, 0.02
+        until, pause = self.leaders.loop.now + 2, 0.02
         while True:
-            self.checkpoints.tick(self.homes.loop.now)
-            if self.core.covered >= marked or self.homes.loop.now >= until:
+            self.checkpoints.tick(self.leaders.loop.now)
+            if self.core.covered >= marked or self.leaders.loop.now >= until:
                 break
             await sleep(pause)
             pause *= 2
@@ -185,8 +185,8 @@ class SweepVolume:
 
     def delete(self, name: str) -> None:
         """Delete the volume by force."""
-        self.homes.sids += 1
-        self.decide(Delete(self.homes.sids, name, force=True))
+        self.leaders.sids += 1
+        self.decide(Delete(self.leaders.sids, name, force=True))
         if left := client_sessions(self.core.sessions.values()):
             self.decide(Close(tuple(session.sid for session in left)))
 
@@ -343,21 +343,21 @@ class SweepLeaders:
             yield session
         finally:
             with suppress(DfsError):
-                session.home.decide(Close((session.sid,)))
+                session.leader.decide(Close((session.sid,)))
 
 
 class SweepSession:
     """The part of a session that the registry, snapshots and the collector use."""
 
     def __init__(
-        self, homes: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
+        self, leaders: SweepLeaders, cluster: Cluster, volume: bytes, mode: str, deadline: float
     ) -> None:
-        self.homes = homes
+        self.leaders = leaders
         self.cluster = cluster
         self.volume = volume
         self.mode = mode
         self.deadline = deadline
-        self.home = homes.find(volume)
+        self.leader = leaders.find(volume)
         self.sid = self.no = 0
         self.view: View
         self.params: dict[str, Any] = {}
@@ -365,8 +365,8 @@ class SweepSession:
     async def open(self, name: str, *, force: bool = False) -> None:
         """Open the session; may raise `InUse` or `VolumeDeleted`."""
         await self._way()
-        self.sid = self.home.open(self.mode, name, force=force)
-        core = self.home.core
+        self.sid = self.leader.open(self.mode, name, force=force)
+        core = self.leader.core
         self.params = core.params
         self._gc_cycle = core.params.get("round", 0)
         self.view = View(NodeCache(), core.root, core.covered, core.params["salt"])
@@ -377,15 +377,15 @@ class SweepSession:
         return int(cast("Any", SessionState.min_gc_epoch).fget(self))
 
     async def _way(self) -> None:
-        cluster = self.homes.cluster
+        cluster = self.leaders.cluster
         await sleep(cluster.random.random() * WAY)
-        if cluster.random.random() < self.homes.slow_clients:
+        if cluster.random.random() < self.leaders.slow_clients:
             await cluster.pause(cluster.random.choice((0.3, 2)))
 
     async def refresh(self) -> None:
         await self._way()
-        while self.view.seq < self.home.core.seq:
-            entry = self.home.log[self.view.seq]
+        while self.view.seq < self.leader.core.seq:
+            entry = self.leader.log[self.view.seq]
             try:
                 self.view.apply_entry(self.view.seq + 1, entry)
             except Missing as e:
@@ -400,7 +400,7 @@ class SweepSession:
         try:
             view.nodes.add(await self.cluster.blobs.get_many(missing.hashes))
         except NotFound:
-            core = self.home.core
+            core = self.leader.core
             if core.root == root:
                 raise
             view.reset(core.root, core.covered)
@@ -440,16 +440,16 @@ class SweepSession:
         await self._way()
         self.no += 1
         txns = ((*reads, tuple(wanted)),)
-        args = (self.volume, self.sid, self.no, base or self.home.core.seq, 0, txns, oldest, 0)
+        args = (self.volume, self.sid, self.no, base or self.leader.core.seq, 0, txns, oldest, 0)
         current = self.cluster.get_map()
-        node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
+        node = self.leaders.cluster.random.choice(current.volume_replicas(self.volume))
         while True:
             try:
                 (_, verdicts), _ = await self.cluster.rpc.call(
                     current.address(METADATA, node), "vol.commit", args, timeout=REPLY_TIMEOUT
                 )
             except (DeadlineExceeded, Unreachable):
-                node = self.homes.cluster.random.choice(current.volume_replicas(self.volume))
+                node = self.leaders.cluster.random.choice(current.volume_replicas(self.volume))
                 await sleep(0.5)
             else:
                 return bool(verdicts[0])

@@ -55,10 +55,10 @@ SLOW = (0.0, 0.0, 0.0, 2.0, 20.0, 60.0)  # seconds between a chunk and its commi
 STANDSTILL = (0.0, 0.0, 20.0, 40.0)  # seconds between a collector's decision and its request
 
 MUTANTS = {
-    "late_commit": "homes take commits whose chunks may be collected already",
-    "this_round": "what was put or touched in the last rounds is deleted, too",
+    "late_commit": "leaders accept commits whose chunks may be collected already",
+    "this_round": "chunks put or touched in the last GC cycles are deleted, too",
     "no_recheck": "servers do not look whether a chunk was touched since it was judged",
-    "no_states": "what only history names is garbage",
+    "no_states": "data that only history references counts as garbage",
 }
 
 

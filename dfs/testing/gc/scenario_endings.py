@@ -45,11 +45,11 @@ SEGMENT_BYTES = 4000  # small, so that the journals' log rotates
 CHECKPOINT_BYTES = 2000  # of the journal of volumes, so that it is trimmed
 MACHINES = 4
 MUTANTS = {
-    "names_only": "what has no name yet is forgotten, ended or not",
+    "names_only": "a volume without a name is forgotten even if it was not deleted",
     "volatile": "that a volume has ended is not written down",
-    "uncarried": "that a volume has ended is lost with the segment that says so",
-    "stranger": "who has forgotten a journal takes part in it as if he never had one",
-    "own_eyes": "nodes forget only what ended by their own journal",
+    "uncarried": "the deletion of a volume is lost with the segment that records it",
+    "stranger": "a node that has forgotten a journal rejoins it as a blank replica",
+    "own_eyes": "nodes forget only volumes whose deletion is in their own journal",
 }
 
 
@@ -139,26 +139,26 @@ async def _ghost(world: WholeCluster, history: DeletionTrace) -> None:
 async def _genesis(
     world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
 ) -> None:
-    homes = world.map.volume_replicas(info.volume_id)
-    entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, homes)
-    await _send(world, random.choice(homes), "jrnl.genesis", (info.volume_id, entry), history)
+    replicas = world.map.volume_replicas(info.volume_id)
+    entry = entries.encode(entries.GENESIS, info.params["created"], info.params, 1, replicas)
+    await _send(world, random.choice(replicas), "jrnl.genesis", (info.volume_id, entry), history)
 
 
 async def _prepare(
     world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
 ) -> None:
-    homes = list(world.map.volume_replicas(info.volume_id))
-    random.shuffle(homes)
-    message = PREPARE, (random.randrange(1, 9), homes[1]), 0
-    await _send(world, homes[0], "jrnl", (info.volume_id, homes[1], message), history)
+    replicas = list(world.map.volume_replicas(info.volume_id))
+    random.shuffle(replicas)
+    message = PREPARE, (random.randrange(1, 9), replicas[1]), 0
+    await _send(world, replicas[0], "jrnl", (info.volume_id, replicas[1], message), history)
 
 
 async def _open(
     world: WholeCluster, info: VolumeInfo, random: Random, history: DeletionTrace
 ) -> None:
     args = (info.volume_id, "rw", random.randbytes(16), "a ghost")
-    home = random.choice(world.map.volume_replicas(info.volume_id))
-    if await _send(world, home, "vol.open", args, history):
+    replica = random.choice(world.map.volume_replicas(info.volume_id))
+    if await _send(world, replica, "vol.open", args, history):
         history.fail(f"E1: {info.name} was deleted, and can be opened")
 
 
@@ -240,9 +240,9 @@ def _look(world: WholeCluster, history: DeletionTrace, when: str) -> None:
         for number, host in hosts.items():
             if volume in host._journals:
                 history.fail(f"E3: {when} node {number} has a journal of {info.name}")
-        homes = world.map.volume_replicas(volume)
-        if sum(volume in hosts[home].deleted for home in homes) <= len(homes) // 2:
-            history.fail(f"E3: {when} most homes do not know that {info.name} has ended")
+        replicas = world.map.volume_replicas(volume)
+        if sum(volume in hosts[replica].deleted for replica in replicas) <= len(replicas) // 2:
+            history.fail(f"E3: {when} most replicas do not know that {info.name} has ended")
 
 
 async def _read(cluster: Cluster, volume: bytes, ino: int, history: DeletionTrace) -> None:

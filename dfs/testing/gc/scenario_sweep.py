@@ -57,17 +57,17 @@ from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
 NAME = "sweep"
 ROUNDS = 16
 MUTANTS = {
-    "late_commit": "homes take commits whose chunks were put or touched a round too early",
-    "any_commit": "homes take every commit",
-    "last_round": "what was put or touched a round later than it may be is deleted, too",
+    "late_commit": "leaders accept commits whose chunks were put or touched a round too early",
+    "any_commit": "leaders accept every commit",
+    "last_round": "chunks put or touched one cycle after the cutoff are deleted, too",
     "unaware": "servers delete that did not know the round before",
-    "no_day": "what no tree ever named is not spared for a day",
-    "no_states": "what only history names is garbage",
-    "given_up": "what was listed when a round began is not kept in it",
+    "no_day": "chunks that no tree ever referenced are not spared for a day",
+    "no_states": "data that only history references counts as garbage",
+    "given_up": "trees that were listed when a cycle began are not kept during it",
     "no_recheck": "chunkservers do not look whether a chunk was touched since it was judged",
     "no_node_recheck": "metadata nodes do not look whether a tree node was put since",
     "untouched": "a touch leaves the stamp as it is",
-    "unjudged": "nobody looks whether anything names what has come to a server",
+    "unjudged": "new chunks on a server are never checked for references",
     "for_ever": "a tree that was counted once is never given up",
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
@@ -88,7 +88,7 @@ class SweepWorld:
         self.random = random = Random(seed)
         self.loop = Loop()
         self.cluster = SweepCluster(random, self.loop)
-        self.homes = SweepLeaders(self.cluster)
+        self.leaders = SweepLeaders(self.cluster)
         self.found: list[str] = []
         self.counts: Counter[str] = Counter()
         self.tasks: list[Task] = []
@@ -100,21 +100,21 @@ class SweepWorld:
     async def run(self) -> None:
         """Run the scenario and collect the violations in `found`."""
         random, cluster, loop = self.random, self.cluster, self.loop
-        operator = SweepProgram(cluster, self.homes)
+        operator = SweepProgram(cluster, self.leaders)
         policy = random.choice(("none", "10s:1m 1m:10m", "1m:1h"))
-        async with self.homes.open_session(operator.cluster, SYSTEM_VOLUME) as session:
+        async with self.leaders.open_session(operator.cluster, SYSTEM_VOLUME) as session:
             volumes = Registry(operator.cluster, session)  # type: ignore[arg-type]  # a stand-in
             await volumes.create("v", {"history": policy, "salt": SALT})
         cluster.loss = random.choice((0.0, 0.01, 0.05))
         cluster.hearing = random.choice((0.0, 4.0))
         self.deaf = random.choice((0.0, 0.7))
         cluster.latest = random.choice((MAX_LATE_DELAY, 8 * cluster.every))
-        self.homes.slow_folds = random.choice((0.0, 0.0, 0.1))
-        self.homes.slow_clients = random.choice((0.0, 0.1))
+        self.leaders.slow_folds = random.choice((0.0, 0.0, 0.1))
+        self.leaders.slow_clients = random.choice((0.0, 0.1))
         every = cluster.every
         slow = random.choice(((0.0, 1.0), (0.0, 2.0, 4.0), (1.0, 10.0)))
         writers = [
-            SweepWriter(cluster, self.homes, self.payloads, slow, self.found)
+            SweepWriter(cluster, self.leaders, self.payloads, slow, self.found)
             for _ in range(random.choice((1, 2, 3)))
         ]
         self.tasks = [loop.start(writer.run()) for writer in writers]
@@ -133,14 +133,14 @@ class SweepWorld:
 
     async def keep(self) -> None:
         """Create and delete snapshots and clones, and roll volumes back."""
-        random, homes = self.random, self.homes
-        program = SweepProgram(self.cluster, homes)
+        random, leaders = self.random, self.leaders
+        program = SweepProgram(self.cluster, leaders)
         while True:
             await program.rest(2)
             if random.random() < 0.4:
                 await self.cluster.bell.wait()
             with suppress(DfsError):
-                async with homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
+                async with leaders.open_session(program.cluster, SYSTEM_VOLUME) as session:
                     volumes = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
                     await self._keep(volumes)
 
@@ -148,7 +148,7 @@ class SweepWorld:
         random = self.random
         names = [info.name for info in await volumes.list()]
         volume, luck = random.choice(names), random.random()
-        kept = sorted(self.homes.snapshots((await volumes.find(volume)).volume_id))
+        kept = sorted(self.leaders.snapshots((await volumes.find(volume)).volume_id))
         if luck < 0.15 and len(names) < 4:
             self.counts["clones"] += 1
             await clone_volume(volumes, volume, f"c{self.counts['clones']}")
@@ -193,7 +193,7 @@ class SweepWorld:
             elif luck < 0.7:
                 await self.catch_up()
             elif luck < 0.8:
-                random.choice([*self.homes.volumes.values()]).take_over()
+                random.choice([*self.leaders.volumes.values()]).take_over()
             else:
                 await self.move()
 
@@ -224,7 +224,7 @@ class SweepWorld:
     async def collect(self, number: int) -> None:
         """Run GC cycles. A second collector mostly runs only when the first has stalled."""
         random, cluster = self.random, self.cluster
-        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
+        program, table = SweepProgram(cluster, self.leaders), RefCounts(":memory:")
         hurry, full = random.choice((0.0, 0.5, 1.0)), random.choice((0.0, 0.0, 0.5))
         program.rpc.sleepy = random.choice((0.0, 0.01))
         while True:
@@ -256,7 +256,7 @@ class SweepWorld:
 
     def judge(self) -> None:
         """Check C4: all reachable data is stored."""
-        for role, names in self.homes.needed().items():
+        for role, names in self.leaders.needed().items():
             servers = self.cluster.chunkservers if role == CHUNK else self.cluster.metadata
             gone = len(self.lost.intersection(servers))
             for name, why in names.items():
@@ -268,12 +268,12 @@ class SweepWorld:
         """Check C6: without faults or writers, further GC cycles remove all garbage."""
         cluster = self.cluster
         cluster.loss, cluster.level, cluster.deaf = 0.0, 0, ""
-        self.homes.slow_folds = 0.0
+        self.leaders.slow_folds = 0.0
         for server in cluster.servers:
             if not server.up:
                 self.start(server)
         await sleep(MAX_LATE_DELAY + 60)  # until all late messages have arrived
-        program, table = SweepProgram(cluster, self.homes), RefCounts(":memory:")
+        program, table = SweepProgram(cluster, self.leaders), RefCounts(":memory:")
         while cluster.map.transition is not None:
             await self.move()
         passing: set[bytes] = set()
@@ -290,10 +290,10 @@ class SweepWorld:
             return
         self.judge()
         self.table = table
-        needed = self.homes.needed()
+        needed = self.leaders.needed()
         for roots in table.heads().values():  # a reader may still use the previous tree
             for root in filter(None, roots):
-                needed["metadata"] |= dict.fromkeys(self.homes.reach(root)[0], "")
+                needed["metadata"] |= dict.fromkeys(self.leaders.reach(root)[0], "")
         self.found += [
             f"C6: {server.role} {name.hex()[:16]} is at node {server.number}, and nothing names it"
             f" ({', '.join(report.held_up)})"
@@ -304,8 +304,8 @@ class SweepWorld:
 
     async def finish_deletions(self, program: SweepProgram) -> None:
         """Finish the volume deletions that were interrupted before the name was removed."""
-        volumes = self.homes.volumes
-        async with self.homes.open_session(program.cluster, SYSTEM_VOLUME) as session:
+        volumes = self.leaders.volumes
+        async with self.leaders.open_session(program.cluster, SYSTEM_VOLUME) as session:
             registry = Registry(program.cluster, session)  # type: ignore[arg-type]  # a stand-in
             for info in await registry.list():
                 if info.volume_id in volumes and volumes[info.volume_id].core.deletion:
@@ -329,7 +329,7 @@ def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     ]
     with _replaced(changes), fast_loop.replacing(_WAIT):
         world = SweepWorld(seed)
-        sessions = [(place, "open_session", world.homes.open_session) for place in _OPEN]
+        sessions = [(place, "open_session", world.leaders.open_session) for place in _OPEN]
         pasts = [(place, "FixedSession", SweepSnapshotSession) for place in (rollback, snapshots)]
         with _replaced([(deleted_volumes, "forget", _forgetting_none), *pasts, *sessions]):
             world.loop.run(world.run())

@@ -45,10 +45,10 @@ async def _inline(function: Callable[..., Any], *args: Any) -> Any:
 class SweepProgram:
     """A program on one machine, with its clock and its connection to the cluster."""
 
-    def __init__(self, cluster: SweepCluster, homes: SweepLeaders) -> None:
+    def __init__(self, cluster: SweepCluster, leaders: SweepLeaders) -> None:
         self.random = cluster.random
         self.rest, self.pause = cluster.rest, cluster.pause
-        self.homes = homes
+        self.leaders = leaders
         self.clock = cluster.clock()
         self.rpc = SweepNetwork(cluster)
         rpc: Any = self.rpc
@@ -73,13 +73,13 @@ class SweepWriter(SweepProgram):
     def __init__(
         self,
         cluster: SweepCluster,
-        homes: SweepLeaders,
+        leaders: SweepLeaders,
         payloads: list[bytes],
         slow: tuple[float, ...],
         found: list[str],
     ) -> None:
         """Each commit waits for a number of GC cycles that is drawn from `slow`."""
-        super().__init__(cluster, homes)
+        super().__init__(cluster, leaders)
         self.payloads = payloads
         self.slow = slow
         self.found = found
@@ -87,14 +87,14 @@ class SweepWriter(SweepProgram):
         self.writes = self.outdated = 0
 
     async def run(self) -> None:
-        random, volumes = self.random, self.homes.volumes
+        random, volumes = self.random, self.leaders.volumes
         while True:
             await self.rest(0.5)
             volume = random.choice([*volumes])
             if volume == SYSTEM_VOLUME or volumes[volume].core.deletion:
                 continue
             with suppress(DfsError):
-                async with self.homes.open_session(self.cluster, volume) as session:
+                async with self.leaders.open_session(self.cluster, volume) as session:
                     while random.random() < 0.95:
                         await self.rest(0.5)
                         await self._step(session)
@@ -106,7 +106,7 @@ class SweepWriter(SweepProgram):
         if luck < 0.3:
             await session.commit([(DELETE, key)], 0)
         elif luck < 0.35:
-            files = [k for k in session.home.state if k[8] == EXTENT]
+            files = [k for k in session.leader.state if k[8] == EXTENT]
             await session.commit([(DELETE, k) for k in files[::2] or [key]], 0)
         elif luck < 0.5:
             await self._bring_back(session, key)
@@ -115,8 +115,8 @@ class SweepWriter(SweepProgram):
 
     async def _bring_back(self, session: SweepSession, key: bytes) -> None:
         """Restore a file from a restore point, as `dfs restore` does."""
-        known = self.homes.kept(session.volume)
-        then = self.homes.holds(self.random.choice(known)) if known else {}
+        known = self.leaders.kept(session.volume)
+        then = self.leaders.holds(self.random.choice(known)) if known else {}
         value = next((v for k, v in then.items() if k[8] == EXTENT), None)
         if value is None:
             return
@@ -126,7 +126,7 @@ class SweepWriter(SweepProgram):
             stamp = await renew_chunks(self.chunks, self.clock, named, least=least)
             await self.pause(self.random.choice(self.slow))
             try:
-                await session.commit([(PUT, key, value)], self._told(stamp))
+                await session.commit([(PUT, key, value)], self._reported_stamp(stamp))
             except Outdated as e:
                 least = gc_epoch_of(e.details[0])
             else:
@@ -138,20 +138,20 @@ class SweepWriter(SweepProgram):
         if new:
             data = random.randbytes(20)
         if random.random() < 0.2:
-            await self.homes.cluster.bell.wait()
+            await self.leaders.cluster.bell.wait()
         prepared = await chunks.prepare(data)
         named = {prepared.chunk_id: prepared.length}
         value = items.encode_chunk(prepared.length, prepared.chunk_id, 0, prepared.length)
         durable, least, began = random.random() < 0.5, 0, self.clock.elapsed_ns()
         stamp = await chunks.put_prepared(prepared, durable=durable) or began
         await chunks.sync()
-        put_at, hurried = self.clock.monotonic(), self.homes.cluster.hurried
+        put_at, hurried = self.clock.monotonic(), self.leaders.cluster.hurried
         if not keeps:
             del prepared
         await self.pause(random.choice(self.slow))
         while True:
             try:
-                await session.commit([(PUT, key, value)], self._told(stamp))
+                await session.commit([(PUT, key, value)], self._reported_stamp(stamp))
                 break
             except Outdated as e:
                 least = gc_epoch_of(e.details[0])
@@ -163,12 +163,12 @@ class SweepWriter(SweepProgram):
                 stamp = await renew_chunks(chunks, self.clock, named, least=least)
             except NotFound:
                 slept = self.clock.monotonic() - put_at
-                if new and slept < SLEEP and hurried == self.homes.cluster.hurried:
+                if new and slept < SLEEP and hurried == self.leaders.cluster.hurried:
                     self.found.append(f"C7: a chunk that was put {slept:.0f} s ago is gone")
                 raise
         self.writes += 1
 
-    def _told(self, stamp: int) -> int:
+    def _reported_stamp(self, stamp: int) -> int:
         """Convert a GC epoch to what a commit reports, as `Committer._chunk_age` does."""
         return stamp if stamp >= CYCLE_BASE else -max(1, self.clock.elapsed_ns() - stamp)
 

@@ -8,20 +8,20 @@ from dfs.gossip.messages import DEAD, MemberClaim
 from dfs.gossip.swim import Swim
 
 MUTANTS = {
-    "norefute": "who is accused does not raise its incarnation",
-    "noindirect": "nobody else is asked before a silent peer is suspected",
+    "norefute": "a suspected member does not raise its incarnation",
+    "noindirect": "an unresponsive peer is suspected without indirect probes",
     "nosuspicion": "a silent peer is dead at once",
     "hasty": "a suspect has 0.3 seconds to refute",
-    "endless": "there is no limit to how often news is told",
-    "mute": "news is told once",
+    "endless": "updates are retransmitted without limit",
+    "mute": "an update is sent only once",
     "forgetdead": "the dead are forgotten at once",
     "bootless": "a claim of an earlier run outranks the present one",
     "squatter": "a process goes on when a later one has its identity",
-    "sleeper": "who slept holds it against the others that nothing arrived meanwhile",
-    "loner": "nobody speaks to the dead",
+    "sleeper": "a paused member blames its peers for the silence during its pause",
+    "loner": "dead members are never contacted",
     "nosync": "tables are not compared",
-    "unaware": "who is slow itself judges others as if it were not",
-    "nobuddy": "the suspect is not told that it is suspected",
+    "unaware": "a slow member does not extend its timeouts",
+    "nobuddy": "the suspect is not notified that it is suspected",
 }
 
 

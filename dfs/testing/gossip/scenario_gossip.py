@@ -342,8 +342,8 @@ def newmap(world: GossipWorld) -> None:
     world.process(number).core.refresh(sim.infos[number], sim.now)
     sim.other_maps.clear()
     world.pass_time(3.0 * len(world.living()))
-    told = {who for who, _ in sim.other_maps}
-    missing = [x for x in world.living() if x != number and x not in told]
+    reported = {who for who, _ in sim.other_maps}
+    missing = [x for x in world.living() if x != number and x not in reported]
     if missing:
         world.fail(f"{missing} never heard of the map of {number}")
     sim.info = sim.infos.pop(number)

@@ -39,7 +39,7 @@ class JournalEnvironment(Protocol):
     mutant: str | None
     replica_class: type[PaxosReplica]
     now: float
-    patience: float
+    timeout: float
     crash_at_write: float
     new: tuple[int, ...]
     net: list[tuple[int, int, int, Any]]
@@ -173,7 +173,7 @@ class JournalSimNode:
         self.tickets += 1
         self.waiting[self.tickets] = (what, value)
         now = self.world.now
-        return self.tickets, now + self.world.patience, now
+        return self.tickets, now + self.world.timeout, now
 
     def submit(self, item: Any) -> None:
         """Queue an operation or a config change, and acquire leadership if necessary."""

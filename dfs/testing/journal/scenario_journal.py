@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 NAME = "journal"
 MUTANTS = {
     **CORE_MUTANTS,
-    "nosync": "the log says durable without asking the disk",
+    "nosync": "the log reports records as durable without a sync",
     unsynced_start_mutant.NAME: unsynced_start_mutant.ABOUT,
 }
 NODES = 5
@@ -63,10 +63,13 @@ class _Map:
 
     def __init__(self) -> None:
         self.nodes = tuple(_Here(i) for i in range(NODES))
-        self.homes: dict[bytes, tuple[int, ...]] = {VOLUMES[0]: (0, 1, 2), VOLUMES[1]: (2, 3, 4)}
+        self.replica_nodes: dict[bytes, tuple[int, ...]] = {
+            VOLUMES[0]: (0, 1, 2),
+            VOLUMES[1]: (2, 3, 4),
+        }
 
     def volume_replicas(self, volume: bytes) -> tuple[int, ...]:
-        return self.homes[volume]
+        return self.replica_nodes[volume]
 
     def name_of(self, number: int) -> str:
         return f"n{number}"
@@ -271,10 +274,10 @@ class JournalWorld:
             self.done.set()
 
     async def _ask(self, rpc: SimEndpoint, random: Random, method: str, *args: Any) -> Any:
-        homes = self.map.homes[args[0]]
+        replicas = self.map.replica_nodes[args[0]]
         owners = {j.leader for m in self.machines for j in m.journals() if j.volume == args[0]}
         known = sorted(o for o in owners if o is not None)
-        to = random.choice(known) if known and random.random() < 0.8 else random.choice(homes)
+        to = random.choice(known) if known and random.random() < 0.8 else random.choice(replicas)
         answer, _ = await rpc.call(f"tcp://n{to}:1", method, args, timeout=2.5)
         return answer[0]
 
@@ -372,10 +375,12 @@ class JournalWorld:
                     )
                     # While the outcome is unknown, the map lists the old and the new members.
                     either = tuple({*journal.members, *members})
-                    self.map.homes[volume] = tuple({*self.map.homes[volume], *either})
+                    self.map.replica_nodes[volume] = tuple(
+                        {*self.map.replica_nodes[volume], *either}
+                    )
                     try:
                         await journal.propose(entry, 0.5)
-                        self.map.homes[volume] = either
+                        self.map.replica_nodes[volume] = either
                         self.changes += 1
                     except DfsError:
                         return
@@ -404,10 +409,12 @@ class JournalWorld:
             for number in range(NODES):
                 await self.start(number)
             for volume in VOLUMES:
-                host = self.machines[self.map.homes[volume][0]].host
+                host = self.machines[self.map.replica_nodes[volume][0]].host
                 assert host is not None  # just started
                 await self._persist(
-                    partial(host.create, volume, genesis(self.map.homes[volume]), timeout=1.0)
+                    partial(
+                        host.create, volume, genesis(self.map.replica_nodes[volume]), timeout=1.0
+                    )
                 )
             for number in range(CLIENTS):
                 self.nursery.start_soon(self.client, number)

@@ -44,7 +44,7 @@ class JournalSimulation:
         self.held: list[set[int]] = [set() for _ in self.journals]
         self.changes = self.amnesias = self.trims = 0
         self.calm = False
-        self.patience = random.choice((0.5, 2.0))
+        self.timeout = random.choice((0.5, 2.0))
         self.crash_at_write = random.choice((0.0, 0.002, 0.01))
         self.p_sync = random.choice((0.1, 0.3, 0.7))
         self.p_power = random.choice((0.0, 0.0, 0.005))

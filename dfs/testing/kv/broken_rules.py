@@ -199,7 +199,7 @@ class _Settle0(Tombstones):
     settle = -(1 << 62)
 
 
-class _OneHome:
+class _OneReplica:
     """A map in which every partition has one replica."""
 
     def __init__(self, cluster: ClusterMap, me: int) -> None:
@@ -215,7 +215,7 @@ class _OneHome:
 
 def one_home(cluster: ClusterMap, me: int) -> Any:
     """Return a view of `cluster` in which `me` is the only replica of every partition."""
-    return _OneHome(cluster, me)
+    return _OneReplica(cluster, me)
 
 
 class _NotAll(Tombstones):
@@ -326,7 +326,7 @@ def _put_all(
 
 
 def _fewer(quotas: tuple[Requirement, ...], holders: Any, hinted: Any) -> bool:
-    less = tuple((row, max(1, total - 1), max(0, homes - 1)) for row, total, homes in quotas)
+    less = tuple((row, max(1, total - 1), max(0, replicas - 1)) for row, total, replicas in quotas)
     return quorum.satisfied(less, holders, hinted)
 
 
@@ -372,10 +372,10 @@ class _ReadB(QuorumPlan):
 
     def __init__(self, cluster_map: ClusterMap, me: int, partition: int, *rest: Any) -> None:
         super().__init__(cluster_map, me, partition, *rest)
-        homes = cluster_map.replicas(METADATA, partition)
-        if me in homes and len(self.reads) == 1:
-            self.readers = homes
-            self.reads = tuple((homes, r, pr) for _, r, pr in self.reads)
+        replicas = cluster_map.replicas(METADATA, partition)
+        if me in replicas and len(self.reads) == 1:
+            self.readers = replicas
+            self.reads = tuple((replicas, r, pr) for _, r, pr in self.reads)
 
 
 class _SameActor(Actors):

@@ -31,20 +31,20 @@ def check_copies(world: KvWorld, process: KvProcess, operation: KvSimOperation) 
         return
     write.counted = True
     history = world.oracle.history(operation.row)
-    for members_, total, homes in operation.quotas(process.map, process.number):
+    for members_, total, replicas in operation.quotas(process.map, process.number):
         best = (-1, -1)
         for name in sorted(write.dots):
             dot = history.dots[name]
             held = sum(
-                n in dot.homes or n in dot.lost or _left(world, process, operation.row, dot, n)
+                n in dot.replicas or n in dot.lost or _left(world, process, operation.row, dot, n)
                 for n in members_
             )
             hinted = len(dot.hints - set(members_))
             best = max(best, (held, hinted))
-        if best[0] < homes or best[0] + best[1] < total:
+        if best[0] < replicas or best[0] + best[1] < total:
             raise KvViolation(
-                f"copies: write {write.number} was acknowledged with {best} copies on homes "
-                f"{members_} and as hints, {total} and {homes} on homes are needed"
+                f"copies: write {write.number} was acknowledged with {best} copies on replicas "
+                f"{members_} and as hints, {total} and {replicas} on replicas are needed"
             )
 
 
@@ -70,9 +70,9 @@ def check_quorums(world: KvWorld, row: bytes) -> None:
     partition = int.from_bytes(row[1:3], "big")
     for epoch in range(world.committed, max(0, world.committed - 3), -1):
         m = world.chain.at(epoch)
-        homes = m.read_replicas(METADATA, partition)
-        able = [n for n in homes if _serves(world, n, epoch, partition)]
-        missed = world.oracle.missed(row, able, majority(len(homes)))
+        replicas = m.read_replicas(METADATA, partition)
+        able = [n for n in replicas if _serves(world, n, epoch, partition)]
+        missed = world.oracle.missed(row, able, majority(len(replicas)))
         if missed:
             raise KvViolation(
                 f"fresh: {row!r}: quorums of {able} of epoch {epoch} (newest "
@@ -114,10 +114,10 @@ def differing(world: KvWorld) -> str:
     """Describe why the replicas have not converged; return "" if they have."""
     m = world.chain.at(world.committed)
     for row in world.rows:
-        homes = m.replicas(METADATA, int.from_bytes(row[1:3], "big"))
-        if len({world.nodes[n].store.get(row) for n in homes}) > 1:
-            return f"{row!r} differs between homes {homes}"
-        for n in homes:
+        replicas = m.replicas(METADATA, int.from_bytes(row[1:3], "big"))
+        if len({world.nodes[n].store.get(row) for n in replicas}) > 1:
+            return f"{row!r} differs between replicas {replicas}"
+        for n in replicas:
             process = world.nodes[n].process
             if process is None or process.pull_first.waiting(int.from_bytes(row[1:3], "big")):
                 return f"node {n} still waits"
@@ -129,14 +129,14 @@ def verify(world: KvWorld) -> None:
     m = world.chain.at(world.committed)
     for row in world.rows:
         partition = int.from_bytes(row[1:3], "big")
-        homes = m.replicas(METADATA, partition)
-        data = world.nodes[homes[0]].store.get(row)
+        replicas = m.replicas(METADATA, partition)
+        data = world.nodes[replicas[0]].store.get(row)
         register = world.oracle.decode(data) if data else versions.EMPTY
         world.oracle.final(row, register)
         if data and versions.encode(register) != data:
             raise KvViolation(f"canonical: {row!r} has other bytes than its value")
         totals = set()
-        for n in homes:
+        for n in replicas:
             process = world.nodes[n].process
             if process is not None:
                 totals.add(tuple(process.digests.buckets(REGISTERS, partition)))

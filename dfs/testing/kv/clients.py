@@ -42,7 +42,7 @@ class KvSimOperation:
     options: dict[str, Any]
     write: RecordedWrite | None
     context: bytes | None
-    patience: float
+    timeout: float
     floor: ReadFloor
     strict: bool
     tries: int = 0
@@ -147,7 +147,7 @@ class KvSimClient:
             else:
                 options["eventual"] = True
         strict = options.get("level") in STRICT and not options.keys() & {"pw", "pr", "eventual"}
-        patience = random.choice((0.05, 0.5, 1.0) if theme.impatient else (1.0, 4.0, 10.0))
+        timeout = random.choice((0.05, 0.5, 1.0) if theme.impatient else (1.0, 4.0, 10.0))
         oracle = world.oracle
         write: RecordedWrite | None = None
         context: bytes | None = b""
@@ -167,7 +167,7 @@ class KvSimClient:
             options["request"] = b"%08d%08d" % (self.number, self.count)
             world.writes[options["request"]] = write
         self._submit(
-            KvSimOperation(row, options, write, context, patience, oracle.floor(row), strict)
+            KvSimOperation(row, options, write, context, timeout, oracle.floor(row), strict)
         )
 
     def _submit(self, operation: KvSimOperation) -> None:
@@ -196,9 +196,9 @@ class KvSimClient:
         self.count += 1
         self.world.operations[token] = operation
         m = self.world.chain.at(self.world.committed)
-        home = m.read_replicas(METADATA, int.from_bytes(row[1:3], "big"))[0]
-        operation.tried[home] = None
-        self.world.network.send(-1 - self.number, home, ("kv", (token, 1), operation, m.epoch))
+        replica = m.read_replicas(METADATA, int.from_bytes(row[1:3], "big"))[0]
+        operation.tried[replica] = None
+        self.world.network.send(-1 - self.number, replica, ("kv", (token, 1), operation, m.epoch))
 
     def _send(self, to: int | None = None) -> None:
         assert self.current is not None  # the callers ensure it
@@ -208,10 +208,10 @@ class KvSimClient:
         m = world.chain.at(random.randint(1, world.committed))
         if world.calm or random.random() >= world.theme.old_maps:
             m = world.chain.at(world.committed)
-        homes = m.read_replicas(METADATA, int.from_bytes(operation.row[1:3], "big"))
+        replicas = m.read_replicas(METADATA, int.from_bytes(operation.row[1:3], "big"))
         if to is None:
-            to = random.choice(homes if random.random() < 0.9 else list(world.nodes))
-            behind = [n for n in world.laggards if n in homes]
+            to = random.choice(replicas if random.random() < 0.9 else list(world.nodes))
+            behind = [n for n in world.laggards if n in replicas]
             if behind and random.random() < 0.5:
                 to = random.choice(behind)
             if operation.tried and random.random() < 0.6:
@@ -220,7 +220,7 @@ class KvSimClient:
         attempt = (token, operation.tries)
         world.network.send(-1 - self.number, to, ("kv", attempt, operation, m.epoch))
         tries = operation.tries
-        world.scheduler.after(operation.patience + 0.5, lambda: self._timeout(token, tries))
+        world.scheduler.after(operation.timeout + 0.5, lambda: self._timeout(token, tries))
 
     def _timeout(self, token: Any, tries: int) -> None:
         if self.current is None or self.current[0] != token:
@@ -252,9 +252,9 @@ class KvSimClient:
             if operation.last:
                 raise KvViolation(f"liveness: a read without faults fails: {result!r}")
             if isinstance(result, NotHome) and result.details:
-                homes = [n for n in result.details if isinstance(n, int)]
-                if homes:
-                    self._again(operation, self.world.random.choice(homes))
+                replicas = [n for n in result.details if isinstance(n, int)]
+                if replicas:
+                    self._again(operation, self.world.random.choice(replicas))
                     return
             self._again(operation)
             return

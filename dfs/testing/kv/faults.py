@@ -41,8 +41,8 @@ def fault(world: KvWorld, kind: str) -> None:
     elif kind == "skew":
         node.skew = random.uniform(-1800.0, 1800.0)
     elif kind == "restore":
-        homes = world.chain.at(world.committed).replicas(METADATA, random.choice(world.touched))
-        _restore(world, world.nodes[random.choice([n for n in homes if n in world.nodes])])
+        replicas = world.chain.at(world.committed).replicas(METADATA, random.choice(world.touched))
+        _restore(world, world.nodes[random.choice([n for n in replicas if n in world.nodes])])
     elif kind == "age":
         world.jump(random.choice((600.0, 4 * HOUR, 30 * HOUR, 80 * HOUR)))
 

@@ -54,7 +54,7 @@ class Dot:
     write: RecordedWrite
     batch: tuple[int, int] = (-1, 0)  # node and number of the batch it was made in
     exposed: bool = False
-    homes: set[int] = field(default_factory=set)  # nodes whose row has durably held it
+    replicas: set[int] = field(default_factory=set)  # nodes whose row has durably held it
     hints: set[int] = field(default_factory=set)  # nodes that have durably held it as a hint
     lost: set[int] = field(default_factory=set)  # nodes that held it before they were restored
     left: dict[int, int] = field(default_factory=dict)  # node that dropped it -> epoch of its map
@@ -202,13 +202,13 @@ class KvOracle:
         newest = dict(self.decode(data)[0])
         for (actor, hlc), dot in history.dots.items():
             if hlc <= newest.get(actor, 0):
-                (dot.hints if hint else dot.homes).add(node)
+                (dot.hints if hint else dot.replicas).add(node)
 
     def dropped(self, row: bytes, node: int, epoch: int) -> None:
         """Record that a node has durably dropped a row, by the map of `epoch`."""
         for dot in self.history(row).dots.values():
-            if node in dot.homes:
-                dot.homes.discard(node)
+            if node in dot.replicas:
+                dot.replicas.discard(node)
                 dot.left[node] = epoch
 
     def missed(self, row: bytes, nodes: Sequence[int], quorum: int) -> int:
@@ -219,7 +219,7 @@ class KvOracle:
         bits = 0
         for number in _numbers(history.known & ~history.purged):
             dots = [history.dots[name] for name in history.writes[number].dots]
-            if sum(not any(n in d.homes for d in dots) for n in nodes) >= quorum:
+            if sum(not any(n in d.replicas for d in dots) for n in nodes) >= quorum:
                 bits |= 1 << number
         return bits
 
@@ -228,7 +228,7 @@ class KvOracle:
         history = self.rows.get(row)
         if history is None:
             return False
-        return any(dot.homes == {node} for dot in history.dots.values())
+        return any(dot.replicas == {node} for dot in history.dots.values())
 
     def risen(self, row: bytes, data: bytes) -> int:
         """Return the purged writes whose values are in the entry again."""

@@ -183,7 +183,7 @@ class KvRequestServer:
         now = self.world.scheduler.now
         self.asked.setdefault(operation.options.get("request", b""), now)
         self.coordinator.wall_us = self.node.wall_us()
-        deadline = now + operation.patience
+        deadline = now + operation.timeout
         try:
             options = QuorumOptions(operation.options)
             self.tokens[token] = deadline

@@ -197,9 +197,9 @@ class KvSimulation:
         found = self.writes[write]
         partition = int.from_bytes(found.row[1:3], "big")
         actor = process.registers.actors.actor(partition)
-        homes = process.map.read_replicas(METADATA, partition)
-        if actor is None or process.number not in homes:
-            raise KvViolation(f"actors: node {process.number} minted and is none of {homes}")
+        replicas = process.map.read_replicas(METADATA, partition)
+        if actor is None or process.number not in replicas:
+            raise KvViolation(f"actors: node {process.number} minted and is none of {replicas}")
         self.names.setdefault(partition, set()).add(actor)
         if write in process.wrote and self.scheduler.now - process.asked[write] < MEMORY_AGE - 1.0:
             raise KvViolation(f"resend: write {found.number} was minted twice by one node")
@@ -235,8 +235,8 @@ class KvSimulation:
         """Record that a node has lost durable data in a restore."""
         for history in self.oracle.rows.values():
             for dot in history.dots.values():
-                if number in dot.homes:
-                    dot.homes.discard(number)
+                if number in dot.replicas:
+                    dot.replicas.discard(number)
                     dot.lost.add(number)
 
     # ------------------------------------------------------------------------------------ faults
@@ -274,10 +274,10 @@ class KvSimulation:
     def some_repair(self) -> None:
         """Run anti-entropy on the replicas and on up to two other nodes."""
         m = self.chain.at(self.committed)
-        homes = sorted({n for p in self.touched for n in members(m, p)})
-        others = [n for n in self.nodes if n not in homes]
-        homes += self.random.sample(others, min(2, len(others)))
-        for number in homes:
+        replicas = sorted({n for p in self.touched for n in members(m, p)})
+        others = [n for n in self.nodes if n not in replicas]
+        replicas += self.random.sample(others, min(2, len(others)))
+        for number in replicas:
             node = self.nodes.get(number)
             process = node.process if node is not None else None
             if process is None or self.network.stopped(number):
@@ -374,9 +374,9 @@ class KvSimulation:
         m = self.chain.at(self.committed)
         for partition in self.touched:
             if m.last_change(METADATA, partition) == self.committed:
-                homes = before.read_replicas(METADATA, partition)
+                replicas = before.read_replicas(METADATA, partition)
                 self.handoffs[partition] += len(
-                    {*homes, *m.read_replicas(METADATA, partition)}
+                    {*replicas, *m.read_replicas(METADATA, partition)}
                 )  # a node that skips an epoch becomes a replica anew
         present = [n.number for n in m.nodes if n.metadata_addr]
         for number in present:

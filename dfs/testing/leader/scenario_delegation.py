@@ -85,20 +85,20 @@ class LeaseWorld(LeaderWorld):
         """Return a client's time in seconds."""
         return self.time * SECONDS * self.rates[client.number]
 
-    def now(self, home: ModelReplica) -> float:
+    def now(self, replica: ModelReplica) -> float:
         """Return a replica's time in seconds."""
-        return self.time * SECONDS * self.rates[4 + self.homes.index(home)]
+        return self.time * SECONDS * self.rates[4 + self.replicas.index(replica)]
 
     # ------------------------------------------------------------------------------- journal
 
     def core_class(self) -> type[LeaderCore]:
         return CORES.get(self.mutant or "", LeaderCore)
 
-    def takeover(self, home: ModelReplica) -> None:
+    def takeover(self, replica: ModelReplica) -> None:
         """Make a replica the leader, with fresh lease timers."""
-        super().takeover(home)
-        i = self.homes.index(home)
-        self.standings[i] = TIMER_MUTANTS.get(self.mutant or "", LeaseTimers)(self.now(home))
+        super().takeover(replica)
+        i = self.replicas.index(replica)
+        self.standings[i] = TIMER_MUTANTS.get(self.mutant or "", LeaseTimers)(self.now(replica))
 
     def choose(self, payload: bytes) -> None:
         """Check that a chosen entry comes from the holder and keeps its operations in order."""
@@ -137,22 +137,22 @@ class LeaseWorld(LeaderWorld):
         if kind_of(payload) != entries.DELEGATION or self.random.random() < 0.1:
             super().accept()
 
-    def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
+    def absorb(self, replica: ModelReplica, core: LeaderCore, payload: bytes) -> None:
         """Apply the entry at its proposer, and reset the timers if the lease has changed."""
         before = core.epoch
-        super().absorb(home, core, payload)
+        super().absorb(replica, core, payload)
         if core.epoch != before:
-            self.standing(home).leases_changed(core.leases.by_session, self.now(home))
+            self.standing(replica).leases_changed(core.leases.by_session, self.now(replica))
 
-    def standing(self, home: ModelReplica) -> LeaseTimers:
-        return self.standings[self.homes.index(home)]
+    def standing(self, replica: ModelReplica) -> LeaseTimers:
+        return self.standings[self.replicas.index(replica)]
 
     # ------------------------------------------------------------------------------ replicas
 
     def strand(self, client: ModelLeaseHolder) -> None:
         """Partition the leader and a lease holder from the others, who elect a new leader."""
-        owner = next((i for i, h in enumerate(self.homes) if h.ballot == self.promised), None)
-        if owner is None or self.homes[owner].core is None:
+        owner = next((i for i, h in enumerate(self.replicas) if h.ballot == self.promised), None)
+        if owner is None or self.replicas[owner].core is None:
             return
         self.apart[owner] = client.stranded = self.time + self.random.randint(100, 600)
         client.stopped = self.time + self.random.randint(50, 300)
@@ -161,42 +161,42 @@ class LeaseWorld(LeaderWorld):
         for other in self.clients:
             if isinstance(other, ModelLeaseHolder) and other is not client:
                 other.quiet = other.stopped = 0
-        self.homes[owner].confirms.clear()
-        self.takeover(self.homes[(owner + self.random.choice((1, 2))) % 3])
+        self.replicas[owner].confirms.clear()
+        self.takeover(self.replicas[(owner + self.random.choice((1, 2))) % 3])
 
-    def stranded(self, home: ModelReplica) -> bool:
+    def stranded(self, replica: ModelReplica) -> bool:
         """Whether a replica was deposed and is partitioned, so that it cannot notice."""
-        lost = home.ballot != self.promised
-        return lost and self.apart.get(self.homes.index(home), 0) > self.time
+        lost = replica.ballot != self.promised
+        return lost and self.apart.get(self.replicas.index(replica), 0) > self.time
 
-    def notices(self, home: ModelReplica) -> bool:
-        return not self.stranded(home) and super().notices(home)
+    def notices(self, replica: ModelReplica) -> bool:
+        return not self.stranded(replica) and super().notices(replica)
 
-    def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
+    def confirm(self, replica: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
         """Confirm leadership, unless the replica is partitioned from the majority."""
-        if skip or not self.stranded(home):
-            super().confirm(home, what, skip=skip)
+        if skip or not self.stranded(replica):
+            super().confirm(replica, what, skip=skip)
 
-    def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
+    def replica_message(self, replica: ModelReplica, m: dict[str, Any]) -> None:
         """Deliver a message. Failovers are rare here, because each restarts all timeouts."""
         client = self.clients[m["client"]]
         if (
-            self.stranded(home)
+            self.stranded(replica)
             and isinstance(client, ModelLeaseHolder)
             and client.stranded <= self.time
         ):
             return
-        if home.core is not None or self.random.random() < 0.05:
-            super().home_message(home, m)
+        if replica.core is not None or self.random.random() < 0.05:
+            super().replica_message(replica, m)
 
-    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
-        now, standing, sid = self.now(home), self.standing(home), m["sid"]
+    def serve(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+        now, standing, sid = self.now(replica), self.standing(replica), m["sid"]
         m = {**m, "mark": core.batches_proposed}
         if sid:
             standing.touch(sid, now)
         if m["k"] == "delegate":
             if sid not in core.sessions or core.claimant == sid:
-                self.confirm(home, ("watch", m))
+                self.confirm(replica, ("watch", m))
             elif self.mutant == "grant_at_once" or (
                 not core.claimant and not standing.grant_delay(sid, core.sessions, now)
             ):
@@ -210,15 +210,17 @@ class LeaseWorld(LeaderWorld):
             request.token = m
             core.submit(request)
         else:
-            super().serve(home, core, m)
+            super().serve(replica, core, m)
 
-    def turn(self, home: ModelReplica) -> None:
+    def turn(self, replica: ModelReplica) -> None:
         """Revoke the lease if that is due, then let the leaders work."""
-        core = home.core
+        core = replica.core
         if core is not None and core.holder:
-            standing = self.standing(home)
+            standing = self.standing(replica)
             session = core.sessions.get(core.holder)
-            due = standing.revoke_delay(core.holder, session.no if session else 0, self.now(home))
+            due = standing.revoke_delay(
+                core.holder, session.no if session else 0, self.now(replica)
+            )
             if (
                 core.holder in standing.recalls
                 and due <= 0
@@ -226,41 +228,43 @@ class LeaseWorld(LeaderWorld):
             ):
                 core.submit(RevokeLease(core.epoch))
         for _ in range(3):  # only leaders have work
-            owners = [h for h in self.homes if h.core is not None]
-            super().turn(self.random.choice(owners or self.homes))
+            owners = [h for h in self.replicas if h.core is not None]
+            super().turn(self.random.choice(owners or self.replicas))
 
-    def blocked(self, home: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
+    def blocked(self, replica: ModelReplica, core: LeaderCore, sid: int, past: str) -> bool:
         """Whether the lease blocks a linearizable reply to this session; if so, recall it."""
         claimant = core.holder if self.mutant == "unclaimed" else core.claimant
         if claimant not in (0, sid):
-            self.want(home, core)
+            self.want(replica, core)
             return self.mutant != past
         return core.is_being_fenced(sid)
 
-    def want(self, home: ModelReplica, core: LeaderCore) -> None:
+    def want(self, replica: ModelReplica, core: LeaderCore) -> None:
         """Recall the lease, because another session needs the volume."""
         if core.holder:
             session = core.sessions.get(core.holder)
             (lease,) = core.leases.of(core.holder)
-            self.standing(home).begin_recall(lease, session.no if session else 0, self.now(home))
+            self.standing(replica).begin_recall(
+                lease, session.no if session else 0, self.now(replica)
+            )
 
-    def state(self, home: ModelReplica, core: LeaderCore) -> tuple[int, int, bool]:
+    def state(self, replica: ModelReplica, core: LeaderCore) -> tuple[int, int, bool]:
         """Return the lease state as replies carry it: (epoch, holder, recalled)."""
-        return core.epoch, core.holder, core.holder in self.standing(home).recalls
+        return core.epoch, core.holder, core.holder in self.standing(replica).recalls
 
-    def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+    def watched(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """Answer a watch, or a lease request of the session that already holds the lease."""
         sid = m["sid"]
         if sid not in core.sessions:
             self.send(~m["client"], {**m, "k": "fenced", "watch": True})
         elif m["k"] == "delegate" and core.holder != sid:
             self.send(~m["client"], {**m, "k": "busy"})
-        elif self.blocked(home, core, sid, "watches_past"):
+        elif self.blocked(replica, core, sid, "watches_past"):
             self.send(~m["client"], {**m, "k": "busy", "watch": True})
         else:
-            self.standing(home).touch(sid, self.now(home))
+            self.standing(replica).touch(sid, self.now(replica))
             kind = "granted" if m["k"] == "delegate" else "watched"
-            self.speak(m, kind, core.seq, self.state(home, core))
+            self.speak(m, kind, core.seq, self.state(replica, core))
 
     def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
         """Send a linearizable reply, and check that it has all that a holder acknowledged."""
@@ -274,50 +278,52 @@ class LeaseWorld(LeaderWorld):
         about = {key: m[key] for key in ("sid", "no", "asked")}
         self.send(~m["client"], {**about, **more, "k": kind, "seq": seq, "state": state})
 
-    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
-        core, m = home.core, request.token
+    def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
+        core, m = replica.core, request.token
         if core is None or m is None or isinstance(answer, Fenced):
-            super().answer(home, request, answer)
+            super().answer(replica, request, answer)
         elif isinstance(answer, Delegated):
-            self.want(home, core)
+            self.want(replica, core)
             self.reply(request, {"k": "busy"})
         elif isinstance(request, Commit) and isinstance(answer, tuple):
             self.ledger.check_final(request.sid, request.no, answer[1])
             if core.batches_chosen <= m["mark"] and self.mutant != "resend_beats":
-                self.confirm(home, ("told", (request, answer)))
+                self.confirm(replica, ("told", (request, answer)))
             else:
-                self.tell(home, core, request, answer)
+                self.tell(replica, core, request, answer)
         elif isinstance(request, GrantLease) and isinstance(answer, int):
-            if self.blocked(home, core, request.sid, ""):
+            if self.blocked(replica, core, request.sid, ""):
                 self.reply(request, {"k": "busy"})
             else:
-                self.speak(m, "granted", core.seq, self.state(home, core))
+                self.speak(m, "granted", core.seq, self.state(replica, core))
         elif isinstance(request, ReturnLease):
             self.reply(request, {"k": "returned", "seq": core.seq, "epoch": request.epoch})
         elif type(request).__name__ == "Open" and isinstance(answer, int):
-            if self.blocked(home, core, answer, "opens_past"):
+            if self.blocked(replica, core, answer, "opens_past"):
                 self.reply(request, {"k": "busy"})
             else:
-                self.standing(home).touch(answer, self.now(home))
-                self.speak(m, "opened", core.seq, self.state(home, core), new=answer)
+                self.standing(replica).touch(answer, self.now(replica))
+                self.speak(m, "opened", core.seq, self.state(replica, core), new=answer)
         else:
-            super().answer(home, request, answer)
+            super().answer(replica, request, answer)
 
-    def tell(self, home: ModelReplica, core: LeaderCore, request: Commit, answer: Answer) -> None:
+    def tell(
+        self, replica: ModelReplica, core: LeaderCore, request: Commit, answer: Answer
+    ) -> None:
         """Answer a commit, unless its session is about to lose the lease."""
-        told = True in answer[1] or core.is_being_fenced(request.sid)
-        if told and self.blocked(home, core, request.sid, "memory_past"):
+        reported = True in answer[1] or core.is_being_fenced(request.sid)
+        if reported and self.blocked(replica, core, request.sid, "memory_past"):
             self.reply(request, {"k": "busy"})
             return
-        self.standing(home).touch(request.sid, self.now(home))
+        self.standing(replica).touch(request.sid, self.now(replica))
         message = {"k": "done", "seq": answer[0], "verdicts": answer[1]}
-        self.reply(request, {**message, "state": self.state(home, core)})
+        self.reply(request, {**message, "state": self.state(replica, core)})
 
-    def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
-        if kind == "told" and home.core is not None:
-            self.tell(home, home.core, *what)
+    def confirmed(self, replica: ModelReplica, kind: str, what: Any) -> None:
+        if kind == "told" and replica.core is not None:
+            self.tell(replica, replica.core, *what)
         else:
-            super().confirmed(home, kind, what)
+            super().confirmed(replica, kind, what)
 
     # ------------------------------------------------------------------------------- clients
 
@@ -332,8 +338,9 @@ class LeaseWorld(LeaderWorld):
             if not awake:
                 return
             client = r.choice(awake)
-        if self.homes[client.guess].core is None and r.random() < 0.7:  # replicas name the leader
-            client.guess = next((i for i, h in enumerate(self.homes) if h.core), client.guess)
+        # replicas name the leader
+        if self.replicas[client.guess].core is None and r.random() < 0.7:
+            client.guess = next((i for i, h in enumerate(self.replicas) if h.core), client.guess)
         if client.number and not client.epoch and r.random() < 0.06 * (4 - self.crowd):
             client.quiet = self.time + r.randint(200, 1200)
             if client.sid and r.random() < 0.2:

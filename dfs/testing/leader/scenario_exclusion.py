@@ -27,10 +27,10 @@ STEPS = 4000
 MUTANTS = {
     "admits_writers": "a session opens for writing beside an exclusive one",
     "joins_writers": "a session opens exclusively beside one that writes",
-    "judged_on_arrival": "who is in the way is looked at when the open arrives, and not again",
-    "hasty_way": "who was silent for 5 s makes way",
+    "judged_on_arrival": "conflicting sessions are checked only when the open arrives",
+    "hasty_way": "a session is displaced after only 5 s of silence",
     "take_over_way": "a new owner counts silence from before it took over",
-    "told_to_the_end": "a session is told about now while its end is on its way",
+    "told_to_the_end": "a session gets a fresh view while its close is in flight",
 }
 
 
@@ -55,7 +55,7 @@ class _JudgedOnArrival(LeaderCore):
         return found
 
 
-class _ToldToTheEnd(LeaderCore):
+class _AnswersWhileClosing(LeaderCore):
     def is_being_fenced(self, sid: SessionId) -> bool:
         return sid == self.holder and super().is_being_fenced(sid)
 
@@ -69,7 +69,7 @@ CORES: dict[str, type[LeaderCore]] = {
     "admits_writers": _AdmitsWriters,
     "joins_writers": _JoinsWriters,
     "judged_on_arrival": _JudgedOnArrival,
-    "told_to_the_end": _ToldToTheEnd,
+    "told_to_the_end": _AnswersWhileClosing,
 }
 
 
@@ -87,11 +87,11 @@ class ExclusionWorld(LeaseWorld):
     def core_class(self) -> type[LeaderCore]:
         return CORES.get(self.mutant or "", LeaderCore)
 
-    def takeover(self, home: ModelReplica) -> None:
+    def takeover(self, replica: ModelReplica) -> None:
         """Make a replica the leader, with fresh lease timers."""
-        super().takeover(home)
+        super().takeover(replica)
         if self.mutant == "take_over_way":
-            self.standings[self.homes.index(home)] = _Unbiased(self.now(home))
+            self.standings[self.replicas.index(replica)] = _Unbiased(self.now(replica))
 
     # ------------------------------------------------------------------------------- journal
 
@@ -129,9 +129,9 @@ class ExclusionWorld(LeaseWorld):
 
     # ------------------------------------------------------------------------------ replicas
 
-    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+    def serve(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         if m["k"] != "open":
-            super().serve(home, core, m)
+            super().serve(replica, core, m)
             return
         self.sids += 1
         mine = Random(f"{self.seed}/{m['no']}").random() < self.share
@@ -140,22 +140,22 @@ class ExclusionWorld(LeaseWorld):
         opening.token = {**m, "mark": core.batches_proposed}
         core.submit(opening)
 
-    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
+    def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
         if isinstance(answer, Excluded) and isinstance(request, Open):
-            self.make_way(home, request)
+            self.make_way(replica, request)
             self.reply(request, {"k": "busy"})
         else:
-            super().answer(home, request, answer)
+            super().answer(replica, request, answer)
 
-    def make_way(self, home: ModelReplica, request: Open) -> None:
+    def make_way(self, replica: ModelReplica, request: Open) -> None:
         """Close the conflicting sessions if all of them are unresponsive."""
-        core, standing, now = home.core, self.standing(home), self.now(home)
+        core, standing, now = replica.core, self.standing(replica), self.now(replica)
         if core is None:
             return
         others = (s for s in core.sessions.values() if s.nonce not in request.before)
         found = conflicting(request.mode, others)
-        patience = 5.0 if self.mutant == "hasty_way" else SESSION_TIMEOUT
-        if any(standing.idle_time(s.sid, now) <= patience for s in found):
+        timeout = 5.0 if self.mutant == "hasty_way" else SESSION_TIMEOUT
+        if any(standing.idle_time(s.sid, now) <= timeout for s in found):
             self.counts["refused"] += 1
             return
         sids = tuple(s.sid for s in found)

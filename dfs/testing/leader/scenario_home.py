@@ -33,20 +33,20 @@ from dfs.volume.conflict_window import ConflictWindow
 NAME = "home"
 STEPS = 2500
 MUTANTS = {
-    "empty_window": "a take-over starts with an empty conflict window",
+    "empty_window": "a new leader starts with an empty conflict window",
     "local_floor": "the window forgets by size, which is not a function of the journal",
     "floor_ignored": "reads from below the last checkpoint are judged by a window without them",
     "early_conflict": "a clash with a batch that may be lost is answered Conflict",
     "no_intra_batch": "requests of one batch are not checked against each other",
     "no_intra_request": "transactions of one request are not checked against each other",
-    "volatile_dedup": "outcomes of sessions are forgotten at a take-over",
+    "volatile_dedup": "outcomes of sessions are forgotten at a leader change",
     "bare_checkpoint": "a checkpoint does not carry the outcomes of sessions",
     "dedup_at_arrival": "a resend is recognised when it arrives, not when the batch is formed",
     "no_group_reads": "a transaction does not name the groups it listed",
     "nonce_ignored": "a resent open opens a second session",
-    "read_unconfirmed": "a read is validated by a home that may have lost the ballot",
-    "fenced_unconfirmed": "a home that may have lost the ballot ends sessions it does not know",
-    "watch_unconfirmed": "a watch is answered by a home that may have lost the ballot",
+    "read_unconfirmed": "a read is validated by a leader that may have lost the ballot",
+    "fenced_unconfirmed": "a leader that may have lost the ballot ends sessions it does not know",
+    "watch_unconfirmed": "a watch is answered by a leader that may have lost the ballot",
     "wall_stamps": "entries carry the wall clock of their proposer as it is",
     "busy_final": "a client takes an unknown outcome for a refusal",
     "rerun_unknown": "a client gives up waiting and runs the operation again",
@@ -105,28 +105,28 @@ class LeaderWorld:
         self.promised = -1
         self.ballots = 0
         self.accepted: tuple[int, bytes] | None = None
-        self.homes = [ModelReplica() for _ in range(3)]
+        self.replicas = [ModelReplica() for _ in range(3)]
         self.clients = [self.client_type(i) for i in range(4)]
         self.mail: list[tuple[int, dict[str, Any]]] = []  # (replica or ~client, message)
         self.time = self.ids = self.sids = 0
         self.dead: set[int] = set()
         self.inos = 1
-        self.takeover(self.homes[0])
+        self.takeover(self.replicas[0])
 
     # ---------------------------------------------------------------------------- the journal
 
-    def takeover(self, home: ModelReplica) -> None:
+    def takeover(self, replica: ModelReplica) -> None:
         """Make a replica the leader; an entry that was only accepted may or may not survive."""
         self.ballots += 1
         self.promised = self.ballots
-        self.lose(home)
-        home.ballot = self.ballots
+        self.lose(replica)
+        replica.ballot = self.ballots
         if self.accepted is not None:
             payload = self.accepted[1]
             self.accepted = None
             if self.random.random() < 0.5:
                 self.choose(payload)
-        home.core = self.rebuild()
+        replica.core = self.rebuild()
 
     def choose(self, payload: bytes) -> None:
         self.ledger.choose(payload)
@@ -151,14 +151,14 @@ class LeaderWorld:
                 session.no = 0
         return core
 
-    def lose(self, home: ModelReplica) -> None:
+    def lose(self, replica: ModelReplica) -> None:
         """Depose a replica; the outcome of its pending requests is unknown."""
-        if home.core is not None:
-            for request in home.core.abandon():
+        if replica.core is not None:
+            for request in replica.core.abandon():
                 self.reply(request, {"k": "busy"})
-        home.core = home.proposing = None
-        home.ballot = -1
-        home.confirms = []
+        replica.core = replica.proposing = None
+        replica.ballot = -1
+        replica.confirms = []
 
     def accept(self) -> None:
         """Choose the accepted entry and notify its proposer."""
@@ -167,15 +167,15 @@ class LeaderWorld:
         ballot, payload = self.accepted
         self.accepted = None
         self.choose(payload)
-        for home in self.homes:
-            if home.ballot == ballot and home.core is not None:
-                home.proposing = None
-                self.absorb(home, home.core, payload)
+        for replica in self.replicas:
+            if replica.ballot == ballot and replica.core is not None:
+                replica.proposing = None
+                self.absorb(replica, replica.core, payload)
 
-    def absorb(self, home: ModelReplica, core: LeaderCore, payload: bytes) -> None:
+    def absorb(self, replica: ModelReplica, core: LeaderCore, payload: bytes) -> None:
         """Apply a chosen entry at its proposer, and send the answers."""
         for request, answer in core.apply_entry(len(self.ledger.log), payload):
-            self.answer(home, request, answer)
+            self.answer(replica, request, answer)
 
     # ----------------------------------------------------------------------------- a replica
 
@@ -189,7 +189,7 @@ class LeaderWorld:
             about = {key: asked[key] for key in ("sid", "no", "asked")}
             self.send(~asked["client"], {**message, **about})
 
-    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
+    def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
         if isinstance(answer, Fenced):
             self.reply(request, {"k": "fenced"})
         elif isinstance(answer, InvalidArgument):
@@ -199,25 +199,25 @@ class LeaderWorld:
         elif isinstance(request, Commit):
             self.ledger.check_final(request.sid, request.no, answer[1])
             self.reply(request, {"k": "done", "seq": answer[0], "verdicts": answer[1]})
-        elif isinstance(request, Open) and home.core is not None:
-            self.reply(request, {"k": "opened", "new": answer, "seq": home.core.seq})
+        elif isinstance(request, Open) and replica.core is not None:
+            self.reply(request, {"k": "opened", "new": answer, "seq": replica.core.seq})
 
-    def home_message(self, home: ModelReplica, m: dict[str, Any]) -> None:
+    def replica_message(self, replica: ModelReplica, m: dict[str, Any]) -> None:
         """Deliver a message to a replica, which may step down or take over."""
-        if home.ballot >= 0 and home.ballot != self.promised and self.notices(home):
-            self.lose(home)
-        core = home.core
+        if replica.ballot >= 0 and replica.ballot != self.promised and self.notices(replica):
+            self.lose(replica)
+        core = replica.core
         if core is None:
             if self.random.random() < 0.08:
-                self.takeover(home)
+                self.takeover(replica)
             return
-        self.serve(home, core, m)
+        self.serve(replica, core, m)
 
-    def notices(self, _home: ModelReplica) -> bool:
+    def notices(self, _replica: ModelReplica) -> bool:
         """Whether a deposed leader notices that now."""
         return self.random.random() < 0.3
 
-    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+    def serve(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         """Handle a message at a replica that believes that it leads."""
         if m["k"] == "open":
             self.sids += 1
@@ -225,7 +225,7 @@ class LeaderWorld:
             opening.token = m
             core.submit(opening)
         elif m["k"] == "watch":
-            self.confirm(home, ("watch", m), skip=self.mutant == "watch_unconfirmed")
+            self.confirm(replica, ("watch", m), skip=self.mutant == "watch_unconfirmed")
         else:
             request = Commit(m["sid"], m["no"], m["base"], m["txns"], 0, m["epoch"])
             request.token = m
@@ -233,49 +233,49 @@ class LeaderWorld:
                 session = core.sessions.get(request.sid)
                 known = session and LeaderCore._known_result(core, session, request)
                 if known:
-                    self.answer(home, request, known)
+                    self.answer(replica, request, known)
                     return
             if request.writing:
                 core.submit(request)
             else:
-                self.confirm(home, ("settle", request), skip=self.mutant == "read_unconfirmed")
+                self.confirm(replica, ("settle", request), skip=self.mutant == "read_unconfirmed")
 
-    def confirm(self, home: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
+    def confirm(self, replica: ModelReplica, what: tuple[str, Any], *, skip: bool = False) -> None:
         """Defer an action until a majority confirms the ballot; a mutant does not wait."""
         if skip:
-            self.confirmed(home, *what)
+            self.confirmed(replica, *what)
         else:
-            home.confirms.append([False, what])
+            replica.confirms.append([False, what])
 
-    def confirmed(self, home: ModelReplica, kind: str, what: Any) -> None:
+    def confirmed(self, replica: ModelReplica, kind: str, what: Any) -> None:
         """Run an action that waited for the confirmation."""
-        core = home.core
+        core = replica.core
         if core is None:
             raise Violation("confirmed without a core")
         if kind == "watch":
-            self.watched(home, core, what)
+            self.watched(replica, core, what)
             return
         answer = core.answer_confirmed(what)
         if answer is not None:
-            self.answer(home, what, answer)
+            self.answer(replica, what, answer)
 
-    def watched(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+    def watched(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         self.send(~m["client"], {**m, "k": "watched", "seq": core.seq})
 
-    def turn(self, home: ModelReplica) -> None:
+    def turn(self, replica: ModelReplica) -> None:
         """Let a replica do one piece of its own work."""
-        core, r = home.core, self.random
+        core, r = replica.core, self.random
         if core is None:
             return
-        if home.confirms and r.random() < 0.6:
-            item = r.choice(home.confirms)
+        if replica.confirms and r.random() < 0.6:
+            item = r.choice(replica.confirms)
             if item[0]:
-                home.confirms.remove(item)
-                self.confirmed(home, *item[1])
-            elif home.ballot == self.promised:
+                replica.confirms.remove(item)
+                self.confirmed(replica, *item[1])
+            elif replica.ballot == self.promised:
                 item[0] = True
             else:
-                self.lose(home)
+                self.lose(replica)
             return
         x = r.random()
         if x < 0.02 and core.seq > core.covered:
@@ -283,17 +283,17 @@ class LeaderWorld:
             core.submit(Checkpoint(r.randint(core.covered + 1, core.seq), root, 0))
         elif x < 0.03 and self.dead:
             core.submit(Close((r.choice(sorted(self.dead)),)))
-        if home.proposing is None and not core.idle:
+        if replica.proposing is None and not core.idle:
             formed = core.form_batch(self.time + r.randint(-20, 20))
             for request, answer in formed.answers:
-                self.answer(home, request, answer)
+                self.answer(replica, request, answer)
             for request in formed.confirm:
                 fast = self.mutant == "fenced_unconfirmed" and isinstance(request, Commit)
-                self.confirm(home, ("settle", request), skip=fast)
+                self.confirm(replica, ("settle", request), skip=fast)
             if formed.payload is not None:
-                home.proposing = formed.payload
-                if home.ballot == self.promised:
-                    self.accepted = (home.ballot, formed.payload)
+                replica.proposing = formed.payload
+                if replica.ballot == self.promised:
+                    self.accepted = (replica.ballot, formed.payload)
 
     # ------------------------------------------------------------------------------ a client
 
@@ -424,11 +424,11 @@ class LeaderWorld:
         if x < 0.25:
             self.client_turn(r.choice(self.clients))
         elif x < 0.40:
-            self.turn(r.choice(self.homes))
+            self.turn(r.choice(self.replicas))
         elif x < 0.50:
             self.accept()
         elif x < 0.5 + self.take_overs:
-            self.takeover(r.choice(self.homes))
+            self.takeover(r.choice(self.replicas))
         elif self.mail:
             i = r.randrange(len(self.mail)) if r.random() < 0.3 else 0
             to, m = self.mail[i]
@@ -437,7 +437,7 @@ class LeaderWorld:
                 del self.mail[i]  # else it is delivered and comes again
             if y < 0.95:
                 if to >= 0:
-                    self.home_message(self.homes[to], m)
+                    self.replica_message(self.replicas[to], m)
                 else:
                     self.client_message(self.clients[~to], m)
             if len(self.mail) > 60:
@@ -445,8 +445,8 @@ class LeaderWorld:
 
     def check_end(self) -> None:
         """Check that each surviving core equals one that is rebuilt from the journal."""
-        for home in self.homes:
-            core = home.core
+        for replica in self.replicas:
+            core = replica.core
             if core is None or core.seq != len(self.ledger.log):
                 continue
             other = self.rebuild()

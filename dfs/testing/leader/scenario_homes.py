@@ -47,12 +47,12 @@ RECOVERY_TIMEOUT = 60.0  # virtual seconds that anything may take after the faul
 CHECKPOINT_BYTES = 2000
 TRANSIENT = (Unreachable, DeadlineExceeded, Busy, NoQuorum, NotHome)
 MUTANTS = {
-    "unconfirmed": "a home says things about now without a majority",
+    "unconfirmed": "a leader answers reads without a majority",
     "answer_early": "a commit is answered when it is proposed",
-    "volatile_dedup": "a take-over forgets the last requests of sessions",
-    "empty_rebuild": "a take-over forgets what was written since the last checkpoint",
+    "volatile_dedup": "a new leader forgets the last requests of sessions",
+    "empty_rebuild": "a new leader forgets what was written since the last checkpoint",
     "lost_is_conflict": "requests without a known outcome are answered Conflict",
-    "hasty_checkpoint": "a checkpoint says that it covers entries that it did not fold",
+    "hasty_checkpoint": "a checkpoint says that it covers entries that it did not apply",
     unsynced_start_mutant.NAME: unsynced_start_mutant.ABOUT,
 }
 

@@ -62,8 +62,8 @@ MUTANTS = {
     "succeeding": "a holder is succeeded without a replay",
     "marking": "a state is kept without a replay",
     "moving": "the members change without a replay",
-    "heedless": "a home that takes over does not know that there may be intents",
-    "patient": "witnesses wait for somebody else to ask for a replay",
+    "heedless": "a new leader does not know that there may be intents",
+    "patient": "witnesses wait for another node to ask for a replay",
 }
 
 _GROUP = items.group(7, items.XATTR)
@@ -134,8 +134,8 @@ class VolumeWriters:
     async def _ask(self, cluster: Cluster, method: str, *args: Any) -> Any:
         """Make one attempt, and return None if it fails."""
         with contextlib.suppress(DfsError):
-            homes = VolumeRouter(cluster, self.volume)
-            return await homes.ask_any(method, (self.volume, *args), timeout=2)
+            router = VolumeRouter(cluster, self.volume)
+            return await router.ask_any(method, (self.volume, *args), timeout=2)
 
     async def _live(
         self, session: Session, name: str, life: trio.CancelScope, synced: trio.lowlevel.ParkingLot

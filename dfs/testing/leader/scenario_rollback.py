@@ -22,7 +22,7 @@ STEPS = 4000
 MUTANTS = {
     "delegated": "a volume is rolled back under a delegation, whose commits are not judged",
     "beside_others": "a volume is rolled back by a session that is not alone",
-    "old_reads": "what was read just before a rollback is not in conflict with it",
+    "old_reads": "a read just before a rollback does not conflict with it",
 }
 
 
@@ -76,13 +76,13 @@ class RollbackWorld(ExclusionWorld):
     def core_class(self) -> type[LeaderCore]:
         return CORES.get(self.mutant or "", LeaderCore)
 
-    def turn(self, home: ModelReplica) -> None:
+    def turn(self, replica: ModelReplica) -> None:
         """Sometimes request a rollback, then let the replica work."""
-        core, r = home.core, self.random
+        core, r = replica.core, self.random
         if core is not None and core.sessions and r.random() < 0.1:
             then = r.randrange(max(1, len(self.ledger.log) - 40), len(self.ledger.states))
             core.submit(Rollback(r.choice(sorted(core.sessions)), b"state %d" % then))
-        super().turn(home)
+        super().turn(replica)
 
     def choose(self, payload: bytes) -> None:
         """If the chosen entry is a rollback, check it and restore the model's state."""

@@ -19,7 +19,7 @@ from dfs.volume.items import ROUND_KEY
 NAME = "rounds"
 STEPS = 2500
 MUTANTS = {
-    "unread": "a MARK is no conflict for who read the round",
+    "unread": "a MARK does not conflict with a read of the GC cycle",
     "taken_over": "a new owner forgets the MARKs before the checkpoint that it begins with",
 }
 
@@ -52,11 +52,11 @@ class GcCycleWorld(LeaderWorld):
     def core_class(self) -> type[LeaderCore]:
         return CORES.get(self.mutant or "", LeaderCore)
 
-    def turn(self, home: ModelReplica) -> None:
+    def turn(self, replica: ModelReplica) -> None:
         """Sometimes begin a GC cycle, then let the replica work."""
-        if home.core is not None and self.random.random() < 0.05:
-            home.core.submit(Mark(-1))
-        super().turn(home)
+        if replica.core is not None and self.random.random() < 0.05:
+            replica.core.submit(Mark(-1))
+        super().turn(replica)
 
     def choose(self, payload: bytes) -> None:
         """If the chosen entry is a MARK, change the model's GC cycle."""

@@ -26,12 +26,12 @@ from dfs.volume import entries
 NAME = "succession"
 STEPS = 4000
 MUTANTS = {
-    "past_holders": "a successor opens whoever has the delegation",
-    "past_writers": "a successor opens exclusively whoever writes",
+    "past_holders": "a successor opens although another session has the write lease",
+    "past_writers": "a successor opens exclusively although other sessions write",
     "old_epoch": "the successor gets the delegation with the epoch that it had",
     "taken_over": "the session of the dead process is used on",
-    "told_early": "a successor is told that it is open before the session before it has ended",
-    "outcome_early": "what became of the last request is looked at when the successor opens",
+    "told_early": "the open of a successor is answered before its predecessor has ended",
+    "outcome_early": "the outcome of the last request is read when the successor opens",
 }
 
 
@@ -122,10 +122,10 @@ class SuccessionWorld(ExclusionWorld):
         what the dead process had sent.
         """
         if self.leaving and self.random.random() < 0.05:
-            home = self.random.choice(self.homes)
-            self.takeover(home)
+            replica = self.random.choice(self.replicas)
+            self.takeover(replica)
             late = [m for m in self.sent if m["sid"] in self.leaving]
-            self.mail[:0] = [(self.homes.index(home), m) for m in late]
+            self.mail[:0] = [(self.replicas.index(replica), m) for m in late]
         super().step()
 
     def core_class(self) -> type[LeaderCore]:
@@ -153,36 +153,36 @@ class SuccessionWorld(ExclusionWorld):
 
     # ------------------------------------------------------------------------------ replicas
 
-    def serve(self, home: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
+    def serve(self, replica: ModelReplica, core: LeaderCore, m: dict[str, Any]) -> None:
         if m["k"] == "open":
             self.named[m["no"]] = m["before"]
-        super().serve(home, core, m)
+        super().serve(replica, core, m)
 
-    def answer(self, home: ModelReplica, request: Request, answer: Answer) -> None:
+    def answer(self, replica: ModelReplica, request: Request, answer: Answer) -> None:
         """Send an answer, but continue an open until all its predecessors are closed."""
         if isinstance(request, Open) and isinstance(answer, int) and self.mutant != "told_early":
-            self.standing(home).touch(answer, self.now(home))
-            self.succeed(home, request, answer, ())
+            self.standing(replica).touch(answer, self.now(replica))
+            self.succeed(replica, request, answer, ())
         elif isinstance(request, Succeed) and isinstance(answer, tuple):
             opening, outcomes = request.token["opening"], request.token["outcomes"]
-            self.succeed(home, opening, request.sid, (*outcomes, answer))
+            self.succeed(replica, opening, request.sid, (*outcomes, answer))
         else:
-            super().answer(home, request, answer)
+            super().answer(replica, request, answer)
 
     def succeed(
-        self, home: ModelReplica, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
+        self, replica: ModelReplica, opening: Open, sid: SessionId, outcomes: tuple[Outcome, ...]
     ) -> None:
         """Close the next predecessor of a new session, or answer the open if none is left."""
-        if home.core is None or sid not in home.core.sessions:  # it was closed meanwhile
+        if replica.core is None or sid not in replica.core.sessions:  # it was closed meanwhile
             self.reply(opening, {"k": "busy"})
             return
         if len(outcomes) == len(opening.before):
             opening.token["outcomes"] = outcomes
-            super().answer(home, opening, sid)
+            super().answer(replica, opening, sid)
             return
         request = Succeed(sid, opening.before[len(outcomes)])
         request.token = {**opening.token, "opening": opening, "outcomes": outcomes}
-        home.core.submit(request)
+        replica.core.submit(request)
 
     def speak(self, m: dict[str, Any], kind: str, seq: int, state: Any, **more: Any) -> None:
         """Send a linearizable reply; that to an open includes the predecessors' outcomes."""
@@ -226,7 +226,7 @@ class SuccessionWorld(ExclusionWorld):
             if outcome and nonce in sids:
                 self.counts["outcomes"] += bool(outcome[0])
                 if outcome != self.last.get(sids[nonce], (0, 0, ())):
-                    raise Violation("a successor was told something else than the journal says")
+                    raise Violation("the reply to a successor differs from the journal")
         client.before = ()
 
 

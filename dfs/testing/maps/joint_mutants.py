@@ -148,7 +148,7 @@ MUTANTS: dict[str, Mutant] = {
         "journal lost",
     ),
     "majority": (
-        "one new home of a journal too few",
+        "one new replica of a journal too few",
         JointSimulation,
         _JournalMajority(),
         ("disjoint", "four"),

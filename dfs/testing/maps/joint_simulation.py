@@ -351,8 +351,8 @@ class JointSimulation:
         """
         for epoch in range(self.present + 1):
             m = self.maps[epoch]
-            homes = [x for x in self.rule_read_homes(m) if self._serves(x, epoch)]
-            for quorum in combinations(homes, self.params.r):
+            replicas = [x for x in self.rule_read_homes(m) if self._serves(x, epoch)]
+            for quorum in combinations(replicas, self.params.r):
                 if max(self.replicas[x].value for x in quorum) < self.acked:
                     self.violations["write lost" if epoch == self.present else "stale read"] += 1
                     break

@@ -72,7 +72,7 @@ class _NoMoment(MarkOutRules):
         return 0.0
 
 
-class _NoPatience(MarkOutRules):
+class _NoUptimeWait(MarkOutRules):
     def steady(self, after: float, times: int) -> float:
         return STEP
 
@@ -92,13 +92,13 @@ BROKEN: Mapping[str, tuple[str, MarkOutRules]] = {
     "onevoice": ("one voter is believed", _OneVoice()),
     "anynumber": ("any number of nodes may be lost at once", _AnyNumber()),
     "noswitch": ("a whole zone is taken for lost machines", _NoSwitch()),
-    "nomoment": ("who is only starting again is taken for lost with another", _NoMoment()),
-    "nopatience": ("who flaps is in again as soon as it is up", _NoPatience()),
-    "forever": ("who was out stays out", _Forever()),
-    "never": ("nobody takes over", _Never()),
+    "nomoment": ("a restarting node is marked out together with a lost one", _NoMoment()),
+    "nopatience": ("a flapping node is marked in as soon as it is up", _NoUptimeWait()),
+    "forever": ("a node that was marked out stays out", _Forever()),
+    "never": ("no node is ever marked out", _Never()),
 }
 MUTANTS = {name: words for name, (words, _) in BROKEN.items()} | {
-    "nocalm": "who is seen again last after a power cut is taken for lost"
+    "nocalm": "the last node to return after a power cut is marked out"
 }
 
 
@@ -279,5 +279,5 @@ def run(seed: int, *, mutant: str | None = None) -> list[str]:
             return world.violations
     world.pass_time(DAY + HOUR)
     if world.map.tables != world.first.tables:
-        world.violated("after a day of peace homes are not where they were")
+        world.violated("replicas have not moved back after a day without faults")
     return world.violations

@@ -74,7 +74,7 @@ def _changed(mutant: str | None) -> Iterator[None]:
         if mutant == "phase_early":
             patch(MapDriver, "rules", _PhaseEarly())
         elif mutant == "no_boot_check":
-            patch(BootGuard, "rule_later", lambda _self, _seen, _told: False)
+            patch(BootGuard, "rule_later", lambda _self, _seen, _reported: False)
             patch(BootGuard, "rule_needed", lambda _self, _count: 1)
         elif mutant == "climbing":
             patch(BootGuard, "rule_repeated", lambda _self: False)
@@ -118,8 +118,8 @@ class LoadClient:
         hint: int | None = None
         while True:
             current = self.keeper()
-            homes = current.volume_replicas(self.volume)
-            to = homes[turn % len(homes)] if hint is None else hint
+            replicas = current.volume_replicas(self.volume)
+            to = replicas[turn % len(replicas)] if hint is None else hint
             hint = None
             turn += 1
             try:
@@ -388,14 +388,16 @@ class MapsRun:
             if machine.keeper.forked:
                 return machine.keeper.alarm
         for volume in VOLUMES:
-            homes = newest.volume_replicas(volume)
-            for home in homes:
-                node = self.cluster.machines[home].node
+            replicas = newest.volume_replicas(volume)
+            for replica in replicas:
+                node = self.cluster.machines[replica].node
                 journal = node.journals.get(volume) if node is not None else None
                 if journal is None:
-                    return f"home {home} of {homes} has no journal of volume {volume[:1]!r}"
-                if set(journal.members) != set(homes):
-                    return f"volume {volume[:1]!r} is at {journal.members}, not at {homes}"
+                    return (
+                        f"replica {replica} of {replicas} has no journal of volume {volume[:1]!r}"
+                    )
+                if set(journal.members) != set(replicas):
+                    return f"volume {volume[:1]!r} is at {journal.members}, not at {replicas}"
         return ""
 
     async def check(self) -> None:
@@ -426,9 +428,9 @@ class MapsRun:
         The last entry may be only accepted there, and not yet known to be chosen.
         """
         acked = {seq: key for c in self.clients if c.volume == volume for seq, key in c.acked}
-        homes = self.cluster.newest.volume_replicas(volume)
+        replicas = self.cluster.newest.volume_replicas(volume)
         good = dict.fromkeys(acked, 0)
-        for node in self.nodes_of(homes):
+        for node in self.nodes_of(replicas):
             journal = node.journals.get(volume)
             if journal is None:
                 continue
@@ -440,9 +442,9 @@ class MapsRun:
                     good[seq] += key in journal.entries(seq - 1, 1)[0][1]
                 elif pending is not None and seq == chosen + 1:
                     good[seq] += key in pending.payload
-        lost = [seq for seq, count in good.items() if count <= len(homes) // 2]
+        lost = [seq for seq, count in good.items() if count <= len(replicas) // 2]
         if lost:
-            raise Violation(f"commits {lost} of {volume!r} are not at most of {homes}")
+            raise Violation(f"commits {lost} of {volume!r} are not at most of {replicas}")
 
     def check_phase(self, new: ClusterMap) -> None:
         """If this map moves reads to B, check that any R members of B have all acknowledged data.
@@ -453,20 +455,22 @@ class MapsRun:
             return
         for client in self.clients:
             for name in client.stored:
-                homes = new.replicas(METADATA, partition_of(name))
-                without = [n for n in self.nodes_of(homes) if n.blobs.get(name) is None]
+                replicas = new.replicas(METADATA, partition_of(name))
+                without = [n for n in self.nodes_of(replicas) if n.blobs.get(name) is None]
                 if len(without) >= new.params.r:
-                    raise Violation(f"epoch {new.epoch}: a blob is missing at most of {homes}")
+                    raise Violation(f"epoch {new.epoch}: a blob is missing at most of {replicas}")
         for volume in VOLUMES:
-            homes = new.volume_replicas(volume)
-            found = [n.journals.get(volume) for n in self.nodes_of(homes)]
-            wrong = [j for j in found if j is None or set(j.members) != set(homes)]
-            if len(wrong) > len(homes) // 2:
-                raise Violation(f"epoch {new.epoch}: volume {volume[:1]!r} is not at {homes} yet")
+            replicas = new.volume_replicas(volume)
+            found = [n.journals.get(volume) for n in self.nodes_of(replicas)]
+            wrong = [j for j in found if j is None or set(j.members) != set(replicas)]
+            if len(wrong) > len(replicas) // 2:
+                raise Violation(
+                    f"epoch {new.epoch}: volume {volume[:1]!r} is not at {replicas} yet"
+                )
 
-    def nodes_of(self, homes: tuple[int, ...]) -> list[MetadataNode]:
+    def nodes_of(self, replicas: tuple[int, ...]) -> list[MetadataNode]:
         """Return those of the nodes that are up and admitted."""
-        machines = [self.cluster.machines.get(home) for home in homes]
+        machines = [self.cluster.machines.get(replica) for replica in replicas]
         nodes = [m.node for m in machines if m is not None and m.node is not None]
         return [n for n in nodes if n.boot is not None and n.boot.admitted.is_set()]
 
@@ -474,11 +478,11 @@ class MapsRun:
         """Check that each blob is on W replicas, so that any R of them find it."""
         newest = self.cluster.newest
         for name in names:
-            homes = newest.replicas(METADATA, partition_of(name))
-            nodes = [self.cluster.machines[home].node for home in homes]
+            replicas = newest.replicas(METADATA, partition_of(name))
+            nodes = [self.cluster.machines[replica].node for replica in replicas]
             held = sum(node is not None and node.blobs.get(name) is not None for node in nodes)
             if held < newest.w:
-                raise Violation(f"a blob is on {held} of its homes {homes}")
+                raise Violation(f"a blob is on {held} of its replicas {replicas}")
 
 
 def play(seed: int, *, mutant: str | None = None) -> tuple[MapsRun, list[str]]:

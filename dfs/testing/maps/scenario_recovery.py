@@ -245,10 +245,10 @@ class RecoveryRun:
             if forks := _node(machine).journals.forks.all:
                 raise Violation(f"{machine.name} has seen forks: {sorted(forks)}")
         for volume, seq, key in self.commits:
-            for home in self.cluster.newest.volume_replicas(volume):
-                journal = _node(self.cluster.machines[home]).journals.get(volume)
+            for replica in self.cluster.newest.volume_replicas(volume):
+                journal = _node(self.cluster.machines[replica]).journals.get(volume)
                 if journal is None or key not in _entry(journal, seq):
-                    raise Violation(f"node {home} has lost commit {seq} of {volume[:1]!r}")
+                    raise Violation(f"node {replica} has lost commit {seq} of {volume[:1]!r}")
 
     async def check_data(self) -> None:
         """Check that all blobs and KV entries are readable."""

@@ -26,9 +26,9 @@ NAME = "redundancy"
 MARK_OUT_AFTER = 60.0  # virtual seconds of downtime before a node is marked out
 CHANGE_TIMEOUT = 60.0  # seconds allowed for the detection and the map change
 MUTANTS = {
-    "hasty": "others take over from who is away for a moment",
+    "hasty": "a node is marked out after a short absence",
     "deaf": "the time that operators set is not looked at",
-    "forever": "who was out stays out",
+    "forever": "a node that was marked out stays out",
 }
 
 
@@ -107,10 +107,10 @@ class RedundancyRun(scenario_maps.MapsRun):
             if not self.cluster.newest.transition and self.cluster.newest.out(METADATA) == out:
                 return
             await trio.sleep(0.5)
-        told = [
+        reported = [
             m.node.redundancy.progress for m in self.cluster.live() if m.node and m.node.redundancy
         ]
-        raise Violation(f"after {within:g} s not {out} are out: {told}; {self.why()}")
+        raise Violation(f"after {within:g} s not {out} are out: {reported}; {self.why()}")
 
     async def death(self) -> None:
         """Cut a node's power; it must be marked out, and in again after its return."""
@@ -124,7 +124,7 @@ class RedundancyRun(scenario_maps.MapsRun):
         await self.until((), CHANGE_TIMEOUT)
         del self.away[machine.number]
         if self.cluster.newest.tables != self.first.tables:
-            raise Violation(f"node {machine.number} is back, and homes are not where they were")
+            raise Violation(f"node {machine.number} is back, but its replicas are not")
 
     async def restart(self) -> None:
         """Keep a node down for half of the timeout."""

@@ -26,10 +26,10 @@ from dfs.testing.sync.small_maps import NOW, moved_row, transition
 NAME = "sync"
 HOUR = 3600_000_000
 MUTANTS = {
-    "notall": "a tombstone is purged though a home did not answer",
-    "moving": "a tombstone is purged while the homes change",
+    "notall": "a tombstone is purged though a replica did not answer",
+    "moving": "a tombstone is purged while the replicas change",
     "oldhint": "the receiver of a hint does not look at its age",
-    "former": "a former home pushes its registers",
+    "former": "a former replica pushes its registers",
     "nograce": "no grace and no wait before a purge",
     "nodigest": "a merge forgets the digest",
 }
@@ -139,7 +139,7 @@ class SyncTrace:
         self.dead: dict[bytes, set[bytes]] = {k: set() for k in self.keys}
         self.late: list[tuple[int, int, Call]] = []  # due, sender, message
 
-    def homes(self) -> list[int]:
+    def replicas(self) -> list[int]:
         """Return the nodes that currently accept writes."""
         return list(members(self.maps[self.stage], self.partition))
 
@@ -183,7 +183,7 @@ class SyncTrace:
         elif event in {"put", "delete"}:
             self.write(event)
         elif event == "map":
-            self.change_homes()
+            self.change_replicas()
         elif event == "arrive":
             self.arrive(self.now)
         elif number:
@@ -221,17 +221,17 @@ class SyncTrace:
             pass  # expected: a node is down or refuses
 
     def _exchange_with(self, number: int, peer: int) -> bool:
-        homes = self.homes()
-        return peer in homes and (number in homes or self.mutant == "former")
+        replicas = self.replicas()
+        return peer in replicas and (number in replicas or self.mutant == "former")
 
     def write(self, event: str) -> None:
         """Run a put or delete of a client that has first read from a quorum."""
         row, r = self.random.choice(self.keys), self.random
-        homes = [n for n in self.homes() if n not in self.down]
+        replicas = [n for n in self.replicas() if n not in self.down]
         cluster = self.maps[self.stage]
         sets = cluster.write_sets(METADATA, self.partition)
-        readers = [n for n in homes if n in cluster.read_replicas(METADATA, self.partition)]
-        if len(readers) < 2 or any(len([n for n in row if n in homes]) < 2 for row in sets):
+        readers = [n for n in replicas if n in cluster.read_replicas(METADATA, self.partition)]
+        if len(readers) < 2 or any(len([n for n in row if n in replicas]) < 2 for row in sets):
             return
         first = readers[0]
         merges = [("m", row, x) for n in readers if (x := self.nodes[n].store.get(row))]
@@ -248,7 +248,7 @@ class SyncTrace:
         if value is not None:
             self.live[row].add(value)
         reached = {first}
-        for n in [x for x in self.homes() if x != first]:
+        for n in [x for x in self.replicas() if x != first]:
             missed = n in self.down or (r.random() < 0.3 and self._enough(sets, reached, n))
             if not missed:
                 self.nodes[n].write([("m", row, data)], self.now)
@@ -262,10 +262,10 @@ class SyncTrace:
 
     def _enough(self, sets: Sequence[Sequence[int]], reached: set[int], without: int) -> bool:
         """Whether every set gets its two copies though `without` misses the write."""
-        later = [n for n in self.homes() if n not in self.down and n > without]
+        later = [n for n in self.replicas() if n not in self.down and n > without]
         return all(len({n for n in (*reached, *later) if n in row}) >= 2 for row in sets)
 
-    def change_homes(self) -> None:
+    def change_replicas(self) -> None:
         """Advance the transition; phase 1 ends once all of A has pushed to B."""
         cluster = self.maps[self.stage]
         if self.stage == 3:
@@ -320,16 +320,16 @@ class SyncTrace:
 
     def check(self) -> None:
         """Compare the replicas with the acknowledged writes."""
-        homes = self.homes()
+        replicas = self.replicas()
         for row in self.keys:
-            shown = [set(self.nodes[n].values(row)) for n in homes]
+            shown = [set(self.nodes[n].values(row)) for n in replicas]
             if any(x != shown[0] for x in shown):
-                raise SyncViolation(f"homes differ: {row!r} is {shown}")
+                raise SyncViolation(f"replicas differ: {row!r} is {shown}")
             if back := shown[0] & self.dead[row]:
                 raise SyncViolation(f"{row!r}: deleted values are back: {back}")
             if missing := self.live[row] - shown[0]:
                 raise SyncViolation(f"{row!r}: acknowledged values are gone: {missing}")
-        totals = [self.nodes[n].total(self.partition) for n in homes]
+        totals = [self.nodes[n].total(self.partition) for n in replicas]
         if len(set(totals)) > 1:
             raise SyncViolation("equal copies have different digests")
 

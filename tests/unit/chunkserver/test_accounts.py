@@ -18,7 +18,7 @@ MIB = 1 << 20
 
 
 class Server:
-    """A disk of chunks with accounts, on which the collector has just looked."""
+    """A chunk store with accounts that the collector has just read."""
 
     def __init__(self, room=4 * MIN_LIMIT):
         self.now, self.room, self.held, self.hurried = 0.0, room, set(), 0
@@ -38,7 +38,7 @@ class Server:
         self.accounts.add(user, name, size, new=new)
 
     def fill(self, user):
-        """Put until that is refused; bytes that were put."""
+        """Put chunks until one is refused, and return the number of bytes stored."""
         before = self.room
         with pytest.raises(DiskFull, match=f"user {user.user} has") as caught:
             self._put_many(user)

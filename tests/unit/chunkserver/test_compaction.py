@@ -57,7 +57,7 @@ class Kit:
 @pytest.mark.full
 @pytest.mark.parametrize("size", [1000, 5000, 20_000, 64 << 10, 300_000])
 async def test_disk_usage_follows_the_live_data(size):
-    """Whatever is deleted, in whatever order, and with no new writes."""
+    """This holds for any deletions in any order, without new writes."""
     kit = Kit(ChunkStoreOptions(segment_size=2 << 20, reserve=0, least_dead=100_000))
     store = await kit.open()
     ids = [await kit.put(size, stamp=n) for n in range(max(60, (6 << 20) // size))]
@@ -122,7 +122,7 @@ async def test_removing_a_segment_rewrites_its_stamps_and_tombstones():
 
 @pytest.mark.parametrize("mutant", [False, True])
 async def test_an_old_copy_stays_deleted_when_the_newer_copy_is_deleted(mutant, monkeypatch):
-    """A tombstone need not be kept for a chunk that is held again, until that dies as well."""
+    """The tombstone of a chunk that was put again is not needed until the next deletion."""
     if mutant:
         monkeypatch.setattr(SegmentLedger, "note_dead_put", lambda *_: None)
     kit = Kit()
@@ -147,7 +147,7 @@ async def test_an_old_copy_stays_deleted_when_the_newer_copy_is_deleted(mutant, 
 @pytest.mark.parametrize("mutant", [False, True])
 @pytest.mark.parametrize("torn", [[0], [1], [2], [1, 2]])
 async def test_a_torn_copy_gives_way_to_the_older_one(torn, mutant, monkeypatch):
-    """A power loss in the middle of it: the segment that was to go is still there."""
+    """The power fails during compaction, while the source segment still exists."""
     if mutant:
         monkeypatch.setattr(recovery, "_newest_good_copy", lambda *_: None)
     kit = Kit()

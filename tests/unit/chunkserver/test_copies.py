@@ -112,11 +112,11 @@ async def test_a_resent_chunk_keeps_its_id_after_the_replication_factor_changes(
         writer = cluster.client("later", copies=2)
         await nursery.start(writer.run)
         chunk_id = next(iter(ids))
-        homes = replicas_of(cluster.map, chunk_id)
-        for number in homes[1:]:
+        replicas = replicas_of(cluster.map, chunk_id)
+        for number in replicas[1:]:
             await cluster.nodes[number].store.drop([chunk_id])
         await renew_chunks(writer, cluster.clock, {chunk_id: 2000})
-        assert all(cluster.nodes[number].store.has(chunk_id) for number in homes)
+        assert all(cluster.nodes[number].store.has(chunk_id) for number in replicas)
         nursery.cancel_scope.cancel()
 
 

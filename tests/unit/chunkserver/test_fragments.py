@@ -253,8 +253,8 @@ async def check_removal(monkeypatch):
         staying = (node for node in cluster.map.nodes if node.number != dead)
         cluster.publish(cluster.map.begin(staying, leaving=[dead]))
         await trio.sleep(40)
-        heir = cluster.nodes[cluster.home(stripe_id)].catch_up.stripe_completeness
-        assert heir.incomplete(cluster.map) == {partition_of(stripe_id)}, "given up"
+        successor = cluster.nodes[cluster.home(stripe_id)].catch_up.stripe_completeness
+        assert successor.incomplete(cluster.map) == {partition_of(stripe_id)}, "given up"
         await trio.sleep(40)
         assert not cluster.blockers()
 

@@ -167,16 +167,18 @@ async def test_a_copy_that_is_renewed_during_the_handover_stays():
         ids = await put_some(cluster, client, 30)
         node = cluster.nodes[1]
         chunk_id = next(i for i in ids if 1 not in cluster.map.replicas(CHUNK, partition_of(i)))
-        homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
-        _, raw = await cluster.nodes[homes[0]].peers.call(homes[1], "chunk.get", (chunk_id, 0, -1))
-        stamp = cluster.nodes[homes[0]].store.index.get(chunk_id).stamp
+        replicas = cluster.map.replicas(CHUNK, partition_of(chunk_id))
+        _, raw = await cluster.nodes[replicas[0]].peers.call(
+            replicas[1], "chunk.get", (chunk_id, 0, -1)
+        )
+        stamp = cluster.nodes[replicas[0]].store.index.get(chunk_id).stamp
         address = cluster.map.address(CHUNK, 1)
         rpc = cluster.network.endpoint("writer")
         await rpc.call(address, "chunk.put", (chunk_id, True, stamp), raw, timeout=5)
         push, renewed = node.hand_over._push, []
 
-        async def slow_push(home, entries, queue):
-            left = await push(home, entries, queue)
+        async def slow_push(replica, entries, queue):
+            left = await push(replica, entries, queue)
             await rpc.call(address, "chunk.put", (chunk_id, True, stamp), raw, timeout=5)
             renewed.append(node.store.index.get(chunk_id).stamp)
             return left
@@ -187,8 +189,8 @@ async def test_a_copy_that_is_renewed_during_the_handover_stays():
         node.hand_over._push = push
         await node.hand_over.run_once()
         assert not node.store.has(chunk_id)
-        for home in homes:  # and the stamp went with it
-            assert cluster.nodes[home].store.index.get(chunk_id).stamp == renewed[-1] > stamp
+        for replica in replicas:  # and the stamp went with it
+            assert cluster.nodes[replica].store.index.get(chunk_id).stamp == renewed[-1] > stamp
 
 
 @pytest.mark.full
@@ -246,9 +248,9 @@ async def test_a_server_marked_out_keeps_its_chunks_and_receives_only_new_ones()
         cluster.publish(cluster.map.finish_chunks())
         await trio.sleep(100)
         for chunk_id in ids:
-            homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
-            assert 2 not in homes
-            assert all(cluster.nodes[home].store.has(chunk_id) for home in homes)
+            replicas = cluster.map.replicas(CHUNK, partition_of(chunk_id))
+            assert 2 not in replicas
+            assert all(cluster.nodes[replica].store.has(chunk_id) for replica in replicas)
         assert len(node.store.index) == held
         assert node.status()["to_move"] == 0
         ids |= await put_some(cluster, client, 20)
@@ -377,7 +379,7 @@ async def test_gossip_spreads_the_map_and_the_membership():
 
 
 async def spoil(cluster, chunk_id, numbers):
-    """Turn a bit of the copies at some servers, and let them notice."""
+    """Flip a bit in the copies on some servers, and let the servers detect it."""
     for number in numbers:  # all of them, before one is repaired from another
         entry = cluster.nodes[number].store.index.get(chunk_id)
         cluster.disks[number].flip("segments/00000001.seg", entry.offset + 70)
@@ -398,13 +400,13 @@ async def test_a_lost_chunk_is_reported_and_blocks_no_map_change():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)
         new = cluster.weights(n5=1.0)
-        chunk_id, homes = moving(cluster, ids, new)
-        await spoil(cluster, chunk_id, homes)
+        chunk_id, replicas = moving(cluster, ids, new)
+        await spoil(cluster, chunk_id, replicas)
         cluster.publish(new)
         await trio.sleep(60)
         assert not cluster.lacking()
-        for home in homes:
-            assert cluster.nodes[home].status()["lost"] == 1
+        for replica in replicas:
+            assert cluster.nodes[replica].status()["lost"] == 1
 
 
 @pytest.mark.full
@@ -478,8 +480,8 @@ async def test_a_bad_copy_keeps_no_other_chunk_from_being_handed_over():
         await trio.sleep(60)
         node = cluster.nodes[1]
         bad = next(iter(node.store.index))
-        homes = cluster.map.replicas(CHUNK, partition_of(bad))
-        await cluster.nodes[homes[0]].store.drop([bad])  # so that it is pushed
+        replicas = cluster.map.replicas(CHUNK, partition_of(bad))
+        await cluster.nodes[replicas[0]].store.drop([bad])  # so that it is pushed
         cluster.disks[1].flip("segments/00000001.seg", node.store.index.get(bad).offset + 70)
         cluster.publish(cluster.map.finish_chunks())
         await trio.sleep(60)

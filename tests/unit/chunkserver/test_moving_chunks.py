@@ -106,12 +106,12 @@ async def test_a_power_failure_does_not_return_a_repaired_chunk_to_the_quarantin
     async with stripe_cluster(SCHEME, 4) as cluster:
         for _ in range(8):  # A crash keeps unsynced changes at random.
             chunk_id = stored_ids(await cluster.plant())[0]
-            home = cluster.home(chunk_id)
-            await cluster.nodes[home].repair.handle_corrupt(chunk_id, "bit rot")
+            replica = cluster.home(chunk_id)
+            await cluster.nodes[replica].repair.handle_corrupt(chunk_id, "bit rot")
             await trio.sleep(0.1)
-            assert cluster.nodes[home].repair.repaired == 1
-            cluster.crash(home)
-            assert not (await cluster.start(home)).store.quarantine.ids
+            assert cluster.nodes[replica].repair.repaired == 1
+            cluster.crash(replica)
+            assert not (await cluster.start(replica)).store.quarantine.ids
 
 
 async def test_a_repaired_copy_that_belongs_elsewhere_is_handed_over_at_once():

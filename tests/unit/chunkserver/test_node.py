@@ -53,12 +53,12 @@ def encoded(data, **options):
     return chunk_id, b"".join(buffers)
 
 
-def data_for(cluster, home, *, size=3000):
+def data_for(cluster, replica, *, size=3000):
     """Random data whose chunk has a replica on the given server."""
     while True:
         data = cluster.random.randbytes(size)
         chunk_id, _ = encoded(data)
-        if home in cluster.map.replicas(CHUNK, partition_of(chunk_id)):
+        if replica in cluster.map.replicas(CHUNK, partition_of(chunk_id)):
             return chunk_id, data
 
 
@@ -308,9 +308,9 @@ async def test_a_replica_that_was_down_catches_up_and_the_fallback_hands_over():
         node = await cluster.start(1)
         await trio.sleep(400)
         for chunk_id in ids:
-            homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
+            replicas = cluster.map.replicas(CHUNK, partition_of(chunk_id))
             holders = {i for i, n in cluster.nodes.items() if n.store.has(chunk_id)}
-            assert holders == set(homes)
+            assert holders == set(replicas)
         moved = node.catch_up.pulled + sum(n.hand_over.pushed for n in cluster.nodes.values())
         assert moved >= 10
         assert sum(n.hand_over.handed_over for n in cluster.nodes.values()) == 10
@@ -503,7 +503,7 @@ async def test_touch_counts_servers_that_hold_the_chunk():
 
 
 async def test_servers_of_a_version_without_rounds_count_as_young(monkeypatch):
-    """After a way back, new mounts still know the collector's round, and old servers do not."""
+    """After a downgrade, new mounts still know the GC cycle, and old servers do not."""
 
     def without_round(method):
         async def answer(self, *args):
@@ -557,11 +557,11 @@ async def test_the_local_host_is_read_first_and_a_slow_replica_last():
         await client.put(data, durable=True)
         assert {client._reader.order(chunk_id)[0] for _ in range(20)} == {3}
         client._reader._host = ""
-        homes = cluster.map.replicas(CHUNK, partition_of(chunk_id))
-        client._reader._latency = {homes[0]: 1.0, homes[1]: 0.001, homes[2]: 0.5}
+        replicas = cluster.map.replicas(CHUNK, partition_of(chunk_id))
+        client._reader._latency = {replicas[0]: 1.0, replicas[1]: 0.001, replicas[2]: 0.5}
         order = client._reader.order(chunk_id)
-        assert order[0] == homes[1]
-        assert order[3] not in homes
+        assert order[0] == replicas[1]
+        assert order[3] not in replicas
 
 
 async def test_chunks_torn_by_a_crash_are_fetched_again_or_forgotten():

@@ -70,7 +70,7 @@ async def test_a_queued_delete_spares_chunks_that_were_touched_meanwhile(busy):
 
 
 class JudgesEarly(SegmentStore):
-    """A mutant that looks at the stamps before it waits for its turn."""
+    """A mutant that checks the stamps before it waits for the lock."""
 
     async def _remove(self, kind, chunk_ids, stamp, goes):
         gone = {i for i in chunk_ids if goes(i, self.index.get(i))}

@@ -53,7 +53,7 @@ async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_spac
         collector = world.machines[0].services["metadata"].collector
         await collector._volumes.find(SYSTEM_VOLUME).take_over()
         assert (collector.can_free_space, collector.searched) == (True, (0, 0))
-        for found, waiting, told in (
+        for found, waiting, reported in (
             ({}, 0, (1, 0)),  # deletes nothing yet
             ({"swept": True}, 0, (2, 2)),
             ({"swept": True, "states": 1}, 0, (3, 0)),
@@ -63,8 +63,8 @@ async def test_empty_cycles_are_reported_and_a_paused_collector_promises_no_spac
             report = GcReport(**found, totals={"waiting": waiting}).as_dict()
             collector._collect = partial(answer, report)
             await collector.run_once()
-            assert collector.searched == told
-            assert collector.can_free_space is (told[1] == 0)
+            assert collector.searched == reported
+            assert collector.can_free_space is (reported[1] == 0)
         collector.pause()
         assert (collector.can_free_space, collector.searched) == (False, (0, 0))
 

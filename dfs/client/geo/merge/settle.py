@@ -44,12 +44,12 @@ async def _rebind(state: SharedState, bindings: BindingTable, family_id: bytes) 
         absorbed = sorted(fact.field[1:] for fact in file.facts if fact.field[:1] == ABSORBED)
         if (copy == ORIGINAL and not absorbed) or await bindings.ino_of(family_id + copy):
             continue
-        heirs = [b for b in await bindings.of_family(family_id) if b.version == file.version]
+        successors = [b for b in await bindings.of_family(family_id) if b.version == file.version]
         gone = [file_id for file_id in absorbed if await state.find(file_id) is None]
-        heirs += [binding for file_id in gone if (binding := await bindings.of_file(file_id))]
-        if heirs:
-            moved = heirs[0]._replace(file_id=family_id + copy, btime=family.btime)
-            await bindings.replace(heirs[0], moved)
+        successors += [binding for file_id in gone if (binding := await bindings.of_file(file_id))]
+        if successors:
+            moved = successors[0]._replace(file_id=family_id + copy, btime=family.btime)
+            await bindings.replace(successors[0], moved)
 
 
 async def _is_shown(state: SharedState, bindings: BindingTable, family_id: bytes) -> bool:

@@ -16,7 +16,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 SIZE = 100_000
 
 
-class Stand:
+class GcCluster:
     """A cluster, a volume and a collector that runs on request."""
 
     def __init__(self, world):
@@ -59,8 +59,8 @@ class Stand:
 
 
 @contextlib.asynccontextmanager
-async def standing(seed=1, history="none"):
+async def gc_cluster(seed=1, history="none"):
     async with make_whole_cluster(Random(seed)) as world:
-        stand = Stand(world)
+        gc = GcCluster(world)
         await create_volume(world.connect("operator"), "v", {"history": history})
-        yield stand
+        yield gc

@@ -4,7 +4,7 @@ from dfs.metadata.gc.cycle import GcCycle
 
 
 class Interrupted(GcCycle):
-    """A round in which something happens after the newest trees were looked at."""
+    """A GC cycle that is interrupted after it has read the newest trees."""
 
     def __init__(self, *args, then):
         super().__init__(*args)

@@ -18,7 +18,7 @@ from dfs.metadata.gc.accounts import settle
 from dfs.metadata.gc.refcounts import AT_REPLICAS, NODE, Garbage, RefCounts, Reference
 from dfs.metadata.gc.refcounts import CHUNK as CHUNK_TABLE
 from dfs.testing.clusters.chunk_cluster import inline
-from tests.unit.metadata.gc.gc_cluster import standing
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 MIB = 1 << 20
 DISK = 24 * MIB
@@ -26,99 +26,99 @@ DISK = 24 * MIB
 
 @contextlib.asynccontextmanager
 async def small_disks(monkeypatch):
-    """A stand whose disks have 24 MiB, of which a user may always have one."""
+    """A cluster with disks of 24 MiB, of which a user may always use 1 MiB."""
     monkeypatch.setattr(accounts, "MIN_LIMIT", MIB)
-    async with standing() as stand:
-        for machine in stand.world.machines:
+    async with gc_cluster() as gc:
+        for machine in gc.world.machines:
             machine.disks[CHUNK].capacity = DISK
         grants = Grants(b"somebody", volumes={b"v" * 16: ("v", True)})
-        await KV(stand.cluster, space=CLUSTER_SPACE).put(PREFIX + b"somebody", grants.encode())
-        await stand.round()
-        yield stand
+        await KV(gc.cluster, space=CLUSTER_SPACE).put(PREFIX + b"somebody", grants.encode())
+        await gc.round()
+        yield gc
 
 
-def chunks_of(stand, name):
+def chunks_of(gc, name):
     """A custom client of a user who may write to some volume."""
-    cluster = stand.world.connect(name)
+    cluster = gc.world.connect(name)
     cluster.rpc.grants = Grants(name.encode(), volumes={b"v" * 16: ("v", True)}, user=name)
-    return stand.world.chunk_client(
-        *(cluster.rpc, stand.world.get_map, stand.world.clock),
+    return gc.world.chunk_client(
+        *(cluster.rpc, gc.world.get_map, gc.world.clock),
         salt=name.encode().ljust(16),
         random=Random(name),
         offload=inline,
     )
 
 
-async def fill(stand, chunks, most=1000):
+async def fill(gc, chunks, most=1000):
     """Put unreferenced chunks until a put is refused, and return the chunks."""
     put = []
     with contextlib.suppress(DiskFull):
         while len(put) < most:
-            put.append(await chunks.put(stand.world.random.randbytes(MIB // 4), durable=True))
+            put.append(await chunks.put(gc.world.random.randbytes(MIB // 4), durable=True))
     return put
 
 
-def room(stand):
-    return min(node.store.disk_watch.room() for node in stand.world.nodes("chunk"))
+def room(gc):
+    return min(node.store.disk_watch.room() for node in gc.world.nodes("chunk"))
 
 
 @pytest.mark.full
 async def test_unreferenced_chunks_leave_space_for_other_users(monkeypatch):
-    async with small_disks(monkeypatch) as stand:
-        before = room(stand)
-        eve, mallory = chunks_of(stand, "eve"), chunks_of(stand, "mallory")
-        assert len(await fill(stand, eve)) * MIB // 4 < before * 0.6
-        await fill(stand, mallory)
-        assert room(stand) > before / 5
-        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-            await stand.write(fs, b"name", 2 * MIB)
-            assert await stand.read(fs, b"name") == stand.data[b"name"]
-        await stand.round(4)  # which were asked to hurry: no day is waited for
-        assert max(stand.chunks()) <= 2
-        assert await fill(stand, eve, 5)
+    async with small_disks(monkeypatch) as gc:
+        before = room(gc)
+        eve, mallory = chunks_of(gc, "eve"), chunks_of(gc, "mallory")
+        assert len(await fill(gc, eve)) * MIB // 4 < before * 0.6
+        await fill(gc, mallory)
+        assert room(gc) > before / 5
+        async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
+            await gc.write(fs, b"name", 2 * MIB)
+            assert await gc.read(fs, b"name") == gc.data[b"name"]
+        await gc.round(4)  # which were asked to hurry: no day is waited for
+        assert max(gc.chunks()) <= 2
+        assert await fill(gc, eve, 5)
 
 
 @pytest.mark.full
 async def test_a_user_who_keeps_renewing_garbage_is_charged_for_it(monkeypatch):
-    async with small_disks(monkeypatch) as stand:
-        eve = chunks_of(stand, "eve")
-        mine = await fill(stand, eve, 12)
-        for node in stand.world.nodes("chunk"):  # as after something named them for a while
+    async with small_disks(monkeypatch) as gc:
+        eve = chunks_of(gc, "eve")
+        mine = await fill(gc, eve, 12)
+        for node in gc.world.nodes("chunk"):  # as after something named them for a while
             node.accounts.release(mine)
         for _ in range(6):
             await eve.touch(mine)
-            await stand.round(1, urgent=True)
-        assert max(stand.chunks()) == 12
-        assert len(await fill(stand, eve)) * MIB // 4 < DISK * 0.5 - 12 * MIB // 4
+            await gc.round(1, urgent=True)
+        assert max(gc.chunks()) == 12
+        assert len(await fill(gc, eve)) * MIB // 4 < DISK * 0.5 - 12 * MIB // 4
 
 
 @pytest.mark.full
 async def test_a_user_who_references_all_chunks_never_reaches_the_limit(monkeypatch):
-    async with small_disks(monkeypatch) as stand:
-        alice = stand.world.connect("alice")
+    async with small_disks(monkeypatch) as gc:
+        alice = gc.world.connect("alice")
         volume = (await open_volume_by_name(alice, "v")).volume_id
         alice.rpc.grants = Grants(b"alice", volumes={volume: ("v", True)}, user="alice")
-        opened = open_filesystem(alice, volume, stand.world.make_chunk_client, warm=True)
+        opened = open_filesystem(alice, volume, gc.world.make_chunk_client, warm=True)
         async with opened as fs, trio.open_nursery() as nursery:
 
             async def collect():
                 while True:
-                    await stand.round()
+                    await gc.round()
 
             nursery.start_soon(collect)
             for n in range(40):  # several times the disk
-                await stand.write(fs, b"%d" % n, 2 * MIB)
+                await gc.write(fs, b"%d" % n, 2 * MIB)
                 if n >= 3:
                     await fs.unlink(ROOT_INO, b"%d" % (n - 3))
                 await trio.sleep(1)
             for n in range(37, 40):
-                assert await stand.read(fs, b"%d" % n) == stand.data[b"%d" % n]
+                assert await gc.read(fs, b"%d" % n) == gc.data[b"%d" % n]
             nursery.cancel_scope.cancel()
 
 
 async def test_charged_chunks_are_listed_and_referenced_ones_are_reported():
     """Pages are requested until one is empty; the last request reports the last references."""
-    owed, told = [b"%d" % n * 32 for n in range(3)], []
+    owed, reported = [b"%d" % n * 32 for n in range(3)], []
     counts = RefCounts(":memory:")
     counts.ref_chunks([Reference(owed[0], 1, 1)], b"family")
     counts.add_garbage(
@@ -130,14 +130,14 @@ async def test_charged_chunks_are_listed_and_referenced_ones_are_reported():
         if number > 1:
             raise UnknownMethod if number == 2 else Unreachable("it is down")
         at, _, named = args
-        told.extend(named)
+        reported.extend(named)
         return min(at + 2, 3), tuple((i, i == owed[1]) for i in owed[at : at + 2])
 
     assert [*await settle(counts, (1, 2, 3), ask, believe=False)] == [3]
-    assert told == owed[:1]
+    assert reported == owed[:1]
     since = {row.id: row.since for row in counts.garbage(CHUNK_TABLE, (b"", AT_REPLICAS), 9)}
     assert since == {owed[0]: 7, owed[1]: 0, owed[2]: 7}
     assert all(row.since for row in counts.garbage(NODE, (b"", AT_REPLICAS), 9))
-    told.clear()
+    reported.clear()
     await settle(counts, (1,), ask, believe=True)
-    assert told == owed
+    assert reported == owed

@@ -17,7 +17,7 @@ from dfs.volume.items import volume_key
 
 
 def held(world):
-    """Volumes with a journal, by machine that runs."""
+    """The volumes that have a journal, for each running machine."""
     return [set(node.journals._journals) - {SYSTEM_VOLUME} for node in world.nodes("metadata")]
 
 

@@ -12,20 +12,20 @@ from dfs.client.rollback import roll_back
 from dfs.client.snapshots import clone_volume, create_snapshot, delete_snapshot, find_snapshot
 from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
-from tests.unit.metadata.gc.gc_cluster import standing
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
 from tests.unit.metadata.gc.interruption import Interrupted
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("how", ["rolled back", "cloned"])
 async def test_a_snapshot_that_became_a_volume_may_be_deleted_at_once(monkeypatch, how):
-    async with standing() as stand, open_registry(stand.world.connect("o")) as volumes:
-        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-            await stand.write(fs, b"old")
+    async with gc_cluster() as gc, open_registry(gc.world.connect("o")) as volumes:
+        async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
+            await gc.write(fs, b"old")
             made = await create_snapshot(volumes, "v", "s")
-            await stand.remove(fs, b"old")
-            await stand.write(fs, b"new")
-        await stand.round(5)
+            await gc.remove(fs, b"old")
+            await gc.write(fs, b"new")
+        await gc.round(5)
         name, finish = "v", Registry.finish
         if how == "cloned":  # its name is there when the round begins, and nothing else
             name = "clone"
@@ -45,23 +45,23 @@ async def test_a_snapshot_that_became_a_volume_may_be_deleted_at_once(monkeypatc
                 await roll_back(volumes, "v", "s")
             await delete_snapshot(volumes, "v", "s")
 
-        await Interrupted(stand.cluster, stand.counts, then=then).run()
-        await stand.round(4)
-        async with stand.world.filesystem(stand.world.connect("d"), name) as fs:
-            assert await stand.read(fs, b"old") == stand.data[b"old"]
+        await Interrupted(gc.cluster, gc.counts, then=then).run()
+        await gc.round(4)
+        async with gc.world.filesystem(gc.world.connect("d"), name) as fs:
+            assert await gc.read(fs, b"old") == gc.data[b"old"]
 
 
 @pytest.mark.full
 async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeypatch):
     """It was asked for before the volume was marked, and is listed after the trees were looked up."""
     async with (
-        standing() as stand,
-        open_registry(stand.world.connect("o")) as volumes,
-        stand.world.filesystem(stand.world.connect("c"), "v") as fs,
+        gc_cluster() as gc,
+        open_registry(gc.world.connect("o")) as volumes,
+        gc.world.filesystem(gc.world.connect("c"), "v") as fs,
         trio.open_nursery() as nursery,
     ):
-        await stand.write(fs, b"old")
-        await stand.round(5)  # nothing of it is young any more
+        await gc.write(fs, b"old")
+        await gc.round(5)  # nothing of it is young any more
         asked, listed, made = trio.Event(), trio.Event(), trio.Event()
         transact = volumes.session.transact
 
@@ -81,8 +81,8 @@ async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeyp
                 if not asked.is_set():
                     nursery.start_soon(snapshot)
                     await asked.wait()
-                    await stand.remove(fs, b"old")
-                    await stand.write(fs, b"new")
+                    await gc.remove(fs, b"old")
+                    await gc.write(fs, b"new")
                 return await super()._mark_all(infos, number)
 
             async def _count(self, roots):
@@ -90,68 +90,68 @@ async def test_a_snapshot_is_asked_for_again_when_its_tree_may_have_gone(monkeyp
                 await made.wait()
                 await super()._count(roots)
 
-        await Slow(stand.cluster, stand.counts, urgent=True).run()
+        await Slow(gc.cluster, gc.counts, urgent=True).run()
         monkeypatch.undo()
-        await stand.round(4, urgent=True)
+        await gc.round(4, urgent=True)
         await clone_volume(volumes, "v", "then", await find_snapshot(volumes, "v", "s"))
-        async with stand.world.filesystem(stand.world.connect("d"), "then") as then:
-            assert await stand.read(then, b"new") == stand.data[b"new"]
+        async with gc.world.filesystem(gc.world.connect("d"), "then") as then:
+            assert await gc.read(then, b"new") == gc.data[b"new"]
 
 
 @pytest.mark.full
 async def test_a_collector_that_slept_lists_no_tree_that_another_one_has_collected():
-    async with standing(history="1s:1h") as stand, open_registry(stand.cluster) as volumes:
+    async with gc_cluster(history="1s:1h") as gc, open_registry(gc.cluster) as volumes:
         history = partial(states.history, volume_id=(await volumes.find("v")).volume_id)
 
         def give_up(txn):
             for state in history(txn):
                 states.drop_history(txn, history.keywords["volume_id"], state.seq)
 
-        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
-            await stand.write(fs, b"old")
+        async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
+            await gc.write(fs, b"old")
 
             async def then():
-                await stand.remove(fs, b"old")
-                await stand.round(5, urgent=True)
+                await gc.remove(fs, b"old")
+                await gc.round(5, urgent=True)
                 await volumes.session.transact(give_up)
 
-            sleeper = stand.world.connect("sleeper")
+            sleeper = gc.world.connect("sleeper")
             await Interrupted(sleeper, RefCounts(":memory:"), then=then).run()
         assert await volumes.read(history) == []
-        await stand.round(2)
+        await gc.round(2)
         assert len(await volumes.read(history)) == 1
 
 
 @pytest.mark.full
 async def test_uploads_in_flight_at_the_start_of_the_first_cycle_are_spared():
-    async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
         real = fs._chunks.sync
 
         async def sync():  # the chunk is there, and its commit comes after the round
             await real()
-            report = await stand.round(urgent=True)
+            report = await gc.round(urgent=True)
             assert (report.round, report.deleted) == (1, 0)
 
         fs._chunks.sync = sync
-        await stand.write(fs, b"file", 3 << 20)
+        await gc.write(fs, b"file", 3 << 20)
         fs._chunks.sync = real
-        await stand.round(3, urgent=True)
-        assert (await fsck(stand.cluster, "v", all_copies=True)).ok
+        await gc.round(3, urgent=True)
+        assert (await fsck(gc.cluster, "v", all_copies=True)).ok
 
 
 @pytest.mark.full
 async def test_a_collector_goes_on_after_others_while_a_node_is_down():
     """Trees that it counted may have been deleted since, but not at the node that is down."""
-    async with standing() as stand, stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+    async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
         for i in range(4):
-            await stand.write(fs, b"f%d" % i)
-        await stand.round(2)
-        earlier, stand.counts = stand.counts, RefCounts(":memory:")
-        await stand.remove(fs, b"f0", b"f1")
-        stand.world.machines[0].crash()
-        await stand.round(6, urgent=True)
-        assert stand.chunks() == [2, 2]
-        stand.counts = earlier
-        await stand.remove(fs, b"f2")
-        await stand.round(4, urgent=True)
-        assert stand.chunks() == [1, 1]
+            await gc.write(fs, b"f%d" % i)
+        await gc.round(2)
+        earlier, gc.counts = gc.counts, RefCounts(":memory:")
+        await gc.remove(fs, b"f0", b"f1")
+        gc.world.machines[0].crash()
+        await gc.round(6, urgent=True)
+        assert gc.chunks() == [2, 2]
+        gc.counts = earlier
+        await gc.remove(fs, b"f2")
+        await gc.round(4, urgent=True)
+        assert gc.chunks() == [1, 1]

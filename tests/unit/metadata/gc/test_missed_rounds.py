@@ -3,7 +3,7 @@
 import pytest
 
 from dfs.metadata.gc.cycle import GcCycle
-from tests.unit.metadata.gc.gc_cluster import standing
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 
 @pytest.mark.full
@@ -14,20 +14,20 @@ async def test_a_new_chunk_on_a_server_that_missed_cycles_is_not_deleted(
 ):
     """With `overtaken`, another collector has already announced a later cycle to the server."""
     monkeypatch.setattr(GcCycle, "KNOWN", known)
-    async with standing() as stand:
-        await stand.round(2)
-        server = stand.world.nodes("chunk")[0]
+    async with gc_cluster() as gc:
+        await gc.round(2)
+        server = gc.world.nodes("chunk")[0]
         hear = server.cycles.hear
 
         async def deaf(_number):
             return await hear(0)
 
         server.cycles.hear = deaf
-        number = (await stand.round(4)).round
+        number = (await gc.round(4)).round
         server.cycles.hear = hear
-        async with stand.world.filesystem(stand.world.connect("c"), "v") as fs:
+        async with gc.world.filesystem(gc.world.connect("c"), "v") as fs:
             chunk_id = await fs._chunks.put(b"uploaded, not yet committed", durable=True)
             if overtaken:
                 await hear(number + 2)
-            await stand.round(urgent=True)
+            await gc.round(urgent=True)
             assert bool(server.store.has(chunk_id)) == survives

@@ -13,7 +13,7 @@ from dfs.metadata.gc import retentionclock
 from dfs.metadata.gc.job import run_cycle
 from dfs.metadata.gc.retentionclock import Reading
 from dfs.testing.clusters.chunk_cluster import SimClock
-from tests.unit.metadata.gc.gc_cluster import standing
+from tests.unit.metadata.gc.gc_cluster import gc_cluster
 
 MINUTE = 60 * 10**9
 HOUR, DAY = 60 * MINUTE, 1440 * MINUTE
@@ -48,8 +48,8 @@ class Wrong(SimClock):
         return super().time_ns() + self.ahead
 
 
-async def one_round(stand):
-    report = await run_cycle(stand.cluster, stand.counts, urgent=False, dry=False)
+async def one_round(gc):
+    report = await run_cycle(gc.cluster, gc.counts, urgent=False, dry=False)
     await trio.sleep(5)
     return report
 
@@ -57,25 +57,25 @@ async def one_round(stand):
 @pytest.mark.full
 async def test_history_and_pins_survive_a_round_with_all_clocks_a_month_ahead():
     async with (
-        standing(history="1s:30d") as stand,
-        stand.world.filesystem(stand.world.connect("c"), "v") as fs,
-        open_registry(stand.world.connect("o")) as volumes,
+        gc_cluster(history="1s:30d") as gc,
+        gc.world.filesystem(gc.world.connect("c"), "v") as fs,
+        open_registry(gc.world.connect("o")) as volumes,
     ):
-        info, clock = await volumes.find("v"), stand.world.clock
+        info, clock = await volumes.find("v"), gc.world.clock
         history = partial(volumes.read, partial(states.history, volume_id=info.volume_id))
-        await stand.write(fs, b"a")
-        await one_round(stand)
+        await gc.write(fs, b"a")
+        await one_round(gc)
         (before,) = await history()
         pinned = await pin(volumes, info, None, by="a reader")
 
         clock.time_ns = lambda: SimClock.time_ns(clock) + 40 * DAY  # all daemons share this clock
-        await stand.write(fs, b"b")
-        report = await one_round(stand)
+        await gc.write(fs, b"b")
+        report = await one_round(gc)
         del clock.time_ns
         assert any("check the clocks" in why for why in report.held_up)
 
-        await stand.write(fs, b"c")
-        assert (await one_round(stand)).held_up == []
+        await gc.write(fs, b"c")
+        assert (await one_round(gc)).held_up == []
         assert before in await history()
         assert pinned.state in await list_snapshots(volumes, "v")
         assert (await create_snapshot(volumes, "v", "later")).time <= clock.time_ns()
@@ -83,9 +83,9 @@ async def test_history_and_pins_survive_a_round_with_all_clocks_a_month_ahead():
 
 async def test_one_clock_that_stays_ahead_is_outvoted(monkeypatch):
     monkeypatch.setattr(retentionclock, "DOUBT", MINUTE)
-    async with standing() as stand:
-        stand.cluster.clock = wrong = Wrong()
+    async with gc_cluster() as gc:
+        gc.cluster.clock = wrong = Wrong()
         wrong.ahead = 40 * DAY
         for _ in range(4):
-            assert (await retentionclock.tick(stand.cluster)).now <= stand.world.clock.time_ns()
+            assert (await retentionclock.tick(gc.cluster)).now <= gc.world.clock.time_ns()
             await trio.sleep(61)

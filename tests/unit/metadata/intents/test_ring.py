@@ -45,7 +45,7 @@ def new_disk(seed=0, *, quick=True, **options):
 
 
 async def three_frames(disk, size=SIZE):
-    """Behind the empty one that a ring is made with; the first is not needed any more."""
+    """Three frames after the ring's initial empty one; the first is no longer needed."""
     async with running(IntentRing.make(disk, size, SALT)) as ring:
         await await_reply(ring.append(A, intent(1)))
         await await_reply(ring.append(B, intent(7, 5000)))
@@ -165,7 +165,7 @@ async def test_the_last_frame_is_known_to_be_damaged_once_it_is_marked():
 
 
 @pytest.mark.parametrize(
-    ("harm", "said"),
+    ("harm", "message"),
     [
         (lambda disk: disk.unlink(RING), "is gone"),
         (lambda disk: disk.open(RING).truncate(PAGE), "of its"),
@@ -173,11 +173,11 @@ async def test_the_last_frame_is_known_to_be_damaged_once_it_is_marked():
         (lambda disk: disk.flip(MADE, 8), "format"),
     ],
 )
-async def test_a_lost_ring_is_not_recreated(harm, said):
+async def test_a_lost_ring_is_not_recreated(harm, message):
     disk = new_disk()
     await three_frames(disk)
     harm(disk)
-    with pytest.raises(StoreFailed, match=said):
+    with pytest.raises(StoreFailed, match=message):
         IntentRing.open(disk)
 
 

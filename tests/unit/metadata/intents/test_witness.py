@@ -38,7 +38,7 @@ class Stage:
         self.anybody = world.network.endpoint("anybody")
 
     async def sync(self, **options):
-        """One more operation; whether witnesses made it durable."""
+        """Sync one more operation, and return whether the witnesses made it durable."""
         self.count += 1
         before = self.session.statistics()["intents"]
         value = items.encode_xattr(b"%d" % self.count)
@@ -57,7 +57,7 @@ class Stage:
 
     @property
     def owner(self):
-        """As the holder knew it last."""
+        """The leader, as last known to the lease holder."""
         self._owner = self.session.statistics()["owner"] or self._owner
         return self._owner
 
@@ -132,13 +132,13 @@ async def test_a_partitioned_holder_is_replayed_and_keeps_its_session():
 
 async def test_a_lost_session_reports_no_loss_of_synced_data():
     async with stage() as s:
-        told = []
-        s.session.on_fenced(lambda _held, inos: told.append(inos))
+        reported = []
+        s.session.on_fenced(lambda _held, inos: reported.append(inos))
         assert await s.sync()
         s.world.network.isolate("holder")
         await s.ask(s.owner, "vol.close", s.session.sid)
         s.session._state.lose("it has heard so before it heard of the replay")
-        assert told == [set()]
+        assert reported == [set()]
         assert await s.seen() == s.count
 
 
@@ -173,14 +173,14 @@ async def test_a_restarted_witness_accepts_nothing_until_the_leader_permits_it()
 
 async def test_a_permit_that_a_seal_has_overtaken_is_void(monkeypatch):
     async with stage() as s:
-        homes, permit = s.node(1).homes, s.node(1).homes.permit
+        volumes, permit = s.node(1).homes, s.node(1).homes.permit
 
         async def late(*args):
             answer = await permit(*args)
             await s.ask(1, "intent.seal", answer[0])
             return answer
 
-        monkeypatch.setattr(homes, "permit", late)
+        monkeypatch.setattr(volumes, "permit", late)
         with pytest.raises(Busy, match="being replayed"):
             await s.ask(1, "intent.open", s.core.epoch)
 

@@ -18,8 +18,8 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.testing.simulator.processes import SimProcesses
 
 V = b"v" * 16
-HOMES = (0, 1, 2)
-FIRST = genesis(HOMES)
+REPLICAS = (0, 1, 2)
+FIRST = genesis(REPLICAS)
 
 
 class Map:
@@ -29,10 +29,10 @@ class Map:
         self.nodes = [
             SimpleNamespace(number=i, metadata_addr=f"tcp://n{i}:1") for i in range(count)
         ]
-        self.homes = HOMES
+        self.replica_nodes = REPLICAS
 
     def volume_replicas(self, volume):
-        return self.homes
+        return self.replica_nodes
 
 
 class Cluster:

@@ -58,7 +58,7 @@ def as_older_versions_see_it(disk):
 
 
 async def lives(seed, *, steps=150):
-    """Volumes come, write, are trimmed and end, in segments that come and go, with power cuts."""
+    """Create, write, trim and delete volumes across segment changes and power cuts."""
     rnd = random.Random(seed)
     disk = SimDisk(rnd)
     durable, at = set(), 0
@@ -138,7 +138,7 @@ async def test_older_versions_would_miss_entries_of_journals_in_pieces(monkeypat
 
 
 async def test_a_forgotten_journal_is_never_recreated():
-    """Whatever comes late: a genesis, a message, a question; and after a power cut, too."""
+    """This holds for a late genesis, message or query, and also after a power cut."""
     async with cluster() as c:
         for k in range(2):
             for host in c.hosts:
@@ -179,7 +179,7 @@ async def test_a_replica_that_missed_the_deletion_learns_it_on_request():
 
 
 async def test_a_non_member_does_not_vote_for_a_deleted_volume():
-    """Two of three have forgotten it: the third can neither decide anything nor lose its way."""
+    """Two of three replicas have forgotten the volume; the third cannot choose any entry."""
     async with cluster() as c:
         await c.journal(2).acquire(5)
         c.hosts[0].forget(V)

@@ -21,7 +21,7 @@ def asked(b):
 
 
 def settled(quick):
-    """Node 0 owns the journal of three; node `quick` was the quicker one for the first entries."""
+    """Node 0 leads three replicas, and node `quick` acknowledged the first entries faster."""
     b = Bench(3, (0, 1, 2))
     b.own(0)
     b.go(ALL)

@@ -21,7 +21,7 @@ from dfs.testing.clusters.chunk_cluster import SimClock
 from dfs.testing.journal.simulation import genesis
 from dfs.testing.simulator.processes import SimProcesses
 from dfs.volume import entries
-from tests.unit.metadata.journal.host_cluster import FIRST, HOMES, V, cluster
+from tests.unit.metadata.journal.host_cluster import FIRST, REPLICAS, V, cluster
 
 
 async def test_entries_of_a_new_journal_are_readable_on_all_replicas():
@@ -34,10 +34,10 @@ async def test_entries_of_a_new_journal_are_readable_on_all_replicas():
         assert journal.is_leader
         assert [await journal.propose(b"entry %d" % k, 5) for k in range(3)] == [2, 3, 4]
         await trio.sleep(0.5)
-        for i in HOMES:
+        for i in REPLICAS:
             other = c.journal(i)
             assert other.leader == 1
-            assert other.members == HOMES
+            assert other.members == REPLICAS
             assert other.entries(1) == [(k + 2, b"entry %d" % k) for k in range(3)]
             assert other.genesis == FIRST
         assert seen == journal.entries(1)
@@ -180,9 +180,9 @@ async def test_everything_acknowledged_survives_a_power_cut_of_all_nodes():
         await journal.acquire(5)
         for k in range(10):
             await journal.propose(b"%d" % k, 5)
-        for i in HOMES:
+        for i in REPLICAS:
             c.stop(i)
-        for i in HOMES:
+        for i in REPLICAS:
             await c.start(i)
         again = c.journal(2)
         await again.acquire(5)
@@ -242,7 +242,7 @@ async def test_members_move_and_the_log_shrinks():
         await journal.acquire(5)
         for k in range(40):
             await journal.propose(b"entry %d" % k, 5)
-        c.map.homes = (0, 3, 4)
+        c.map.replica_nodes = (0, 3, 4)
         entry = entries.encode(entries.CONFIG, 0, journal.config_version + 1, (0, 3, 4))
         assert await journal.propose(entry, 5) == 42
         assert await journal.propose(b"after", 5) == 43
@@ -266,7 +266,7 @@ async def test_status_reports_the_durable_entries():
         (status,), _ = await c.ends[1].call("tcp://n0:1", "jrnl.status", (V,), timeout=5)
         assert status["chosen"] == 2
         assert status["owned"] is True
-        assert status["members"] == HOMES
+        assert status["members"] == REPLICAS
         with pytest.raises(NotFound):
             await c.ends[1].call("tcp://n0:1", "jrnl.status", (b"w" * 16,), timeout=5)
 
@@ -306,7 +306,7 @@ async def test_a_subscriber_may_use_the_journal_from_its_callback():
 
 
 def counted(monkeypatch, log):
-    """How often the timers' task of a log's node looks around."""
+    """Count the wake-ups of the timer task on a log's node."""
     looks = []
     idle = log.idle
     monkeypatch.setattr(log, "idle", lambda now: looks.append(now) or idle(now))
@@ -314,20 +314,20 @@ def counted(monkeypatch, log):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("told", [True, False])
-async def test_the_task_of_a_follower_sleeps_until_its_log_needs_a_mark(monkeypatch, told):
-    if not told:  # the mutant does not wake the idle task when a mark is due
+@pytest.mark.parametrize("notified", [True, False])
+async def test_the_task_of_a_follower_sleeps_until_its_log_needs_a_mark(monkeypatch, notified):
+    if not notified:  # the mutant does not wake the idle task when a mark is due
         never = property(lambda _: False, lambda *_: None)
         monkeypatch.setattr(JournalHost, "_resting", never, raising=False)
     async with cluster() as c:
         journal = c.journal(0)
         await journal.acquire(5)
         await trio.sleep(60)  # all replicas are current and idle
-        logs = [c.hosts[i].log for i in HOMES]
-        assert all(log._marked == log._synced for log in logs) == told
+        logs = [c.hosts[i].log for i in REPLICAS]
+        assert all(log._marked == log._synced for log in logs) == notified
         looks = [counted(monkeypatch, log) for log in logs]
         await trio.sleep(10)
-        assert not told or max(map(len, looks)) <= 10  # one per second, for distant deadlines
+        assert not notified or max(map(len, looks)) <= 10  # one per second, for distant deadlines
         before = [log._synced for log in logs]
         began, count = trio.current_time(), 0
         while trio.current_time() < began + 2:
@@ -339,4 +339,4 @@ async def test_the_task_of_a_follower_sleeps_until_its_log_needs_a_mark(monkeypa
         assert max(map(len, looks[1:])) < 60, "far fewer looks than votes"
         assert len(looks[0]) > 0.8 * lasted / 0.02, "the owner has timers to look at"
         await trio.sleep(0.6)  # by then the others have learned the entries chosen without them
-        assert not told or all(log._marked == log._synced for log in logs)
+        assert not notified or all(log._marked == log._synced for log in logs)

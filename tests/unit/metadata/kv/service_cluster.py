@@ -34,7 +34,7 @@ class World:
         )
         return result
 
-    def homes(self, key):
+    def replicas(self, key):
         return self.map.read_replicas(METADATA, partition_of_row(row_of(0, key)))
 
     async def start(self, nursery, number, cluster_map, **given):

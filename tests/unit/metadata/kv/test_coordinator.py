@@ -54,12 +54,12 @@ class Bench:
         self.maps = {node.number: cluster_map for node in cluster_map.nodes}
         self.row = row_of(0, key)
         self.partition = partition_of_row(self.row)
-        self.homes = cluster_map.read_replicas(METADATA, self.partition)
+        self.primaries = cluster_map.read_replicas(METADATA, self.partition)
         self.replicas = {
             node.number: Replica(node.number, cluster_map) for node in cluster_map.nodes
         }
         self.down = set()
-        self.me = self.homes[0] if coordinator is None else coordinator
+        self.me = self.primaries[0] if coordinator is None else coordinator
         self.core = self.restart(self.me, cluster_map)
         self.results = {}
         self.sent = []
@@ -135,8 +135,8 @@ def test_a_put_reaches_all_replicas_and_a_get_returns_it():
     b = Bench(make_map(5))
     context, siblings, info = b.result(b.put(b"v"))
     assert siblings == 1
-    assert set(info["acked"]) <= set(b.homes)
-    assert [b.held(n) for n in b.homes] == [(b"v",)] * 3
+    assert set(info["acked"]) <= set(b.primaries)
+    assert [b.held(n) for n in b.primaries] == [(b"v",)] * 3
     values, seen, info = b.result(b.get())
     assert (values, seen) == ((b"v",), context)
     assert len(info["acked"]) == 2
@@ -146,7 +146,7 @@ def test_a_put_reaches_all_replicas_and_a_get_returns_it():
 def test_a_key_never_written_has_no_values_and_is_not_written_by_reading():
     b = Bench(make_map(3))
     assert b.result(b.get())[:2] == ((), b"")
-    assert [b.replicas[n].table.get(b.row) for n in b.homes] == [None] * 3
+    assert [b.replicas[n].table.get(b.row) for n in b.primaries] == [None] * 3
 
 
 def test_nothing_is_sent_before_the_own_copy_is_durable():
@@ -185,12 +185,12 @@ def test_contexts_supersede_and_blind_puts_make_siblings():
 
 def test_a_put_without_a_context_supersedes_the_values_of_a_read_quorum():
     b = Bench(make_map(5))
-    other = b.homes[1]
+    other = b.primaries[1]
     b.replicas[b.me].fault = Unreachable("cut off")
     b.restart(other, b.core.map)
     b.result(b.put(b"old"))
-    b.replicas[b.homes[0]].fault = None
-    b.restart(b.homes[0], b.core.map)
+    b.replicas[b.primaries[0]].fault = None
+    b.restart(b.primaries[0], b.core.map)
     assert b.held(b.me) == ()  # the coordinator itself has not seen it
     assert b.result(b.put(b"new", None))[1] == 1
     assert b.result(b.get())[0] == (b"new",)
@@ -198,48 +198,48 @@ def test_a_put_without_a_context_supersedes_the_values_of_a_read_quorum():
 
 def test_only_a_replica_coordinates():
     b = Bench(make_map(5))
-    stranger = next(n for n in b.replicas if n not in b.homes)
+    stranger = next(n for n in b.replicas if n not in b.primaries)
     b.restart(stranger, b.core.map)
     with pytest.raises(NotHome) as e:
         b.get()
-    assert e.value.details == b.homes
+    assert e.value.details == b.primaries
 
 
 def test_operations_succeed_with_one_of_three_replicas_down():
     b = Bench(make_map(3))
-    b.replicas[b.homes[2]].fault = Unreachable("refused")
+    b.replicas[b.primaries[2]].fault = Unreachable("refused")
     _, _, info = b.result(b.put(b"v"))
-    assert sorted(info["acked"]) == sorted(b.homes[:2])
-    b.restart(b.homes[1], b.core.map)
+    assert sorted(info["acked"]) == sorted(b.primaries[:2])
+    b.restart(b.primaries[1], b.core.map)
     assert b.result(b.get())[0] == (b"v",)
 
 
 def test_a_hint_replaces_a_failed_replica_for_w_but_not_for_pw():
     b = Bench(make_map(6))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = Unreachable("refused")
     strict = b.put(b"v", pw=2, w=2)
     loose = b.put(b"w", pw=1, w=2)
     b.advance(1)
     with pytest.raises(NoQuorum, match=r"2 of 3 needed.*unreachable") as e:
         b.result(strict)
-    wanted, told = e.value.details
+    wanted, reported = e.value.details
     assert wanted == "2 of 3"
-    assert told[b.me] == "ok"
-    assert "keeps its copy" in told[b.homes[1]]
+    assert reported[b.me] == "ok"
+    assert "keeps its copy" in reported[b.primaries[1]]
     info = b.result(loose)[2]
     assert info["acked"] == (b.me,)
     assert info["hinted"]
     preference = b.core.map.preference(METADATA, b.partition)
     keepers = [n for n in preference if b.replicas[n].hints.kept]
     assert keepers == list(preference[3:5])
-    assert {t for n in keepers for _, _, t in b.replicas[n].hints.kept} == set(b.homes[1:])
+    assert {t for n in keepers for _, _, t in b.replicas[n].hints.kept} == set(b.primaries[1:])
 
 
 def test_a_replica_known_to_be_down_is_hinted_at_once():
     b = Bench(make_map(6))
-    b.down = {b.homes[2]}
-    b.replicas[b.homes[2]].fault = "silent"
+    b.down = {b.primaries[2]}
+    b.replicas[b.primaries[2]].fault = "silent"
     b.result(b.put(b"v"))
     assert any(request[0] == HINT for _, request in b.sent)
     assert b.core.statistics()["under_way"] == 1  # the copy for the silent one is awaited
@@ -247,18 +247,18 @@ def test_a_replica_known_to_be_down_is_hinted_at_once():
 
 def test_without_fallbacks_the_coordinator_keeps_the_hint_and_it_does_not_count():
     b = Bench(make_map(3))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = Unreachable("refused")
     token = b.put(b"v", pw=0, w=2)
     b.advance(1)
-    assert {t for _, _, t in b.replicas[b.me].hints.kept} == set(b.homes[1:])
+    assert {t for _, _, t in b.replicas[b.me].hints.kept} == set(b.primaries[1:])
     with pytest.raises(NoQuorum):
         b.result(token)
 
 
 def test_a_slow_replica_is_replaced_by_a_fallback():
     b = Bench(make_map(6))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = "silent"
     token = b.put(b"v", pw=1)
     assert token not in b.results
@@ -268,7 +268,7 @@ def test_a_slow_replica_is_replaced_by_a_fallback():
 
 def test_the_deadline_ends_an_operation_and_names_the_unresponsive_nodes():
     b = Bench(make_map(3))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = "silent"
     put, get = b.put(b"v"), b.get()
     b.advance(5.1)
@@ -281,7 +281,7 @@ def test_the_deadline_ends_an_operation_and_names_the_unresponsive_nodes():
 
 def test_a_late_copy_finishes_in_the_background_or_is_hinted():
     b = Bench(make_map(6))
-    b.replicas[b.homes[2]].fault = "silent"
+    b.replicas[b.primaries[2]].fault = "silent"
     b.result(b.put(b"v"))
     ((ticket, _, _, request),) = b.silent
     assert request[0] == MERGE
@@ -292,8 +292,8 @@ def test_a_late_copy_finishes_in_the_background_or_is_hinted():
 
 def test_a_lost_request_is_sent_again_with_the_same_register():
     b = Bench(make_map(3))
-    victim = b.homes[1]
-    b.replicas[b.homes[2]].fault = Unreachable("refused")
+    victim = b.primaries[1]
+    b.replicas[b.primaries[2]].fault = Unreachable("refused")
     b.replicas[victim].fault = Busy("later")
     token = b.put(b"v")
     b.replicas[victim].fault = None
@@ -306,7 +306,7 @@ def test_a_lost_request_is_sent_again_with_the_same_register():
 def test_a_read_asks_another_replica_when_one_is_slow():
     b = Bench(make_map(3))
     b.result(b.put(b"v"))
-    first = b.core.order(b.homes)[1]
+    first = b.core.order(b.primaries)[1]
     b.replicas[first].fault = "silent"
     token = b.get()
     assert token not in b.results
@@ -318,25 +318,25 @@ def test_a_read_asks_another_replica_when_one_is_slow():
 def test_the_hedging_delay_follows_the_usual_latency():
     b = Bench(make_map(3))
     for _ in range(300):
-        b.core.observe(b.homes[1], 0.05)
-    assert 0.08 < b.core.hedge_delay([b.homes[0], b.homes[1]]) < 0.13
+        b.core.observe(b.primaries[1], 0.05)
+    assert 0.08 < b.core.hedge_delay([b.primaries[0], b.primaries[1]]) < 0.13
     for _ in range(300):
-        b.core.observe(b.homes[1], 0.001)
-    assert b.core.hedge_delay([b.homes[1]]) == 0.01
+        b.core.observe(b.primaries[1], 0.001)
+    assert b.core.hedge_delay([b.primaries[1]]) == 0.01
 
 
 def test_different_answers_are_written_back_to_w_before_the_answer():
     b = Bench(make_map(3))
-    b.replicas[b.homes[1]].fault = b.replicas[b.homes[2]].fault = Unreachable("refused")
+    b.replicas[b.primaries[1]].fault = b.replicas[b.primaries[2]].fault = Unreachable("refused")
     b.put(b"v")  # reaches the coordinator's own disk only
     b.advance(1)
-    b.replicas[b.homes[1]].fault = b.replicas[b.homes[2]].fault = None
+    b.replicas[b.primaries[1]].fault = b.replicas[b.primaries[2]].fault = None
 
     copies = []
     finish = b.core.finish
 
     def count(operation, result):
-        copies.append(sum(b.held(n) == (b"v",) for n in b.homes))
+        copies.append(sum(b.held(n) == (b"v",) for n in b.primaries))
         finish(operation, result)
 
     b.core.finish = count
@@ -344,15 +344,15 @@ def test_different_answers_are_written_back_to_w_before_the_answer():
     assert values == (b"v",)
     assert copies[0] >= 2
     assert info["repaired"]
-    assert [b.held(n) for n in b.homes] == [(b"v",)] * 3
+    assert [b.held(n) for n in b.primaries] == [(b"v",)] * 3
 
 
 def test_a_read_that_cannot_repair_fails_unless_it_is_eventual():
     b = Bench(make_map(3))
-    b.replicas[b.homes[1]].fault = b.replicas[b.homes[2]].fault = Unreachable("refused")
+    b.replicas[b.primaries[1]].fault = b.replicas[b.primaries[2]].fault = Unreachable("refused")
     b.put(b"v")
     b.advance(1)
-    b.replicas[b.homes[1]].fault = b.replicas[b.homes[2]].fault = None
+    b.replicas[b.primaries[1]].fault = b.replicas[b.primaries[2]].fault = None
 
     def break_on_merge(node, request):
         b.replicas[node].fault = DiskFull("full") if request[0] == MERGE else None
@@ -367,7 +367,7 @@ def test_a_read_that_cannot_repair_fails_unless_it_is_eventual():
 
 def test_fallbacks_answer_reads_that_require_no_primary_replica():
     b = Bench(make_map(6))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = Unreachable("refused")
     b.result(b.put(b"v", pw=0))
     values, _, info = b.result(b.get(pr=0))
@@ -391,7 +391,7 @@ def test_a_resend_is_the_same_write():
 
 def test_a_resend_joins_the_write_under_way():
     b = Bench(make_map(3))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = "silent"
     first = b.put(b"v", request=b"r" * 16)
     second = b.put(b"v", request=b"r" * 16)
@@ -403,13 +403,13 @@ def test_a_resend_joins_the_write_under_way():
 
 def test_after_no_quorum_a_resend_sends_the_identical_register():
     b = Bench(make_map(3))
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = Unreachable("refused")
     first = b.put(b"v", request=b"r" * 16)
     b.advance(1)
     with pytest.raises(NoQuorum):
         b.result(first)
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = None
     assert b.result(b.put(b"v", request=b"r" * 16))[1] == 1
     assert sum(r[0] == MINT for _, r in b.sent) == 1
@@ -421,7 +421,7 @@ def test_a_request_id_is_not_taken_for_two_keys_and_is_forgotten_in_time():
     b.result(b.put(b"v", request=b"r" * 16))
     own = b.row
     b.row = row_of(0, b"other")
-    b.homes = b.core.map.read_replicas(METADATA, partition_of_row(b.row))
+    b.primaries = b.core.map.read_replicas(METADATA, partition_of_row(b.row))
     with pytest.raises(InvalidArgument, match="another key"):
         b.put(b"v", request=b"r" * 16)
     b.row = own
@@ -459,7 +459,7 @@ def test_sibling_limits():
 )
 def test_levels(level, down, reads, writes):
     b = Bench(make_map(3))
-    for node in b.homes[3 - down :]:
+    for node in b.primaries[3 - down :]:
         b.replicas[node].fault = Unreachable("refused")
     put, get = b.put(b"v", level=level), b.get(level=level)
     b.advance(1)
@@ -475,7 +475,7 @@ def test_local_quorum_and_each_zone():
     zones = ["east", "east", "east", "west", "west", "west"]
     params = ReplicationParams(5, 3, 3, 3)
     b = Bench(make_map(6, zones=zones, params=params))
-    of_zone = {z: [n for n in b.homes if zones[n] == z] for z in ("east", "west")}
+    of_zone = {z: [n for n in b.primaries if zones[n] == z] for z in ("east", "west")}
     mine = zones[b.me]
     other = "west" if mine == "east" else "east"
     for node in of_zone[other]:
@@ -569,7 +569,7 @@ def test_in_joint_epochs_w_is_needed_in_both_sets():
     for replica in b.replicas.values():
         replica.registers.follow(new)
     old_row, new_row = new.write_sets(METADATA, b.partition)
-    assert old_row == b.homes
+    assert old_row == b.primaries
     b.restart(next(n for n in old_row if n in new_row), new)
     only_new = [n for n in new_row if n not in old_row]
     shared = [n for n in new_row if n in old_row and n != b.me]
@@ -622,13 +622,13 @@ def test_a_map_in_the_middle_of_a_write_starts_its_quorums_again():
     b = Bench(make_map(5))
     new = moved(b, b.core.map)
     joined(b, new)
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = "silent"
     token = b.put(b"v")
     late = list(b.silent)
     for replica in b.replicas.values():
         replica.registers.follow(new)
-    for node in b.homes[1:]:
+    for node in b.primaries[1:]:
         b.replicas[node].fault = None
     b.run(b.core.on_map(b.now, new))
     b.result(token)

@@ -70,7 +70,7 @@ async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(
     async with running() as world:
         keys = client_of(world)
         await keys.put(b"k", bytes(5000), w=3)
-        full = [world.stores[node]._state.reserve for node in world.homes(b"k")[1:]]
+        full = [world.stores[node]._state.reserve for node in world.replicas(b"k")[1:]]
         monkeypatch.setattr(Reserve, "missing", property(lambda reserve: reserve in full))
         with pytest.raises(DiskFull):
             await keys.put(b"k", bytes(6000))
@@ -81,7 +81,7 @@ async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(
 async def test_plain_puts_to_a_busy_key_succeed_although_its_first_replica_is_full(monkeypatch):
     async with running() as world:
         keys = client_of(world)
-        full = world.stores[world.homes(b"k")[0]]._state.reserve
+        full = world.stores[world.replicas(b"k")[0]]._state.reserve
         monkeypatch.setattr(Reserve, "missing", property(lambda reserve: reserve is full))
         async with trio.open_nursery() as writers:
             for n in range(12):

@@ -239,8 +239,8 @@ def test_a_node_that_regains_a_partition_gets_a_new_actor():
     maps = moving(n)
     for new in maps:
         n.registers.follow(new)
-        home = n.number in new.read_replicas(METADATA, PARTITION)
-        assert (n.registers.actors.actor(PARTITION) is not None) == home
+        is_replica = n.number in new.read_replicas(METADATA, PARTITION)
+        assert (n.registers.actors.actor(PARTITION) is not None) == is_replica
     assert n.registers.actors.actor(PARTITION) != first
     n.run()
     again = Node(maps[-1], n.number, n.table)

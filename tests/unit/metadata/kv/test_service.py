@@ -19,9 +19,9 @@ async def test_put_get_delete_through_any_node():
         context, siblings, _ = await w.call(0, "kv.put", 0, b"k", b"v", None, {})
         assert siblings == 1
         for node in range(5):
-            values, seen, told = await w.call(node, "kv.get", 0, b"k", {})
+            values, seen, reported = await w.call(node, "kv.get", 0, b"k", {})
             assert (values, seen) == ((b"v",), context)
-            assert told["coordinator"] in w.homes(b"k")
+            assert reported["coordinator"] in w.replicas(b"k")
         assert await w.call(1, "kv.get", 1, b"k", {}) != await w.call(1, "kv.get", 0, b"k", {})
         await w.call(2, "kv.put", 0, b"k", None, context, {})
         assert (await w.call(3, "kv.get", 0, b"k", {}))[0] == ()
@@ -81,7 +81,7 @@ async def test_writes_are_gathered_after_a_busy_pass_and_a_lone_writer_never_wai
 
 async def test_one_node_down_is_not_noticed_and_two_are_named():
     async with running(3) as w:
-        first, second, third = w.homes(b"k")
+        first, second, third = w.replicas(b"k")
         await w.call(first, "kv.put", 0, b"k", b"v", None, {})
         w.crash(third)
         context = (await w.call(first, "kv.put", 0, b"k", b"w", None, {}))[0]
@@ -97,11 +97,11 @@ async def test_one_node_down_is_not_noticed_and_two_are_named():
 
 async def test_a_request_is_forwarded_at_most_once():
     async with running(5) as w:
-        stranger = next(n for n in range(5) if n not in w.homes(b"k"))
+        stranger = next(n for n in range(5) if n not in w.replicas(b"k"))
         with pytest.raises(NotHome):
             await w.call(stranger, "kv.get", 0, b"k", {}, True)
-        for home in w.homes(b"k"):
-            w.crash(home)
+        for replica in w.replicas(b"k"):
+            w.crash(replica)
         with pytest.raises(Unreachable):
             await w.call(stranger, "kv.get", 0, b"k", {})
 
@@ -113,7 +113,7 @@ async def test_a_full_replica_does_not_hide_an_earlier_attempt_of_a_forwarded_pu
 
     answers = iter([None, DiskFull(), None, Busy(), DiskFull()])  # None admits at the forwarder.
     async with running(5, admit=admit) as w:
-        stranger = next(n for n in range(5) if n not in w.homes(b"k"))
+        stranger = next(n for n in range(5) if n not in w.replicas(b"k"))
         for may_be_stored in (False, True):
             with pytest.raises(DiskFull) as refusal:
                 await w.call(stranger, "kv.put", 0, b"k", b"v", b"", {})
@@ -171,7 +171,7 @@ async def test_scans_find_every_key_once_in_pages_and_no_deleted_one():
 @pytest.mark.full
 async def test_a_scan_reads_keys_that_differ_with_repair():
     async with running(3) as w:
-        first, second, third = w.homes(b"k")
+        first, second, third = w.replicas(b"k")
         w.crash(second)
         w.crash(third)
         with pytest.raises(NoQuorum):
@@ -188,10 +188,10 @@ async def test_a_scan_reads_keys_that_differ_with_repair():
 async def test_a_node_with_an_old_map_learns_the_new_one_from_a_refusal():
     async with running(5) as w:
         partition = partition_of_row(row_of(0, b"k"))
-        leaving = w.homes(b"k")[2]
+        leaving = w.replicas(b"k")[2]
         new = w.map.begin([member(n, weight=float(n != leaving)) for n in range(5)])
         assert new.old_replicas(METADATA, partition)
-        coordinator = w.homes(b"k")[0]
+        coordinator = w.replicas(b"k")[0]
         for number, keeper in w.keepers.items():
             if number != coordinator:
                 keeper.offer(new)

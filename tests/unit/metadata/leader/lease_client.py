@@ -45,7 +45,7 @@ class Client:
         return self
 
     async def ask(self, method, *args, at=None):
-        at = at or homes(self.cluster)[0]
+        at = at or replicas_of(self.cluster)[0]
         return await self.raw.call(at, "vol." + method, VOLUME, *args, timeout=6.0)
 
     async def commit(self, *txns, epoch=0, again=False, at=None):
@@ -57,7 +57,7 @@ class Client:
         return await self.ask("watch", self.sid, self.seq if have is None else have, wait)
 
     async def hold(self):
-        """Ask until the delegation is granted; (epoch, seconds that it took)."""
+        """Request the write lease until it is granted; return the epoch and the elapsed seconds."""
         start = trio.current_time()
         while True:
             epoch, _, wait, _ = await self.ask("delegate", self.sid)
@@ -74,5 +74,5 @@ class Client:
         return state
 
 
-def homes(c):
+def replicas_of(c):
     return c.map().volume_replicas(VOLUME)

@@ -70,5 +70,5 @@ async def opened(cluster, name="c", mode="rw"):
     return await Session(cluster, name).open(mode)
 
 
-def homes(cluster):
+def replicas_of(cluster):
     return cluster.map().volume_replicas(VOLUME)

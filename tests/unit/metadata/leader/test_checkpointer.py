@@ -10,7 +10,7 @@ from dfs.metadata.leader import checkpointer, throttle
 from dfs.testing.clusters.metadata_cluster import SALT, RawVolumeClient, nonce
 from dfs.volume import entries, tree
 from dfs.volume.items import inode_key
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
 
 
 async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monkeypatch):
@@ -41,7 +41,7 @@ async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monke
         assert (await a.commit(reads, base=covered - 1))[1] == (False,)
         assert (await a.commit(txn([put(4)], keys=[inode_key(5)]), base=covered))[1] == (True,)
         last = a.no
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         assert (await a.commit(reads, base=covered - 1))[1] == (False,)
         assert (await a.commit(txn([put(4)], keys=[inode_key(5)]), no=last))[1] == (True,)
         behind = await a.watch(have=1)
@@ -142,7 +142,7 @@ async def test_commits_that_outrun_checkpoints_are_slowed(monkeypatch, mutant):
 @pytest.mark.full
 @pytest.mark.parametrize("mutant", [False, True], ids=["right", "mutant"])
 async def test_commits_are_throttled_to_the_checkpoint_rate(monkeypatch, mutant):
-    """A steady pace instead of full speed and standstill in turns."""
+    """The rate is steady, and does not alternate between full speed and a stall."""
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 3000)
     monkeypatch.setattr(checkpointer, "READ_BYTES", 500)
     if mutant:  # nothing is slowed before the end

@@ -7,7 +7,7 @@ from dfs.errors import Fenced, InUse, InvalidArgument, VolumeDeleted
 from dfs.metadata.leader import service, write_lease
 from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, Delete, GrantLease, Open
-from tests.unit.metadata.leader.lease_client import Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import Client, cluster, replicas_of, txn
 from tests.unit.metadata.leader.lease_journal import Journal
 
 # ------------------------------------------------------------------------------------- the core
@@ -63,7 +63,7 @@ def test_a_forced_deletion_does_not_recall_the_write_lease():
 
 
 async def delete(c, *, force=False, at=0):
-    return await Client(c, "deleter").ask("delete", force, "an operator", at=homes(c)[at])
+    return await Client(c, "deleter").ask("delete", force, "an operator", at=replicas_of(c)[at])
 
 
 async def test_a_volume_in_use_is_kept_and_its_users_are_named():
@@ -90,12 +90,12 @@ async def test_all_replicas_report_a_deleted_volume_at_once():
         for ask in (a.watch, lambda: a.commit(txn(5), epoch=1)):
             with pytest.raises(Fenced, match="deleted by an operator"):
                 await ask()
-        for home in homes(c):
+        for replica in replicas_of(c):
             with pytest.raises(VolumeDeleted, match="deleted by an operator"):
-                await a.raw.call(home, "vol.open", b"v" * 16, "rw", b"n" * 16, "", timeout=6.0)
+                await a.raw.call(replica, "vol.open", b"v" * 16, "rw", b"n" * 16, "", timeout=6.0)
         assert trio.current_time() - began < 1
         assert await delete(c) == ()
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         with pytest.raises(VolumeDeleted):
             await Client(c, "b").open()
 
@@ -117,8 +117,8 @@ async def test_sessions_that_a_deletion_left_open_are_closed(monkeypatch):
     monkeypatch.setattr(service, "EXPIRY_LOOK", 1.0)
     async with cluster() as c:
         a = await Client(c, "a").open()
-        home = c.nodes[homes(c)[0]].node.homes.find(b"v" * 16)
-        await home.current_term().execute(Delete(99, "who died then", force=True))
+        replica = c.nodes[replicas_of(c)[0]].node.homes.find(b"v" * 16)
+        await replica.current_term().execute(Delete(99, "who died then", force=True))
         await trio.sleep(3)
         with pytest.raises(Fenced, match="deleted by who died then"):
             await a.watch()

@@ -8,7 +8,7 @@ import trio
 
 from dfs.errors import Fenced, VolumeDeleted
 from dfs.metadata.leader.requests import Delete
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
 
 
 async def ended(c, at):
@@ -26,17 +26,17 @@ async def c_call(c, at, method, *args):
 async def test_each_replica_learns_of_the_deletion_from_its_journal():
     async with cluster() as c:
         a = await Client(c, "a").open()
-        home = c.nodes[homes(c)[0]].node.homes.find(VOLUME)
-        assert not any([await ended(c, at) for at in homes(c)])
-        await home.current_term().execute(Delete(99, "who died then", force=True))
-        assert not any([await ended(c, at) for at in homes(c)]), "somebody has it open"
+        replica = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME)
+        assert not any([await ended(c, at) for at in replicas_of(c)])
+        await replica.current_term().execute(Delete(99, "who died then", force=True))
+        assert not any([await ended(c, at) for at in replicas_of(c)]), "somebody has it open"
         await a.ask("delete", True, "an operator")
         await trio.sleep(1)
-        assert all([await ended(c, at) for at in homes(c)])
-        c.nodes[homes(c)[1]].crash()
-        await c.nodes[homes(c)[1]].start()
+        assert all([await ended(c, at) for at in replicas_of(c)])
+        c.nodes[replicas_of(c)[1]].crash()
+        await c.nodes[replicas_of(c)[1]].start()
         await trio.sleep(1)
-        assert all([await ended(c, at) for at in homes(c)])
+        assert all([await ended(c, at) for at in replicas_of(c)])
 
 
 async def test_replies_are_unchanged_after_the_journal_is_forgotten():
@@ -63,12 +63,12 @@ async def test_replies_are_unchanged_after_the_journal_is_forgotten():
                     found[method] = type(e)
             return found
 
-        before = await answers(homes(c)[0])
+        before = await answers(replicas_of(c)[0])
         assert before["open"] is before["take"] is VolumeDeleted
         assert before["watch"] is before["commit"] is Fenced
-        for forgetting in homes(c):
+        for forgetting in replicas_of(c):
             await c_call(c, forgetting, "jrnl.forget", (VOLUME,))
-            for at in homes(c):
+            for at in replicas_of(c):
                 assert await answers(at) == before
         for method, *args in ("sync",), ("mark", 0), ("flush", 0):
             with pytest.raises(VolumeDeleted):
@@ -88,7 +88,7 @@ async def test_pending_requests_are_answered_when_the_journal_is_forgotten():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(watch)
             await trio.sleep(0.1)
-            for at in reversed(homes(c)):
+            for at in reversed(replicas_of(c)):
                 await c_call(c, at, "jrnl.forget", (VOLUME,))
         assert len(answers) == 1
 
@@ -101,10 +101,10 @@ async def test_nothing_of_the_volume_stays_in_memory():
         await a.ask("delete", True, "an operator")
         held = []
         for node in c.nodes.values():
-            home = node.node.homes.find(VOLUME)
-            held.append(weakref.ref(home))
-        del home
-        for at in homes(c):
+            replica = node.node.homes.find(VOLUME)
+            held.append(weakref.ref(replica))
+        del replica
+        for at in replicas_of(c):
             await c_call(c, at, "jrnl.forget", (VOLUME,))
         await trio.sleep(30)
         gc.collect()

@@ -9,7 +9,7 @@ from dfs.metadata.leader.exclusion import Excluded
 from dfs.metadata.leader.requests import Checkpoint, Close, GrantLease, Open
 from dfs.metadata.leader.sessions import ControlState
 from dfs.volume import entries
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
 from tests.unit.metadata.leader.lease_journal import Journal
 from tests.unit.metadata.leader.lease_journal import txn as core_txn
 
@@ -149,13 +149,13 @@ async def test_a_new_leader_gives_the_holder_a_full_timeout():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
         await trio.sleep(write_lease.SESSION_TIMEOUT - 2)
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         b = Client(c, "b")
         start = trio.current_time()
         while True:
             try:
                 answer = await b.raw.call(
-                    homes(c)[1], "vol.open", VOLUME, "rw", b"b" * 16, "b", timeout=6.0
+                    replicas_of(c)[1], "vol.open", VOLUME, "rw", b"b" * 16, "b", timeout=6.0
                 )
             except InUse as e:
                 assert e.details == (a.sid, None)  # noqa: PT017 - the others are not of interest
@@ -171,7 +171,7 @@ async def test_a_new_leader_gives_the_holder_a_full_timeout():
 async def test_a_session_with_a_pending_close_counts_as_being_fenced():
     async with cluster() as c:
         a = await Client(c, "a").open("rwx")
-        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term().core
+        core = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME).current_term().core
         core.submit(Close((a.sid,)))
         assert core.is_being_fenced(a.sid)
         core.retract()

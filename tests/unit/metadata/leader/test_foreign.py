@@ -32,7 +32,7 @@ class Ids:
         return session_id(1, self.counter)
 
 
-def home_of(sessions, **params):
+def leader_with(sessions, **params):
     """A volume in which these sessions of node 1 have made files."""
     inodes = [first_ino(session_id(1, number)) + 7 for number in sessions]
     content = [(items.inode_key(ino), b"v" * 500) for ino in sorted(inodes)]
@@ -44,13 +44,13 @@ def home_of(sessions, **params):
 @pytest.mark.parametrize("param", [FOREIGN, TIMELINE])
 async def test_session_ids_that_prefix_existing_inodes_are_skipped(param):
     taken = [1, 2, 4, *range(6, 500), 501]
-    home, blobs = home_of(taken, **{param: 1})
+    leader, blobs = leader_with(taken, **{param: 1})
     free = UnusedSessionIds(Ids(), blobs)
-    minted = [await free.mint(home) - session_id(1, 1) + 1 for _ in range(5)]
+    minted = [await free.mint(leader) - session_id(1, 1) + 1 for _ in range(5)]
     assert minted == [3, 5, 500, 502, 503]
 
 
 async def test_volumes_without_foreign_inodes_are_not_searched():
-    home, blobs = home_of([1, 2, 3])
-    assert await UnusedSessionIds(Ids(), blobs).mint(home) == session_id(1, 1)
+    leader, blobs = leader_with([1, 2, 3])
+    assert await UnusedSessionIds(Ids(), blobs).mint(leader) == session_id(1, 1)
     assert blobs.asked == 0

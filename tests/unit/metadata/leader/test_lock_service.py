@@ -187,7 +187,7 @@ async def test_a_new_leader_grants_nothing_until_all_sessions_have_reported():
 
 
 async def believe(_):
-    """Without asking anybody."""
+    """Take the lock locally, without a request."""
     await trio.lowlevel.checkpoint()
 
 
@@ -256,12 +256,12 @@ async def test_a_waiter_gets_the_lock_when_a_successor_reports_no_locks():
         a, b, _ = await three(c)
         await a.one(TAKE)
         assert await b.one(WAIT) == QUEUED
-        heir = Client(c, "heir")
+        successor = Client(c, "successor")
         nonce = entries.REPORTS_LOCKS.ljust(16, b"h")
         before = (entries.REPORTS_LOCKS + b"a").ljust(16, b".")
-        args = VOLUME, "rw", nonce, "heir", (before,)
-        heir.sid, heir.seq, *_ = await heir.raw.ask("vol.succeed", *args)
-        nursery.start_soon(heir.live)
+        args = VOLUME, "rw", nonce, "successor", (before,)
+        successor.sid, successor.seq, *_ = await successor.raw.ask("vol.succeed", *args)
+        nursery.start_soon(successor.live)
         with trio.fail_after(5):
             while not (found := (await b.granted(b.ticket))[0]):
                 pass
@@ -306,7 +306,7 @@ async def test_invalid_lock_requests_are_refused():
 
 
 def test_no_lock_report_is_awaited_from_an_exclusive_session():
-    """It might be closed for them, and with it the mount of a database."""
+    """Waiting for its report could close the session, and with it the mount of a database."""
     nonce = entries.REPORTS_LOCKS.ljust(16)
     assert [SessionRecord(1, mode, nonce, "").reports_locks for mode in ("rw", "ro", "rwx")] == [
         1,
@@ -318,14 +318,14 @@ def test_no_lock_report_is_awaited_from_an_exclusive_session():
 def test_a_successor_inherits_locks_until_it_reports_its_own():
     """No other session gets the locks meanwhile; a successor that reports none has none."""
     place, lock = LockTarget(5, False), RangeLock(0, 9, EXCLUSIVE, (1, 77))
-    for tells in (True, False):
+    for reports in (True, False):
         book = LeaderLockTable(())
         book.table.take(place, lock)
         book.table.wait((2, 1), place, RangeLock(3, 3, SHARED, (2, 1)))
-        book.succeed(1, 3, tells=tells)
-        assert book.has_reported(3) != tells
-        assert book.table.decided == ({} if tells else {(2, 1): True})
-        if tells:
+        book.succeed(1, 3, tells=reports)
+        assert book.has_reported(3) != reports
+        assert book.table.decided == ({} if reports else {(2, 1): True})
+        if reports:
             assert [*book.table.at(place)] == [lock._replace(owner=(3, 77))]
             book.report(3, 1, ())
             assert book.table.decided == {(2, 1): True}

@@ -35,11 +35,11 @@ def test_every_session_must_have_seen_the_removal():
     assert judge(holdings, 6, found).inos == (7, 8)
 
 
-@pytest.mark.parametrize(("mode", "told"), [("rw", False), ("ro", True)])
-def test_older_programs_are_not_waited_for(mode, told):
+@pytest.mark.parametrize(("mode", "complete"), [("rw", False), ("ro", True)])
+def test_older_programs_are_not_waited_for(mode, complete):
     holdings = OpenOrphanReports()
     holdings.report(1, 5, (), {1, 2})
-    assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, told, ())
+    assert judge(holdings, 5, sessions(("rw", NEW), (mode, OLD))) == OrphanUsage(True, complete, ())
 
 
 def test_reports_of_closed_sessions_are_dropped():

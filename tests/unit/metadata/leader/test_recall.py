@@ -25,7 +25,7 @@ from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
 from dfs.volume.items import inode_key
 from tests.support.plugins.pinned import violates
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
 
 
 async def two(c):
@@ -33,7 +33,7 @@ async def two(c):
 
 
 async def persist(client, method, *args):
-    """Ask until there is an answer; (answer or `Fenced`, seconds that it took)."""
+    """Retry until there is a reply; return the reply or `Fenced`, and the elapsed seconds."""
     start = trio.current_time()
     while True:
         try:
@@ -56,7 +56,7 @@ async def test_the_only_session_gets_the_lease_at_once():
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, seq, wait, owner = await a.ask("delegate", a.sid)
-        assert (epoch, seq, wait, owner) == (1, a.seq + 1, 0.0, homes(c)[0])
+        assert (epoch, seq, wait, owner) == (1, a.seq + 1, 0.0, replicas_of(c)[0])
         assert await a.ask("delegate", a.sid) == (1, seq, 0.0, owner)
         assert (await a.watch())[4] == (1, a.sid, False)
         a.seq = seq
@@ -107,11 +107,11 @@ async def test_a_new_leader_treats_every_session_as_recently_active():
     async with cluster() as c:
         a, _ = await two(c)
         await a.beat(20)
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         c.nodes[owner].crash()
         with contextlib.suppress(DfsError):
             await a.raw.ask("vol.sync", VOLUME)
-        at = other if other in c.owners(VOLUME) else homes(c)[2]
+        at = other if other in c.owners(VOLUME) else replicas_of(c)[2]
         epoch, _, wait, _ = await a.ask("delegate", a.sid, at=at)
         assert epoch == 0
         assert 14.0 < wait <= 15.0
@@ -126,7 +126,7 @@ async def test_a_recall_wakes_the_holder_and_others_proceed_after_the_return():
 
         async def holder():
             *_, state = await a.watch()
-            got["told"], got["state"] = trio.current_time(), state
+            got["notified"], got["state"] = trio.current_time(), state
             await a.commit(txn(7), epoch=epoch)
             got["seq"] = (await a.ask("return", a.sid, epoch))[0]
 
@@ -135,7 +135,7 @@ async def test_a_recall_wakes_the_holder_and_others_proceed_after_the_return():
             await trio.sleep(0.1)
             start = trio.current_time()
             _, seq, verdicts, news, _, state = await b.commit(txn(8, keys=[inode_key(9)]))
-        assert got["told"] - start < 0.05
+        assert got["notified"] - start < 0.05
         assert got["state"] == (epoch, a.sid, True)
         assert trio.current_time() - start < 0.2
         assert (seq, verdicts, state) == (got["seq"] + 1, (True,), (epoch + 1, 0, False))
@@ -183,7 +183,7 @@ async def test_a_forwarding_replica_does_not_treat_a_recall_wait_as_a_failure():
     async with cluster() as c:
         a, b = await two(c)
         epoch, _ = await a.hold()
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         for _ in range(6):
             with pytest.raises(Busy):
                 await b.commit(txn(8), again=b.no > 0, at=other)
@@ -264,13 +264,13 @@ async def test_a_new_leader_waits_one_lease_period_before_it_revokes():
         a, b = await two(c)
         await a.hold()
         await trio.sleep(30)
-        owner, *others = homes(c)
+        owner, *others = replicas_of(c)
         c.nodes[owner].crash()
         start, seq = trio.current_time(), 0
         while not seq:
-            for home in others:
+            for replica in others:
                 with contextlib.suppress(DfsError):
-                    seq = (await b.commit(txn(8), again=b.no > 0, at=home))[1]
+                    seq = (await b.commit(txn(8), again=b.no > 0, at=replica))[1]
         assert 15.0 < trio.current_time() - start < 22.0
 
 
@@ -370,7 +370,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
     async with cluster() as c:
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
-        home = c.nodes[homes(c)[0]].node.homes.find(VOLUME)
+        replica = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME)
         slow.kinds = {entries.DATA}
         async with trio.open_nursery() as nursery:
             got = []
@@ -381,7 +381,7 @@ async def test_a_commit_in_flight_before_a_revocation_is_answered_after_it(end, 
             nursery.start_soon(commit)
             await slow.waits.wait()
             ending = RevokeLease(epoch) if end is RevokeLease else Close((a.sid,))
-            nursery.start_soon(home.current_term().execute, ending)
+            nursery.start_soon(replica.current_term().execute, ending)
             await trio.sleep(0.1)
             slow.go.set()
         assert got[0][2] == (True,)
@@ -415,7 +415,7 @@ async def test_a_heartbeat_is_confirmed_by_a_later_proposal(flying, monkeypatch)
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
         a.seq = (await a.commit(txn(5), epoch=epoch))[1]
-        present = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term()
+        present = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME).current_term()
         confirms, confirm = [], present.confirm_leadership
 
         async def counted():
@@ -442,7 +442,7 @@ async def test_a_resend_does_not_renew_the_lease_at_a_partitioned_leader():
         a = await Client(c, "a").open()
         epoch, _ = await a.hold()
         await a.commit(txn(5), epoch=epoch)
-        names = [c.nodes[n].name for n in homes(c)]
+        names = [c.nodes[n].name for n in replicas_of(c)]
         c.network.partition([[names[0], "a"], names[1:]])
         with pytest.raises((NoQuorum, DeadlineExceeded, NotHome)):
             await a.commit(txn(5), epoch=epoch, again=True)

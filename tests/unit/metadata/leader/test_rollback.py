@@ -14,7 +14,7 @@ from dfs.volume import entries, tree
 from tests.unit.metadata.leader.core_journal import Journal, commit
 from tests.unit.metadata.leader.core_journal import put as put_core
 from tests.unit.metadata.leader.core_journal import txn as txn_core
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
 
 OLD = b"o" * 32
 
@@ -89,12 +89,12 @@ async def write(session, *inos):
 
 
 async def kept(client):
-    """The tree of now."""
+    """The current tree."""
     return (await client.ask("vol.mark", VOLUME, 0))[3]
 
 
 async def test_a_running_checkpoint_does_not_undo_a_rollback(monkeypatch):
-    """It goes on reading entries while the tree below them changes."""
+    """The checkpoint keeps reading entries while their base tree changes."""
     reading = trio.Event()
 
     async def pause():
@@ -136,7 +136,7 @@ async def test_force_ends_live_sessions_and_the_next_leader_knows_the_timeline()
         with pytest.raises(Fenced):
             await reader.watch()
         await operator.ask("vol.close", VOLUME, sid)
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         _, _, covered, root, _, _, params = await operator.ask(
             "vol.open", VOLUME, "rw", nonce("n"), "next"
         )

@@ -9,7 +9,7 @@ from dfs.metadata.leader.requests import Checkpoint, Close, Mark, Open
 from dfs.testing.clusters.metadata_cluster import RawVolumeClient, nonce
 from dfs.volume import entries, items, tree
 from tests.unit.metadata.leader.core_journal import Journal, commit, put, txn
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, replicas_of
 from tests.unit.metadata.leader.routed_cluster import put as put_raw
 from tests.unit.metadata.leader.routed_cluster import txn as txn_raw
 
@@ -171,7 +171,7 @@ async def test_the_state_at_a_mark_is_checkpointed_at_once():
         key, value = put_raw(5)[1:]
         assert root == tree.build([(key, value)], b"salt of volumes.")[0]
         assert writers == (("c", False),)
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         number, *_ = await late.ask("vol.mark", VOLUME, 2)
         assert number == 2
 

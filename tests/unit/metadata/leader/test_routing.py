@@ -27,7 +27,7 @@ from dfs.testing.simulator.network import SimNetwork
 from dfs.volume import entries, items
 from dfs.volume.effects import ADD, PATCH, PUT, SET
 from dfs.volume.items import F_MODE, F_NLINK, group, inode_key
-from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, homes, opened, put, txn
+from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
 
 
 @pytest.mark.full
@@ -103,9 +103,9 @@ async def test_a_request_is_applied_once_however_often_and_wherever_it_is_sent()
     async with cluster() as c:
         a = await opened(c)
         first = await a.commit(txn([put(5)]))
-        for node in homes(c):
+        for node in replicas_of(c):
             assert await a.commit(txn([put(5)]), no=1, at=node) == first
-        c.nodes[homes(c)[0]].crash()
+        c.nodes[replicas_of(c)[0]].crash()
         assert await a.commit(txn([put(5)]), no=1) == first
         await a.commit(txn([put(6)]), base=first[0])
         assert [e.body[0][0][1] for e in await journal(c, entries.DATA)] == [1, 2]
@@ -114,7 +114,7 @@ async def test_a_request_is_applied_once_however_often_and_wherever_it_is_sent()
 async def test_another_replica_takes_over_and_the_old_leader_follows_it():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = homes(c)
+        owner, other, third = replicas_of(c)
         seq, _ = await a.commit(txn([put(5)]))
         c.nodes[owner].crash()
         started = trio.current_time()
@@ -137,10 +137,10 @@ async def test_another_replica_takes_over_and_the_old_leader_follows_it():
 async def test_a_hung_leader_is_detected_once_for_all_volumes():
     async with cluster() as c:
         a, volumes = await opened(c), [VOLUME]
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         while len(volumes) < 2:  # another volume with the same replicas in the same order
             volume = c.random.randbytes(16)
-            if c.map().volume_replicas(volume) == homes(c):
+            if c.map().volume_replicas(volume) == replicas_of(c):
                 await c.create(volume)
                 volumes.append(volume)
         for volume in volumes:
@@ -158,7 +158,7 @@ async def test_a_hung_leader_is_detected_once_for_all_volumes():
 async def test_a_look_waits_no_longer_for_a_hung_leader_than_other_requests():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         c.network.isolate(c.nodes[owner].name)
         started = trio.current_time()
         await a.client.call(other, "vol.watch", VOLUME, a.sid, a.seq, 0.0, timeout=5)
@@ -168,7 +168,7 @@ async def test_a_look_waits_no_longer_for_a_hung_leader_than_other_requests():
 async def test_timeouts_of_one_leader_do_not_count_against_the_next():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = homes(c)
+        owner, other, third = replicas_of(c)
         c.network.isolate(c.nodes[owner].name)
         named = []
 
@@ -186,7 +186,7 @@ async def test_timeouts_of_one_leader_do_not_count_against_the_next():
 async def test_a_replica_that_waits_for_a_hung_leader_is_not_considered_hung():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         c.network.isolate(c.nodes[owner].name)
         with pytest.raises(NoQuorum, match="no leader"):
             await a.client.call(other, "vol.sync", VOLUME, timeout=0.3)
@@ -195,7 +195,7 @@ async def test_a_replica_that_waits_for_a_hung_leader_is_not_considered_hung():
 async def test_replicas_forward_to_the_leader():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         assert c.owners(VOLUME) == [owner]
         seq, verdicts = await a.commit(txn([put(5)]), at=other)
         assert verdicts == (True,)
@@ -206,7 +206,7 @@ async def test_replicas_forward_to_the_leader():
 
 @pytest.mark.full
 async def test_a_leadership_transfer_delays_no_request(monkeypatch):
-    """However long its journal is, which takes a second to read here."""
+    """This holds even for a long journal, which takes a second to read here."""
     read = VolumeReplica._read
 
     async def slow(self, begun=None):
@@ -216,7 +216,7 @@ async def test_a_leadership_transfer_delays_no_request(monkeypatch):
 
     async with cluster() as c:
         sessions = [await opened(c, f"c{i}") for i in range(4)]
-        owner, other, third = homes(c)
+        owner, other, third = replicas_of(c)
         took = []
 
         async def write(session, number):
@@ -250,7 +250,7 @@ async def test_a_leadership_transfer_delays_no_request(monkeypatch):
 async def test_only_replicas_can_be_asked_to_lead():
     async with cluster(nodes=4) as c:
         a = await opened(c)
-        stranger = next(n for n in c.nodes if n not in homes(c))
+        stranger = next(n for n in c.nodes if n not in replicas_of(c))
         with pytest.raises(NotHome, match=f"node {stranger} is not a replica"):
             await a.client.call(stranger, "vol.lead", VOLUME)
 
@@ -259,9 +259,9 @@ async def test_only_replicas_can_be_asked_to_lead():
 async def test_a_partitioned_leader_serves_no_current_state():
     async with cluster() as c:
         a, b = await opened(c, "a"), await opened(c, "b")
-        owner, other, third = homes(c)
+        owner, other, third = replicas_of(c)
         old = a.seq
-        names = {n: c.nodes[n].name for n in homes(c)}
+        names = {n: c.nodes[n].name for n in replicas_of(c)}
         c.network.partition([[names[owner], "a"], [names[other], names[third], "b"]])
         for method, args in (
             ("vol.sync", ()),
@@ -388,7 +388,7 @@ async def test_a_conflict_inside_a_batch_waits_and_is_validated_again():
 async def test_open_is_idempotent_by_nonce():
     async with cluster() as c:
         a = await opened(c)
-        for node in homes(c):
+        for node in replicas_of(c):
             answer = await a.client.call(node, "vol.open", VOLUME, "rw", nonce("c"), "c")
             assert answer[0] == a.sid
         assert len(await journal(c, entries.SESSION)) == 1
@@ -399,7 +399,7 @@ async def test_session_ids_are_never_used_twice():
         sids = []
         for i in range(4):
             sids.append((await opened(c, f"c{i}")).sid)
-            owner = c.nodes[homes(c)[0]]
+            owner = c.nodes[replicas_of(c)[0]]
             owner.crash()
             await owner.start()
         assert len(set(sids)) == 4
@@ -480,7 +480,7 @@ async def test_the_number_of_sessions_is_limited(monkeypatch):
         held = [await opened(c, f"c{i}") for i in range(3)]
         late = RawVolumeClient(c, "late")
         with pytest.raises(Busy, match="open sessions"):
-            await late.call(homes(c)[0], "vol.open", VOLUME, "rw", nonce("late"), "")
+            await late.call(replicas_of(c)[0], "vol.open", VOLUME, "rw", nonce("late"), "")
         await held[0].client.ask("vol.close", VOLUME, held[0].sid)
         await late.ask("vol.open", VOLUME, "rw", nonce("late"), "")
 
@@ -491,7 +491,7 @@ async def test_only_sessions_without_heartbeats_expire(monkeypatch):
         silent, beating = await opened(c, "silent"), await opened(c, "beating")
         for _ in range(30):
             await beating.watch()
-        c.nodes[homes(c)[0]].crash()  # the count restarts with the new leader
+        c.nodes[replicas_of(c)[0]].crash()  # the count restarts with the new leader
         for _ in range(30):
             beating.seq = (await beating.watch())[0]
         assert (await silent.commit(txn(keys=[inode_key(5)])))[1] == (True,)
@@ -505,10 +505,10 @@ async def test_only_sessions_without_heartbeats_expire(monkeypatch):
 async def test_a_node_that_is_not_a_replica_names_the_replicas():
     async with cluster(nodes=5) as c:
         client = RawVolumeClient(c, "c")
-        outsider = next(n for n in c.nodes if n not in homes(c))
+        outsider = next(n for n in c.nodes if n not in replicas_of(c))
         with pytest.raises(NotHome) as e:
             await client.call(outsider, "vol.sync", VOLUME)
-        assert e.value.details == homes(c)
+        assert e.value.details == replicas_of(c)
 
 
 async def test_a_volume_that_does_not_exist_is_not_found():
@@ -529,13 +529,13 @@ async def test_a_replica_that_missed_the_creation_forwards_requests():
     async with network, trio.open_nursery() as nursery:
         c = MetadataCluster(1, network, nursery)
         await c.start()
-        blank = homes(c)[0]
+        blank = replicas_of(c)[0]
         c.nodes[blank].crash()
         await c.create(VOLUME)
         await c.nodes[blank].start()
         client = RawVolumeClient(c, "c")
         seq, owner = await client.call(blank, "vol.sync", VOLUME, timeout=5.0)
-        assert (seq, owner in homes(c)[1:]) == (1, True)
+        assert (seq, owner in replicas_of(c)[1:]) == (1, True)
         nursery.cancel_scope.cancel()
 
 
@@ -561,14 +561,14 @@ async def test_status_names_volume_seq_and_leader():
         a = await opened(c)
         seq, _ = await a.commit(txn([put(5)]))
         await trio.sleep(1)
-        for number in homes(c):
-            assert c.nodes[number].node.homes.status() == [(VOLUME, seq, homes(c)[0])]
+        for number in replicas_of(c):
+            assert c.nodes[number].node.homes.status() == [(VOLUME, seq, replicas_of(c)[0])]
 
 
 async def test_a_slow_failover_is_not_mistaken_for_a_dead_leader(monkeypatch):
     async with cluster() as c:
         a = await opened(c)
-        owner, other, _ = homes(c)
+        owner, other, _ = replicas_of(c)
         await a.commit(txn([put(5)]))
         c.nodes[owner].crash()
         await c.nodes[owner].start()
@@ -602,7 +602,7 @@ async def big_commits(session, node):
 async def test_a_full_disk_at_the_leader_is_an_error_and_another_replica_helps():
     async with cluster() as c:
         a = await opened(c)
-        owner, other, third = homes(c)
+        owner, other, third = replicas_of(c)
         c.nodes[owner].disk.full = True
         with pytest.raises(DiskFull):
             await big_commits(a, owner)

@@ -10,12 +10,12 @@ from dfs.metadata.leader.sessions import MAX_PREDECESSORS
 from dfs.metadata.leader.write_lease import Delegated
 from dfs.testing.clusters.metadata_cluster import nonce
 from dfs.volume import entries
-from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, homes, txn
+from tests.unit.metadata.leader.lease_client import VOLUME, Client, cluster, replicas_of, txn
 from tests.unit.metadata.leader.lease_journal import Journal, put
 from tests.unit.metadata.leader.lease_journal import txn as core_txn
 
 
-def heir(sid, *before, mode="rw"):
+def open_successor(sid, *before, mode="rw"):
     return Open(sid, mode, b"%d" % sid, "", before)
 
 
@@ -31,7 +31,7 @@ def test_one_entry_ends_a_session_and_transfers_its_state_to_the_successor(holds
     written = j.core.seq
     moved = []
     j.core.on_succeeded.append(lambda *both: moved.append((*both, list(j.core.sessions))))
-    assert j.ask(heir(2, b"1")) == 2
+    assert j.ask(open_successor(2, b"1")) == 2
     assert j.core.sessions.keys() == {1, 2}
     assert j.ask(Succeed(2, b"1")) == (5, written, (True,))
     assert moved == [(1, 2, [2])]
@@ -47,10 +47,10 @@ def test_one_entry_ends_a_session_and_transfers_its_state_to_the_successor(holds
 
 def test_older_replicas_derive_the_same_state_from_recovery_entries():
     j = Journal(1)
-    j.ask(heir(2, b"1"))
+    j.ask(open_successor(2, b"1"))
     j.ask(Succeed(2, b"1"))
     j.ask(GrantLease(2))
-    j.ask(heir(3, b"2"))
+    j.ask(open_successor(3, b"2"))
     j.ask(Succeed(3, b"2"))
     close, revocation = (entries.decode(j.log[i]) for i in (-4, -1))
     assert (close.kind, close.body[0]) == (entries.CLOSE, (1,))
@@ -63,7 +63,7 @@ def test_older_replicas_derive_the_same_state_from_recovery_entries():
 def test_a_late_request_of_the_dead_process_counts_as_long_as_its_session_is_open():
     j = Journal(1)
     j.commit(1, 1, 0, core_txn(put(7)))
-    j.ask(heir(2, b"1"))
+    j.ask(open_successor(2, b"1"))
     seq, _ = j.commit(1, 2, j.core.seq, core_txn(put(8)))
     assert j.ask(Succeed(2, b"1")) == (2, seq, (True,))
 
@@ -71,19 +71,19 @@ def test_a_late_request_of_the_dead_process_counts_as_long_as_its_session_is_ope
 def test_a_successor_is_excluded_like_any_other_session():
     j = Journal(0)
     j.ask(Open(1, "rwx", b"1", ""))
-    assert isinstance(j.ask(heir(2, b"?")), Excluded)
-    assert j.ask(heir(3, b"?", b"1", mode="rwx")) == 3
+    assert isinstance(j.ask(open_successor(2, b"?")), Excluded)
+    assert j.ask(open_successor(3, b"?", b"1", mode="rwx")) == 3
     j.ask(Succeed(3, b"1"))
     j.ask(GrantLease(3))
-    assert isinstance(j.ask(heir(4, b"1", mode="ro")), Delegated)
-    assert j.ask(heir(5, b"3", mode="ro")) == 5
+    assert isinstance(j.ask(open_successor(4, b"1", mode="ro")), Delegated)
+    assert j.ask(open_successor(5, b"3", mode="ro")) == 5
     assert j.ask(Succeed(5, b"3"))
     assert j.state == (2, 0)  # a read-only session does not need it
 
 
 def test_a_session_that_is_being_replaced_counts_as_being_fenced():
     j = Journal(1)
-    j.ask(heir(2, b"1"))
+    j.ask(open_successor(2, b"1"))
     j.core.submit(Succeed(2, b"1"))
     assert j.core.is_being_fenced(1)
     assert not j.core.is_being_fenced(2)
@@ -92,7 +92,7 @@ def test_a_session_that_is_being_replaced_counts_as_being_fenced():
 def test_closed_sessions_have_no_recorded_outcome():
     j = Journal(1)
     j.ask(Close((1,)))
-    j.ask(heir(2, b"1"))
+    j.ask(open_successor(2, b"1"))
     assert j.ask(Succeed(2, b"1")) == ()
     assert j.ask(Succeed(7, b"2")) == ()
     assert j.ask(Succeed(2, b"2")) == ()
@@ -111,7 +111,7 @@ def test_outcomes_of_predecessors_are_bounded_and_survive_chains_of_recoveries()
     j = Journal(1)
     for sid in range(2, 30):
         j.commit(sid - 1, sid, j.core.seq, core_txn(put(sid)))
-        j.ask(heir(sid, b"%d" % (sid - 1)))
+        j.ask(open_successor(sid, b"%d" % (sid - 1)))
         j.ask(Succeed(sid, b"%d" % (sid - 1)))
     assert len(j.core.sessions[29].predecessors) == MAX_PREDECESSORS
     assert j.ask(Succeed(29, b"27"))[0] == 28
@@ -123,7 +123,7 @@ def test_outcomes_of_predecessors_are_bounded_and_survive_chains_of_recoveries()
 # ------------------------------------------------------------------------------------- the nodes
 
 
-class Heir(Client):
+class Successor(Client):
     """A client that starts after the crash of its predecessor."""
 
     async def succeed(self, *before, mode="rw", at=None):
@@ -142,8 +142,8 @@ async def test_a_successor_does_not_wait(mode, holds):
         if holds:
             await a.hold()
         await a.commit(txn(5), epoch=int(holds))
-        b, start = Heir(c, "b"), trio.current_time()
-        ((no, _, verdicts),) = await b.succeed("a", mode=mode, at=homes(c)[1])
+        b, start = Successor(c, "b"), trio.current_time()
+        ((no, _, verdicts),) = await b.succeed("a", mode=mode, at=replicas_of(c)[1])
         assert trio.current_time() - start < 0.5
         assert (no, verdicts) == (a.no, (True,))
         assert b.sid != a.sid
@@ -161,14 +161,14 @@ async def test_the_next_leader_resumes_a_recovery_with_two_open_sessions():
         a = await Client(c, "a").open("rwx")
         await a.watch(wait=0)
         await a.hold()
-        b = Heir(c, "b")
-        core = c.nodes[homes(c)[0]].node.homes.find(VOLUME).current_term().core
+        b = Successor(c, "b")
+        core = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME).current_term().core
         form = core._form_control
 
         def crash(request, now, formed):
             if isinstance(request, Succeed):
                 crashed.append(sorted(core.sessions))
-                c.nodes[homes(c)[0]].crash()
+                c.nodes[replicas_of(c)[0]].crash()
             else:
                 form(request, now, formed)
 
@@ -180,10 +180,10 @@ async def test_the_next_leader_resumes_a_recovery_with_two_open_sessions():
         assert crashed == [[a.sid, answer[0]]]
         assert answer[-1] == ((0, 0, ()),)
         with pytest.raises(Fenced):
-            await a.commit(txn(6), epoch=1, at=homes(c)[1])
+            await a.commit(txn(6), epoch=1, at=replicas_of(c)[1])
 
 
 async def test_the_number_of_sessions_replaced_at_once_is_limited():
     async with cluster() as c:
         with pytest.raises(InvalidArgument, match="up to 16"):
-            await Heir(c, "b").succeed(*map(str, range(17)))
+            await Successor(c, "b").succeed(*map(str, range(17)))

@@ -98,30 +98,30 @@ def test_a_closed_volume_takes_deletions_and_nothing_new(monkeypatch):
 async def test_a_user_is_identified_through_any_replica():
     async with cluster() as c:
         alice, operator = alice_at(c), RawVolumeClient(c, "operator")
-        for home in c.map().volume_replicas(VOLUME):  # one serves, the others forward
-            name = f"s{home}"
+        for replica in c.map().volume_replicas(VOLUME):  # one serves, the others forward
+            name = f"s{replica}"
             sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce(name), name)
-            args = VOLUME, sid, 1, seq, seq, (txn([put(home), QUOTA]),), 0
+            args = VOLUME, sid, 1, seq, seq, (txn([put(replica), QUOTA]),), 0
             with pytest.raises(InvalidArgument, match="only operators can set the quota"):
-                await alice.call(home, "vol.commit", *args)
-            assert (await operator.call(home, "vol.commit", *args))[2] == (True,)
+                await alice.call(replica, "vol.commit", *args)
+            assert (await operator.call(replica, "vol.commit", *args))[2] == (True,)
 
 
 async def test_a_volume_is_closed_to_users_alone_until_it_is_open_again():
     async with cluster() as c:
         alice, operator = alice_at(c), RawVolumeClient(c, "operator")
-        homes = c.map().volume_replicas(VOLUME)
+        replicas = c.map().volume_replicas(VOLUME)
         sid, seq, *_ = await alice.ask("vol.open", VOLUME, "rw", nonce("a"), "a")
 
         async def close(*volumes):
-            for home in homes:
-                await operator.call(home, "vol.closed", volumes)
+            for replica in replicas:
+                await operator.call(replica, "vol.closed", volumes)
 
         await close((VOLUME, "over its quota"), (b"w" * 16, "this too"))
-        for home in homes:
+        for replica in replicas:
             args = VOLUME, sid, 1, seq, seq, (txn([put(5)]),), 0
             with pytest.raises(InvalidArgument, match="over its quota"):
-                await alice.call(home, "vol.commit", *args)
+                await alice.call(replica, "vol.commit", *args)
         gone = VOLUME, sid, 1, seq, seq, (txn([(DELETE, items.inode_key(5))]),), 0
         assert (await alice.ask("vol.commit", *gone))[2] == (True,)
         await close((b"w" * 16, "this too"))

@@ -88,7 +88,7 @@ async def test_an_older_copy_of_a_directory_refuses_to_start(checked, monkeypatc
         assert "dfs cluster node replace" in str(refusal(machine))
 
     if not checked:
-        monkeypatch.setattr(BootGuard, "rule_later", lambda _self, _seen, _told: False)
+        monkeypatch.setattr(BootGuard, "rule_later", lambda _self, _seen, _reported: False)
         monkeypatch.setattr(BootGuard, "rule_needed", lambda _self, _count: 1)
     await run_cluster(body)
 
@@ -131,7 +131,7 @@ async def test_a_copy_is_refused_however_often_it_is_started(repeated, monkeypat
 
 
 async def test_a_start_that_was_cut_short_does_not_lock_the_node_out(monkeypatch):
-    """Killed when it has taken a number that some may have noted, it goes on with the next."""
+    """A node that is killed after peers may have recorded its number uses the next number."""
     taken = trio.Event()
 
     def take(self, number):
@@ -228,8 +228,8 @@ async def test_a_duplicate_process_without_traffic_is_detected():
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("told", [True, False])
-async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, monkeypatch):
+@pytest.mark.parametrize("notified", [True, False])
+async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(notified, monkeypatch):
     """A majority of an old map may have left, which the remaining nodes report."""
 
     async def body(cluster):
@@ -244,10 +244,10 @@ async def test_a_copy_with_an_old_map_asks_the_members_of_the_newest_one(told, m
         assert new.epoch == old.epoch + 1
         boot.noted.clear()
         failures = await boot._report_to_all(old, [2])
-        assert (2 in failures) == told
-        assert (first.keeper() == new) == told
-        assert (2 in boot.noted) != told
+        assert (2 in failures) == notified
+        assert (first.keeper() == new) == notified
+        assert (2 in boot.noted) != notified
 
-    if not told:
+    if not notified:
         monkeypatch.setattr(BootGuard, "rule_outdated", lambda _self, _theirs, _here: False)
     await run_cluster(body)

@@ -40,20 +40,20 @@ async def ended_and_moved(cluster, client, *, straggler=False):
 async def reborn(cluster, client, volume):
     """The replicas at which a long-delayed creation would still create the volume."""
     current, made = cluster.newest, []
-    homes = current.volume_replicas(volume)
-    entry = entries.encode(entries.GENESIS, 1, {}, 1, homes)
+    replicas = current.volume_replicas(volume)
+    entry = entries.encode(entries.GENESIS, 1, {}, 1, replicas)
     cluster.entries.clear()  # it is another genesis, and here to be looked at, not to be judged
-    for home in homes:
+    for replica in replicas:
         args = (volume, entry)
         with contextlib.suppress(VolumeDeleted):
             await client.call(
-                current.address(METADATA, home),
+                current.address(METADATA, replica),
                 "jrnl.genesis",
                 args,
                 timeout=5,
                 epoch=current.epoch,
             )
-            made.append(home)
+            made.append(replica)
     return made
 
 

@@ -11,7 +11,7 @@ from dfs.testing.sync.small_maps import transition
 VOLUMES = [bytes([i]) * 16 for i in range(50)]
 
 
-class Home:
+class FakeReplica:
     """A volume replica that must become the leader first."""
 
     def __init__(self, meanwhile):
@@ -34,7 +34,7 @@ async def test_a_volume_is_not_moved_by_an_outdated_map(changes):
     before, moving, *_ = transition()
     volume = next(v for v in VOLUMES if before.volume_replicas(v) != moving.volume_replicas(v))
     current = before
-    home = Home(lambda: change() if changes else None)
+    replica = FakeReplica(lambda: change() if changes else None)
 
     def change():
         nonlocal current
@@ -45,7 +45,7 @@ async def test_a_volume_is_not_moved_by_an_outdated_map(changes):
         return ("metadata", node.number, node.node_id, before.epoch), b""
 
     env = SimpleNamespace(rpc=SimpleNamespace(call=call))
-    homes = SimpleNamespace(find=lambda _: home)
-    moves = JournalMoves(env, 1, lambda: current, None, homes)
+    volumes = SimpleNamespace(find=lambda _: replica)
+    moves = JournalMoves(env, 1, lambda: current, None, volumes)
     await moves._move(volume, before)
-    assert home.asked == ([] if changes else [before.volume_replicas(volume)])
+    assert replica.asked == ([] if changes else [before.volume_replicas(volume)])

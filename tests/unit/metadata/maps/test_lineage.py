@@ -179,8 +179,8 @@ async def test_a_genesis_left_by_a_failed_creation_is_no_fork():
         one, two, three = machines = cluster.machines.values()
         await start(*machines)
         # Only node 1 got the first attempt; the map had changed when it was repeated.
-        for machine, homes in ((one, (1, 2, 3)), (two, (3, 2, 1)), (three, (3, 2, 1))):
-            genesis = entries.encode(entries.GENESIS, 1, {"salt": SALT}, 1, homes)
+        for machine, replicas in ((one, (1, 2, 3)), (two, (3, 2, 1)), (three, (3, 2, 1))):
+            genesis = entries.encode(entries.GENESIS, 1, {"salt": SALT}, 1, replicas)
             machine.node.journals.begin(VOLUME, genesis)
         await write(three, 1)
         await trio.sleep(5)

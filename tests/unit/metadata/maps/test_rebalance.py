@@ -87,8 +87,8 @@ async def test_all_rows_arrive_in_few_batches_and_are_reported():
     assert len(peer.batches) < PARTITIONS / BATCH[1]
     assert made.left == 0
     assert made.sent == 10 * sum(peer.batches)
-    told = made.pushed
-    assert all(has(told[to], p) for to, held in peer.held.items() for p in held)
+    reported = made.pushed
+    assert all(has(reported[to], p) for to, held in peer.held.items() for p in held)
 
 
 async def test_a_peer_that_is_down_receives_its_rows_later():
@@ -102,15 +102,15 @@ async def test_a_peer_that_is_down_receives_its_rows_later():
 async def test_failed_partitions_are_pushed_again_before_they_are_reported():
     broken = [p for ps in wanted().values() for p in ps][::50]
     peer = Peer(broken=broken)
-    told = []
+    reported = []
 
     async def push(partitions, to, rest):
         outcome = await peer(partitions, to, rest)
-        told.append((to, set(outcome.failed)))
+        reported.append((to, set(outcome.failed)))
         return outcome
 
     made, _ = await pushed_by(push, Rows())
-    assert any(failed for _, failed in told)
+    assert any(failed for _, failed in reported)
     assert {to: sorted(held) for to, held in peer.held.items()} == wanted()
     assert made.errors == {}
 

@@ -93,7 +93,7 @@ async def test_memory_stays_within_the_budget_whatever_the_size():
 @pytest.mark.full
 @pytest.mark.parametrize("reopened", [False, True])
 async def test_space_of_deleted_blobs_comes_back_beside_many_small_rows(reopened):
-    """They are one entry in ten and most of the bytes."""
+    """The blobs are a tenth of the entries and most of the bytes."""
     env = make_env()
     options = LsmOptions(
         memtable_bytes=400_000, block_bytes=4000, table_bytes=300_000, compression=0

@@ -195,21 +195,21 @@ async def test_damage_found_by_verify_is_reported_as_lost_at_once():
     """Listeners and queries report the loss before any salvage."""
     env = make_env()
     store, model = await filled(env)
-    told = []
-    store.on_damage(lambda *loss: told.append(loss))
+    reported = []
+    store.on_damage(lambda *loss: reported.append(loss))
     block, whole = tables(env.disk)[:2]
     env.disk.flip(f"lsm/{block}", 700)
     env.disk.flip(f"lsm/{whole}", env.disk.open(f"lsm/{whole}").size() - 10)
     store = await Store.open(env, options=SMALL)  # with no index in memory
-    store.on_damage(lambda *loss: told.append(loss))
+    store.on_damage(lambda *loss: reported.append(loss))
     await store.verify()
     losses = store.lost()
     assert [name for _, _, name in losses] == [block, whole]
-    assert sorted(told) == losses
+    assert sorted(reported) == losses
     lost = audit(store, model)
     assert lost == {k for k in model if any(a <= k < b for a, b, _ in losses)}
     assert 10 < len(lost) < 200
-    assert sorted(told) == losses  # the reads reported no new loss
+    assert sorted(reported) == losses  # the reads reported no new loss
     await work(store)
     assert audit(store, model) == lost
     assert store.lost() == losses

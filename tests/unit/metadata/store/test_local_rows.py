@@ -75,8 +75,8 @@ def check(store):
 
 
 @pytest.mark.parametrize("restarts", [0, 1, 2])
-@pytest.mark.parametrize("mended", [False, True])
-async def test_local_rows_are_readable_despite_any_table_damage(restarts, mended):
+@pytest.mark.parametrize("repaired", [False, True])
+async def test_local_rows_are_readable_despite_any_table_damage(restarts, repaired):
     random = Random(1)
     env = make_env(random)
     store = await written(env)
@@ -91,7 +91,7 @@ async def test_local_rows_are_readable_despite_any_table_damage(restarts, mended
     with pytest.raises(Corrupt):
         store.get(b"r0001")
     check(store)
-    if mended:
+    if repaired:
         await work(store)
         check(store)
         for first, last, _ in losses:
@@ -124,7 +124,7 @@ async def test_an_older_store_whose_own_rows_are_damaged_is_refused():
 
 
 async def test_a_store_may_be_opened_without_local_rows_in_between():
-    """As an older release does: it leaves a memtable behind that has not all of them."""
+    """An older release does this, and leaves a memtable that lacks some local rows."""
     env = make_env(Random(1))
     await written(env)
     store = await Store.open(env, options=OLDER)

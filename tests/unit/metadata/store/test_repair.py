@@ -54,19 +54,19 @@ async def test_scans_go_around_damage_and_peers_repair_it(salvaged):
     for name in names:
         env.disk.flip(f"lsm/{name}", 700)
     store = await Store.open(env, options=SMALL)
-    told = []
-    store.on_damage(lambda *loss: told.append(loss))
+    reported = []
+    store.on_damage(lambda *loss: reported.append(loss))
     assert store.lost() == []
     assert store.scan(b"", limit=1000, skip_lost=True) == [
         p for p in model.items() if not hidden(p[0], store.lost())
     ]
     losses = store.lost()
-    assert told == losses
+    assert reported == losses
     assert [table for _, _, table in losses] == names
     if salvaged:
         await work(store)
         assert store.lost() == losses
-        assert told == losses
+        assert reported == losses
     with pytest.raises(Corrupt):
         list(store.iterate())
     around = list(store.iterate(skip_lost=True))

@@ -147,7 +147,7 @@ async def test_digests_that_cannot_be_rebuilt_block_only_their_partition(mutant,
 
 
 class OnlyRows(StorageRepair):
-    """A mutant: lets go only of ranges of kinds that have rows which others can give."""
+    """A mutant that releases only lost ranges of the row kinds that peers can supply."""
 
     async def _accept(self):
         real = self.sync.store.lost
@@ -189,7 +189,7 @@ async def all_kinds(cluster):
     [*((bytes([c]), None) for c in b"Hbhmnr"), (b"h", OnlyRows)],
 )
 async def test_a_block_that_spans_two_kinds_of_rows_is_repaired(kind, mutant):
-    """It hides all keys up to the next block's, also those of kinds that there are none of."""
+    """The block hides all keys up to the next block, including kinds without any rows."""
     async with trio.open_nursery() as nursery:
         one, name, blocks = await all_kinds(Cluster(nursery))
         before, own = one.rows(), one.own()
@@ -222,7 +222,7 @@ async def test_a_block_that_spans_two_kinds_of_rows_is_repaired(kind, mutant):
 async def test_one_round_repairs_all_bad_blocks_of_a_table_of_which_one_was_met(
     passes, monkeypatch
 ):
-    """The salvage finds the others: partitions that have rows in those can not be rebuilt before."""
+    """Salvage finds the other blocks; their partitions cannot be rebuilt until then."""
     monkeypatch.setattr(syncworkers, "ACCEPTANCES", passes)
     async with trio.open_nursery() as nursery:
         one, name, blocks = await all_kinds(Cluster(nursery))
@@ -244,7 +244,7 @@ async def test_one_round_repairs_all_bad_blocks_of_a_table_of_which_one_was_met(
 
 
 async def test_without_separate_local_rows_a_damaged_block_stops_the_node():
-    """A mutant: a store that keeps them where all others are."""
+    """A mutant whose store keeps the local rows with all other rows."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(nursery)
         cluster.options = LsmOptions()
@@ -331,14 +331,14 @@ def test_an_unresponsive_node_is_asked_once_for_all_partitions():
         nodes[2].put(row, b"v", NOW)
     partitions = sorted({partition_of_row(REGISTERS, row) for row in rows})
     nodes[1].store.apply(nodes[1].pull_first.begin(partitions))
-    told, away = [], set()
+    reported, away = [], set()
     for partition in partitions:
-        steps = pull_partition(nodes[1].sync, partition, NOW, told, away)
+        steps = pull_partition(nodes[1].sync, partition, NOW, reported, away)
         assert not run(nodes, 1, steps, NOW, down=[2])
     assert away == {2}
-    assert sum(", n2: " in text and "is down" in text for text in told) == 1
+    assert sum(", n2: " in text and "is down" in text for text in reported) == 1
     assert (
-        sum(bool(re.fullmatch(r"partition \d+: n2 is down", t)) for t in told)
+        sum(bool(re.fullmatch(r"partition \d+: n2 is down", t)) for t in reported)
         == len(partitions) - 1
     )
 

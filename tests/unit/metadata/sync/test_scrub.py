@@ -40,13 +40,13 @@ async def test_flipped_bits_are_found_and_repaired_with_one_new_actor():
         one, before = await damaged(cluster)
         scrub = StoreScrub(one.env, one.store)
         epoch = one.registers.actors.epoch
-        told = []
-        one.store.on_damage(lambda *loss: told.append(loss))
+        reported = []
+        one.store.on_damage(lambda *loss: reported.append(loss))
         assert one.store.lost() == []
         tables = one.store.statistics()["tables"]
         assert await scrub.run_once() == tables
         assert one.store.lost()
-        assert told
+        assert reported
         assert f"{tables} of {tables} tables read, " in scrub.progress
         assert "0 damaged" not in scrub.progress
         for _ in range(5):  # repairs, rebuilds digests, pulls
