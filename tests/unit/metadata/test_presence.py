@@ -15,6 +15,7 @@ from dfs.metadata.presence import MetadataPresence
 from dfs.rpc.mapkeeper import CATCH_UP, MapKeeper
 from dfs.testing.clusters.changing_cluster import MapCluster, first_map
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.waiting import wait_until_async
 
 DEAD = 60.0  # virtual seconds in which a member that is gone is surely found dead
 
@@ -90,15 +91,6 @@ def chunks_of(world):
     return [n.number for n in world.map.nodes if n.chunk_addr]
 
 
-async def until(condition, within):
-    """Seconds until `condition()`, looked at ten times a second."""
-    start = trio.current_time()
-    with trio.fail_after(within):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(0.1)
-    return trio.current_time() - start
-
-
 # -------------------------------------------------------------------------------------- liveness
 
 
@@ -109,20 +101,22 @@ async def test_node_liveness_follows_the_gossip():
         assert not watcher.is_up(9), "nobody knows of it"
         world.members[3].crash()
         assert watcher.is_up(3), "it is not known yet"
-        await until(lambda: watcher.gossip.status(3, METADATA) == "suspect", 30)
+        await wait_until_async(lambda: watcher.gossip.status(3, METADATA) == "suspect", 30)
         assert not watcher.is_up(3), "others answer sooner"
-        await until(lambda: watcher.gossip.status(3, METADATA) == "dead", DEAD)
+        await wait_until_async(lambda: watcher.gossip.status(3, METADATA) == "dead", DEAD)
         assert not watcher.is_up(3)
         assert watcher.is_up(2)
         world.members[2].presence.gossip.leave()
-        await until(lambda: not watcher.is_up(2), 1)
+        await wait_until_async(lambda: not watcher.is_up(2), 1)
 
 
 async def test_a_node_is_always_up_for_itself():
     async with running() as world:
         alone = world.members[2]
         world.network.isolate("n2")
-        await until(lambda: not (alone.presence.is_up(1) or alone.presence.is_up(3)), 2 * DEAD)
+        await wait_until_async(
+            lambda: not (alone.presence.is_up(1) or alone.presence.is_up(3)), 2 * DEAD
+        )
         assert alone.presence.is_up(2)
 
 
@@ -154,11 +148,11 @@ async def test_the_return_of_a_dead_node_is_reported():
         watcher = world.members[1]
         watcher.returned.clear()
         world.members[3].crash()
-        await until(lambda: watcher.presence.gossip.status(3, METADATA) == "dead", DEAD)
+        await wait_until_async(lambda: watcher.presence.gossip.status(3, METADATA) == "dead", DEAD)
         assert watcher.returned == [], "going is no return"
         again = world.members[3] = Member(world, 3, boot=2)
         await again.start()
-        await until(lambda: watcher.presence.is_up(3), 10)
+        await wait_until_async(lambda: watcher.presence.is_up(3), 10)
         assert watcher.returned == [3]
         assert world.members[2].returned[-1] == 3
         assert 3 not in again.returned, "not of itself"
@@ -174,7 +168,7 @@ async def test_an_undetected_restart_is_reported():
         world.members[3].crash()
         again = world.members[3] = Member(world, 3, boot=2)
         await again.start()
-        await until(lambda: watcher.returned, 3)
+        await wait_until_async(lambda: watcher.returned, 3)
         assert statuses == [(3, "alive", "alive")]
         assert watcher.returned == [3]
         assert watcher.presence.is_up(3)
@@ -184,14 +178,14 @@ async def test_a_partition_that_heals_is_a_return():
     async with running() as world:
         watcher = world.members[1]
         world.network.isolate("n3")
-        await until(lambda: watcher.presence.gossip.status(3, METADATA) == "dead", DEAD)
+        await wait_until_async(lambda: watcher.presence.gossip.status(3, METADATA) == "dead", DEAD)
         other = world.members[3].presence
-        await until(lambda: not (other.is_up(1) or other.is_up(2)), 2 * DEAD)
+        await wait_until_async(lambda: not (other.is_up(1) or other.is_up(2)), 2 * DEAD)
         watcher.returned.clear()
         world.members[3].returned.clear()
         world.network.heal()
-        await until(lambda: 3 in watcher.returned, DEAD)
-        await until(lambda: {1, 2} <= set(world.members[3].returned), DEAD)
+        await wait_until_async(lambda: 3 in watcher.returned, DEAD)
+        await wait_until_async(lambda: {1, 2} <= set(world.members[3].returned), DEAD)
 
 
 async def test_a_returning_chunkserver_is_not_reported_as_a_metadata_node():
@@ -220,7 +214,7 @@ async def test_a_newer_map_is_fetched_from_the_node_that_announces_it():
         world.members[1].keeper.offer(newer)
         vitals = world.members[1].presence.gossip.core.vitals
         assert vitals.epoch == 2, "it tells of the map from now on, not from the next tick on"
-        spent = await until(lambda: all(switched.values()), 5)
+        spent = await wait_until_async(lambda: all(switched.values()), 5)
         assert spent < 1.5
         assert switched == {2: [2], 3: [2]}
         assert world.members[1].fetched > fetched[1]
@@ -243,12 +237,12 @@ async def test_a_map_that_cannot_be_fetched_is_asked_for_again():
 
         behind.keeper._save = refuse
         source.keeper.offer(newer)
-        await until(lambda: behind.presence.last_error, CATCH_UP + 3)
+        await wait_until_async(lambda: behind.presence.last_error, CATCH_UP + 3)
         assert "cannot fetch epoch 2" in behind.presence.last_error
         assert behind.keeper().epoch == 1
         assert behind.error is None, "it goes on"
         behind.keeper._save = None
-        await until(lambda: behind.keeper().epoch == 2, 10)
+        await wait_until_async(lambda: behind.keeper().epoch == 2, 10)
 
 
 async def test_another_map_of_the_same_epoch_stops_writes():
@@ -260,7 +254,7 @@ async def test_another_map_of_the_same_epoch_stops_writes():
         world.members[2].keeper.offer(other)
         assert not world.members[2].keeper.forked
         world.network.heal()
-        await until(lambda: world.members[2].keeper.forked, DEAD)
+        await wait_until_async(lambda: world.members[2].keeper.forked, DEAD)
         assert "two different cluster maps of epoch 2 exist" in world.members[2].keeper.alarm
         assert world.members[2].keeper() == other, "neither is taken for the other"
         assert world.members[1].keeper() == one
@@ -303,7 +297,7 @@ async def test_a_later_boot_of_the_node_stops_this_process():
     async with running() as world:
         first = world.members[3]
         async with twin_of(world.network, world.map, 3, boot=2):
-            await until(lambda: first.error is not None, 10)
+            await wait_until_async(lambda: first.error is not None, 10)
             (text,) = first.usurped
             assert text.startswith(
                 "another process runs as metadata 3: at tcp://elsewhere:1, boot 2; "
@@ -321,7 +315,7 @@ async def test_a_process_with_an_earlier_boot_number_stops_itself():
         first.crash()
         second = Member(world, 3, boot=5)
         await second.start()
-        await until(lambda: world.members[1].returned[-1:] == [3], 5)
+        await wait_until_async(lambda: world.members[1].returned[-1:] == [3], 5)
         words = []
         try:
             async with twin_of(world.network, world.map, 3, boot=4):
@@ -338,12 +332,14 @@ async def test_a_superseded_node_stops_with_an_explanation():
         cluster = MapCluster(1, network, n, nodes=3)
         await cluster.start()
         machine = cluster.machines[3]
-        await until(lambda: all(m.node.boot.admitted.is_set() for m in cluster.live()), 30)
+        await wait_until_async(
+            lambda: all(m.node.boot.admitted.is_set() for m in cluster.live()), 30
+        )
         presence = machine.node.presence
-        await until(lambda: presence.is_up(1) and cluster.machines[1].node.is_up(3), 10)
+        await wait_until_async(lambda: presence.is_up(1) and cluster.machines[1].node.is_up(3), 10)
         boot = machine.node.boot.boot
         async with twin_of(network, cluster.newest, 3, boot=boot + 1):
-            await until(lambda: not machine.up, 30)
+            await wait_until_async(lambda: not machine.up, 30)
             (line,) = explain(machine.error)
             assert f"at tcp://elsewhere:1, boot {boot + 1}; this one is at" in line
             assert machine.error.subgroup(ConfigError) is not None
