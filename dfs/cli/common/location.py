@@ -42,6 +42,10 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
 
     name = "VOLUME:/PATH"
 
+    def __init__(self, hint: str = "") -> None:
+        """`hint` ends the error message for a local path."""
+        self._hint = hint
+
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> VolumeLocation:
@@ -50,7 +54,11 @@ class VolumeLocationType(click.ParamType):  # type: ignore[type-arg]  # no gener
             return value
         volume, colon, path = str(value).partition(":")
         if not colon or not volume or "/" in volume:
-            self.fail(f"{value!r} is not a path in a volume, such as photos:/summer", param, ctx)
+            self.fail(
+                f"{value!r} is not a path in a volume, such as photos:/summer{self._hint}",
+                param,
+                ctx,
+            )
         parts = [part for part in os.fsencode(path).split(b"/") if part and part != b"."]
         return VolumeLocation(volume, b"/" + b"/".join(parts), not parts or path.endswith("/"))
 

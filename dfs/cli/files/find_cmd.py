@@ -47,10 +47,17 @@ def _time(text: str) -> int:
 @cluster_option
 @json_option
 @at_option
-@click.option("--name", metavar="PATTERN", help="The last part of the path matches this pattern.")
+@click.option(
+    "--name",
+    "names",
+    multiple=True,
+    metavar="PATTERN",
+    help="The last part of the path matches this pattern.",
+)
 @click.option(
     "--type",
-    "kind",
+    "kinds",
+    multiple=True,
     type=click.Choice(list(TYPES)),
     help="File, directory, symbolic link, pipe, socket, block device or character device.",
 )
@@ -63,9 +70,13 @@ def _time(text: str) -> int:
     help="A regular file of more than (+10M), less than (-10M) or exactly this size.",
 )
 @click.option(
-    "--newer", type=_time, metavar="TIME", help='Modified after TIME, such as "2 days ago".'
+    "--newer",
+    multiple=True,
+    type=_time,
+    metavar="TIME",
+    help='Modified after TIME, such as "2 days ago".',
 )
-@click.option("--older", type=_time, metavar="TIME", help="Not modified after TIME.")
+@click.option("--older", multiple=True, type=_time, metavar="TIME", help="Not modified after TIME.")
 @click.option("--max-depth", type=click.IntRange(0), metavar="N", help="Descend at most N levels.")
 @click.option("-0", "--print0", is_flag=True, help="End each path with a NUL byte, for xargs -0.")
 @click.argument("places", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
@@ -73,18 +84,18 @@ def find(
     cluster_path: str | None,
     as_json: bool,
     at: str | None,
-    name: str | None,
-    kind: str | None,
+    names: tuple[str, ...],
+    kinds: tuple[str, ...],
     sizes: tuple[Callable[[int], bool], ...],
-    newer: int | None,
-    older: int | None,
+    newer: tuple[int, ...],
+    older: tuple[int, ...],
     max_depth: int | None,
     print0: bool,
     places: tuple[VolumeLocation, ...],
 ) -> None:
     """List the paths at and below each path that meet all conditions.
 
-    Symbolic links are not followed.
+    A condition can be repeated. Symbolic links are not followed.
 
     \b
     Examples:
@@ -99,11 +110,11 @@ def find(
 
     def matches(place: VolumeLocation, attr: "Attr") -> bool:
         return (
-            (name is None or fnmatchcase(os.fsdecode(place.name), name))
-            and (kind is None or attr.kind == TYPES[kind])
+            all(fnmatchcase(os.fsdecode(place.name), name) for name in names)
+            and all(attr.kind == TYPES[kind] for kind in kinds)
             and all(attr.is_file and test(attr.size) for test in sizes)
-            and (newer is None or attr.mtime > newer)
-            and (older is None or attr.mtime <= older)
+            and all(attr.mtime > time for time in newer)
+            and all(attr.mtime <= time for time in older)
         )
 
     async def work(fs: "FileSystem", top: VolumeLocation, problems: "ErrorReporter") -> None:

@@ -8,11 +8,11 @@ import click
 
 from dfs.cli.common.at import time_option
 from dfs.cli.common.completion import local_or_remote
-from dfs.cli.common.invocation import cluster_file, cluster_option, json_option, run_async
-from dfs.cli.common.location import LOCATION, VolumeLocation, is_location
+from dfs.cli.common.invocation import cluster_file, cluster_option, json_option, run_async, warn
+from dfs.cli.common.location import LOCATION, VolumeLocation, VolumeLocationType, is_location
 from dfs.cli.common.units import limit_of_bytes
 from dfs.cli.files.transfer_cmd import force_option, preserve_option, recursive_option
-from dfs.errors import InvalidArgument
+from dfs.errors import InvalidArgument, VolumeNotFound
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 Operand = VolumeLocation | bytes  # bytes are a local path
 
+_IN_VOLUME = VolumeLocationType("; `dfs put` and `dfs get` copy local files")
 _AT = time_option("--at", text="Read the source volume as it was at TIME.")
 _VERBOSE = click.option("-v", "--verbose", is_flag=True, help="List each change.")
 
@@ -110,6 +111,8 @@ def sync(
 
     if at is not None and isinstance(source, bytes):
         raise click.UsageError("--at needs a SOURCE in a volume")
+    if isinstance(source, bytes) and isinstance(target, bytes):
+        warn("both SOURCE and TARGET are local; a path in a volume is written VOLUME:/PATH")
     given = ["\\" + text if text.startswith("#") else text for text in exclude]  # no comments
     try:
         lines = [line for file in exclude_from for line in pattern_lines(file.read(), file.name)]
@@ -148,8 +151,8 @@ def sync(
 @recursive_option
 @force_option
 @preserve_option
-@click.argument("sources", type=LOCATION, nargs=-1, required=True, metavar="VOLUME:/PATH...")
-@click.argument("target", type=LOCATION, metavar="TARGET")
+@click.argument("sources", type=_IN_VOLUME, nargs=-1, required=True, metavar="VOLUME:/PATH...")
+@click.argument("target", type=_IN_VOLUME, metavar="TARGET")
 def cp(
     cluster_path: str | None,
     as_json: bool,
@@ -225,7 +228,12 @@ async def _trees(
             return LocalTree(operand)
         mode = "rw" if writes else "ro"
         opening = volume(cluster_file(cluster_path), operand.volume, mode=mode, adds=writes, at=at)
-        return VolumeTree(operand.volume, *await stack.enter_async_context(opening))
+        try:
+            return VolumeTree(operand.volume, *await stack.enter_async_context(opening))
+        except VolumeNotFound as e:
+            if operand.volume != "dfs":
+                raise
+            raise InvalidArgument(f"{e}; commands take VOLUME:/PATH, not dfs://VOLUME/PATH") from e
 
     async with contextlib.AsyncExitStack() as stack:
         destination = await open_tree(target, None, writes=writes)

@@ -1,4 +1,4 @@
-"""The output of `dfs sync` and `dfs cp`: changes, errors, progress and totals."""
+"""The output of the copy commands: changes, errors, progress and totals."""
 
 import dataclasses
 
@@ -10,15 +10,17 @@ from dfs.cli.common.lookup import prefix_errors
 from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.display.progress import ProgressMeter
 from dfs.client.transfer.job import Action, SyncTotals
-from dfs.errors import FsError
+from dfs.errors import AlreadyExists, FsError
 
 
 class SyncPrinter:
     """A `SyncObserver` for the command line."""
 
-    def __init__(self, verb: str, *, verbose: bool, as_json: bool) -> None:
+    def __init__(
+        self, verb: str, *, verbose: bool, as_json: bool, problems: ErrorReporter | None = None
+    ) -> None:
         self.meter = ProgressMeter(verb)
-        self.problems = ErrorReporter()
+        self.problems = problems or ErrorReporter()
         self.totals = SyncTotals()
         self._verbose = verbose
         self._as_json = as_json
@@ -37,6 +39,8 @@ class SyncPrinter:
     def failed(self, path: str, error: FsError | OSError) -> None:
         """Print the error, or raise it if all further work would fail too."""
         with self.problems.reporting():
+            if isinstance(error.__cause__, AlreadyExists):
+                raise AlreadyExists(f"{printable(path)} exists already: -f replaces it")
             if isinstance(error, FsError):
                 with prefix_errors(printable(path), always=True):
                     raise error

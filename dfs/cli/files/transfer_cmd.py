@@ -67,7 +67,7 @@ def put(
     """
     from dfs.cli.common.client import volume
     from dfs.cli.display.problems import ErrorReporter
-    from dfs.cli.files.upload import PutTransfer
+    from dfs.cli.files.put_get import PutTransfer
 
     for source in sources:
         if is_location(source) and not Path(source).exists():
@@ -151,7 +151,7 @@ def get(
     from dfs.cli.common.lookup import expand_location
     from dfs.cli.display.output import output_stream
     from dfs.cli.display.problems import ErrorReporter
-    from dfs.cli.files.download import GetTransfer
+    from dfs.cli.files.put_get import GetTransfer
 
     volumes = {source.volume for source in sources}
     if len(volumes) > 1:

@@ -50,6 +50,18 @@ def mode_bits(entries: list[Entry]) -> int:
     return found[USER_OBJ] << 6 | found.get(MASK, found[GROUP_OBJ]) << 3 | found[OTHER]
 
 
+def mode_without(mode: int, value: bytes | None) -> int:
+    """Return a mode that grants no user more than `mode` does together with the ACL `value`.
+
+    The group bits are only the ACL's mask, and a named entry can deny what others may do.
+    """
+    mask = mode >> 3 & 7
+    for tag, permissions, _ in decode(value) if value else ():
+        denied = 7 & ~(permissions & mask)
+        mode &= ~{USER: denied << 3 | denied, GROUP_OBJ: denied << 3, GROUP: denied}.get(tag, 0)
+    return mode
+
+
 def from_mode(mode: int) -> list[Entry]:
     """Return the ACL that is equivalent to the permission bits."""
     return [(USER_OBJ, mode >> 6 & 7, 0), (GROUP_OBJ, mode >> 3 & 7, 0), (OTHER, mode & 7, 0)]

@@ -8,11 +8,22 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from dfs.errors import InvalidArgument
+from dfs.errors import ConfigError, InvalidArgument
+from dfs.system import usertext
 
 # A pattern of pathspec also matches everything below a match, which gives `!` the wrong meaning in
 # a walk. With this mark after both pattern and path, it matches only the path itself.
 _END = "\0"
+# pathspec hands brackets to `re`, which reads them differently from git. So it gets a placeholder,
+# which no file name can contain.
+_PLACEHOLDER = "\ud800"
+_BRACKETS = re.compile(r"\\.|\[([!^]?+)(\]?+(?:\[:\w*:\]|\\.|[^]])*+)\]", re.DOTALL)
+_MEMBER = re.compile(r"\[:(\w*):\]|\\?(.)(?:-\\?(.))?", re.DOTALL)
+_CLASSES = {
+    "alnum": "0-9A-Za-z", "alpha": "A-Za-z", "blank": r" \t", "cntrl": r"\x01-\x1f\x7f",
+    "digit": "0-9", "graph": "!-~", "lower": "a-z", "print": " -~", "punct": r"!-/:-@\[-`{-~",
+    "space": r" \t-\r", "upper": "A-Z", "xdigit": "0-9A-Fa-f",
+}  # fmt: skip
 
 
 class _Rule(NamedTuple):
@@ -39,16 +50,16 @@ class ExcludePatterns:
 
 def pattern_lines(content: bytes, name: str) -> list[str]:
     """Split the content of the pattern file `name`. Raises `InvalidArgument` unless it is text."""
-    message = f"cannot read the patterns in {name!r}: save it as UTF-8, with one pattern per line"
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        try:
-            content = content.decode("utf-16").encode()
-        except UnicodeError as e:
-            raise InvalidArgument(message) from e
-    if b"\0" in content:
-        raise InvalidArgument(message)
+    try:
+        text = usertext.decode(content, name)
+    except ConfigError as e:
+        raise InvalidArgument(str(e)) from e
+    if "\0" in text:
+        raise InvalidArgument(
+            f"cannot read the patterns in {name!r}: save it as UTF-8, with one pattern per line"
+        )
     # Concatenated files have byte order marks on later lines too.
-    return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in content.splitlines()]
+    return [os.fsdecode(line.removeprefix(codecs.BOM_UTF8)) for line in text.encode().splitlines()]
 
 
 def _rule(line: str) -> _Rule:
@@ -69,10 +80,24 @@ def _rule(line: str) -> _Rule:
 
 def _compile(pattern: str, line: str) -> re.Pattern[str]:
     message = f"{line!r} is not a valid pattern: escape special characters with a backslash"
+    sets = []
+
+    def set_aside(match: re.Match[str]) -> str:
+        if match[2] is None:  # an escaped character
+            return match[0]
+        members = "".join(
+            f"{re.escape(low)}-{re.escape(high or low)}" if low else _CLASSES[name]
+            for name, low, high in _MEMBER.findall(match[2])
+        )
+        sets.append(f"(?!/)[{'^' if match[1] else ''}{members}]")
+        return _PLACEHOLDER
+
     try:
-        (parsed,) = GitIgnoreSpec.from_lines([pattern], backend="simple").patterns
-    except (ValueError, re.error) as e:
+        plain = _BRACKETS.sub(set_aside, pattern)
+        (parsed,) = GitIgnoreSpec.from_lines([plain], backend="simple").patterns
+        if parsed.regex is None:
+            raise InvalidArgument(message)
+        regex = re.sub(_PLACEHOLDER, lambda _: sets.pop(0), parsed.regex.pattern)
+        return re.compile(regex, re.DOTALL)  # names can have line breaks
+    except (KeyError, ValueError, re.error) as e:
         raise InvalidArgument(message) from e
-    if parsed.regex is None:
-        raise InvalidArgument(message)
-    return re.compile(parsed.regex.pattern, re.DOTALL)  # names can have line breaks

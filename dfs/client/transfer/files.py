@@ -2,28 +2,41 @@
 
 import contextlib
 import errno
+import os
 import stat
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
 from dfs.base.codec import Buffer
 from dfs.base.throttle import BandwidthLimit
+from dfs.client.posix import acl
+from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
-from dfs.client.transfer.job import SyncJob
-from dfs.client.transfer.preserve import SET_ID, preserved
+from dfs.client.transfer.job import SourceError, SyncJob
+from dfs.client.transfer.preserve import SET_ID, caller, preserved
 from dfs.client.transfer.tree import (
+    MAY_BE_TORN,
     FileContent,
     FileDraft,
     TreeEntry,
     TreeSlot,
     Xattrs,
     source_changed,
+    target_exists,
 )
 from dfs.errors import FsError
 
 PIECE = 4 << 20  # bytes read at once: one chunk
+ATTEMPTS = 10  # to copy a file that keeps being replaced
+ORDINARY = (stat.S_IFREG, stat.S_IFLNK, stat.S_IFDIR)
+# The errors with which a file system refuses a hard link, an owner or an extended attribute.
+REFUSALS = {
+    errno.ENOTSUP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EINVAL, errno.EXDEV, errno.EMLINK,
+    errno.E2BIG, errno.ERANGE, errno.ENOSPC,
+}  # fmt: skip
 
 Reached = Callable[[int], None]  # receives the offset up to which a file is dealt with
 
@@ -57,32 +70,85 @@ class FileSync:
             reported = offset
 
         with job.attempt(slot.path):
-            if present is not None and job.options.existing == "refuse":
-                raise FsError("it exists already: -f replaces it", errno.EEXIST)
-            if original.nlink <= 1:
-                await self._keep_or_copy(original, slot, present, reached)
+            if job.options.lenient and original.kind not in ORDINARY:
+                self._notice(original, "is not a file or directory, skipped")
+            elif present is not None and job.options.existing == "refuse":
+                raise target_exists()
+            elif job.options.lenient and present is not None and present.kind not in ORDINARY:
+                raise FsError("it is a device, pipe or socket: remove it first", errno.EEXIST)
             else:
-                group = self._groups.setdefault(original.identity, _LinkGroup())
-                async with group.turn:
-                    if group.copy is None:
-                        group.copy = await self._keep_or_copy(original, slot, present, reached)
-                    else:
-                        await self._link(group.copy, slot, present)
+                await self._sync_newest(original, slot, present, reached)
         reached(original.size)
+
+    async def _sync_newest(
+        self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached
+    ) -> None:
+        """A lenient copy starts again if another file has replaced the original."""
+        job = self._job
+        for _ in range(ATTEMPTS):
+            try:
+                return await self._copy_or_link(original, slot, present, reached)
+            except SourceError as e:
+                if not job.options.lenient or e.error.errno != errno.ESTALE:
+                    raise
+            with job.reading(original.path):
+                above, name = os.path.split(original.path)
+                directory = await job.source.resolve(above)
+                newest = await job.source.find(TreeSlot(directory, name))
+                if (
+                    newest is None
+                    or newest.path != original.path
+                    or newest.kind not in (stat.S_IFREG, stat.S_IFLNK)
+                ):
+                    raise fs_error(errno.ENOENT)
+            original = newest
+        with job.reading(original.path):
+            raise FsError("it was replaced each time that it was read", errno.EAGAIN)
+
+    async def _copy_or_link(
+        self, original: TreeEntry, slot: TreeSlot, present: TreeEntry | None, reached: Reached
+    ) -> None:
+        if original.nlink <= 1:
+            await self._keep_or_copy(original, slot, present, reached)
+            return
+        group = self._groups.setdefault(original.identity, _LinkGroup())
+        async with group.turn:
+            if group.copy is None or not await self._tolerate(
+                self._link(group.copy, slot, present)
+            ):
+                group.copy = await self._keep_or_copy(original, slot, present, reached)
+
+    async def _tolerate(self, change: Awaitable[None]) -> bool:
+        """Return whether the target accepts a change. Only a lenient copy survives a refusal."""
+        try:
+            await change
+        except (FsError, OSError) as e:
+            if not self._job.options.lenient or e.errno not in REFUSALS:
+                raise
+            return False
+        return True
+
+    def _notice(self, original: TreeEntry, text: str) -> None:
+        self._job.observer.notice(f"{self._job.source.describe(original.path)} {text}")
 
     async def attributes_differ(self, original: TreeEntry, copy: TreeEntry) -> bool:
         """Whether `copy_attributes` would change anything."""
-        mode, owner = self.mode_and_owner(original, copy.owner)
+        mode, owner, xattrs = await self._attributes(original, copy)
         if (copy.mode, copy.owner, copy.mtime) != (mode, owner, original.mtime):
             return True
-        xattrs = await self._xattrs(original)
         return xattrs is not None and xattrs != await self._job.target.xattrs(copy)
 
     async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
         """Give a file or directory the attributes of the original."""
-        mode, owner = self.mode_and_owner(original, copy.owner)
-        xattrs = await self._xattrs(original)
-        await self._job.target.set_attributes(copy, mode, owner, original.mtime, xattrs)
+        mode, owner, xattrs = await self._attributes(original, copy)
+        apply = partial(self._job.target.set_attributes, copy)
+        if await self._tolerate(apply(mode, owner, original.mtime, xattrs)):
+            return
+        mode = acl.mode_without(mode, (xattrs or {}).get(acl.ACCESS))
+        if not await self._tolerate(apply(mode, owner, original.mtime, {})):
+            await apply(mode & ~SET_ID, copy.owner, original.mtime, {})
+        if xattrs:
+            self._notice(original, "was copied without its extended attributes and ACL")
 
     def mode_and_owner(self, original: TreeEntry, owner: Caller) -> tuple[int, Caller]:
         """Return the mode and owner for a copy that belongs to `owner` so far."""
@@ -90,15 +156,32 @@ class FileSync:
             return preserved(original.mode, original.owner, owner)
         return original.mode & ~SET_ID, owner
 
-    async def _xattrs(self, original: TreeEntry) -> Xattrs | None:
-        if not self._job.options.xattrs:
-            return None
+    async def make_directory(self, original: TreeEntry, slot: TreeSlot) -> TreeEntry:
+        """Create a directory with a mode that is safe until `copy_attributes` adds the ACL."""
+        mode, owner = self.mode_and_owner(original, caller())
+        mode = acl.mode_without(mode, (await self._xattrs(original)).get(acl.ACCESS))
+        return await self._job.target.mkdir(slot, mode, owner)
+
+    async def _attributes(
+        self, original: TreeEntry, copy: TreeEntry
+    ) -> tuple[int, Caller, Xattrs | None]:
+        mode, owner = self.mode_and_owner(original, copy.owner)
+        xattrs = await self._xattrs(original)
+        if not self._job.options.preserve:
+            xattrs.pop(b"security.capability", None)  # a privilege, like the set-ID bits
+            if copy.is_dir:
+                mode |= copy.mode & stat.S_ISGID  # inherited from its parent
+        if self._job.options.xattrs:
+            return mode, owner, xattrs
+        return acl.mode_without(mode, xattrs.get(acl.ACCESS)), owner, None
+
+    async def _xattrs(self, original: TreeEntry) -> Xattrs:
         with self._job.reading(original.path):
             return await self._job.source.xattrs(original)
 
     async def _link(self, copy: TreeEntry, slot: TreeSlot, present: TreeEntry | None) -> None:
         job = self._job
-        if present is not None and present.identity == copy.identity:
+        if slot.path == copy.path or (present is not None and present.identity == copy.identity):
             job.totals.unchanged += 1
             return
         if not job.options.dry_run:
@@ -133,7 +216,7 @@ class FileSync:
                 # The mtime is from before the read, so the next run notices a concurrent write.
                 await self.copy_attributes(original, copy)
         if original.kind == stat.S_IFREG:
-            job.totals.bytes += original.size
+            job.totals.bytes += copy.size
         job.record("copy", slot.path)
         return copy._replace(path=slot.path)
 
@@ -151,11 +234,11 @@ class FileSync:
                 raise
         if copy is not None:
             self._job.totals.bytes_shared += original.size
-            return copy
+            return copy._replace(size=original.size)
         async with contextlib.AsyncExitStack() as stack:
             content = await self._open(stack, original)
             async with contextlib.aclosing(self._pieces(original, content, reached)) as pieces:
-                return await draft.write(content.size, pieces)
+                return await draft.write(0, pieces)
 
     async def _same_content(self, original: TreeEntry, copy: TreeEntry, reached: Reached) -> bool:
         job = self._job
@@ -176,7 +259,7 @@ class FileSync:
             pieces = self._pieces(original, content, reached, other)
             async with contextlib.aclosing(pieces):
                 async for offset, data in pieces:
-                    if bytes(data) != bytes(await other.read(offset, len(data))):
+                    if data and bytes(data) != bytes(await other.read(offset, len(data))):
                         return False
         return True
 
@@ -195,9 +278,12 @@ class FileSync:
         reached: Reached,
         other: FileContent | None = None,
     ) -> AsyncGenerator[tuple[int, Buffer], None]:
-        """Yield (offset, data), and skip holes. With `other`, skip only the holes of both files."""
-        at = 0
-        while at < content.size:
+        """Yield (offset, data), and skip holes. With `other`, skip only the holes of both files.
+
+        The last piece is empty, and marks the end of the file.
+        """
+        at, size, lenient = 0, content.size, self._job.options.lenient
+        while at < size:
             ranges = [] if other is None else [await other.next_data(at)]
             with self._job.reading(original.path):
                 at, end = min([await content.next_data(at), *ranges])
@@ -206,12 +292,22 @@ class FileSync:
                     if self._limit is not None:
                         await trio.sleep(self._limit.delay(trio.current_time(), length))
                     if not (data := await content.read(at, length)):
-                        raise source_changed()
+                        if not lenient:
+                            raise source_changed()
+                        size = at
+                        break
                     yield at, data
                     at += len(data)
                     reached(at)
-            if at < content.size:
+            if at < size:
                 await trio.lowlevel.checkpoint()
         with self._job.reading(original.path):
+            # The files of /proc have content, although their size is 0.
+            while lenient and not size and (data := await content.read(at, 64 << 10)):
+                yield at, data
+                at += len(data)
             if await content.changed():
-                raise source_changed()
+                if not lenient:
+                    raise source_changed()
+                self._notice(original, MAY_BE_TORN)
+        yield at, b""

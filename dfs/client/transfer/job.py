@@ -25,6 +25,8 @@ class SyncOptions:
     dry_run: bool = False
     bandwidth: int = 0  # bytes per second; 0 is unlimited
     exclude: ExcludePatterns = field(default_factory=ExcludePatterns)
+    lenient: bool = False
+    """Prefer an inexact copy to an error, as `put` and `get` do. README.md lists the cases."""
 
 
 @dataclass(slots=True)
@@ -57,7 +59,9 @@ class SyncObserver(Protocol):
         """More bytes of the source were found, or were dealt with."""
 
 
-class _Located(Exception):
+class SourceError(Exception):
+    """Carries an error of the source from `SyncJob.reading` to `SyncJob.attempt`."""
+
     def __init__(self, path: str, error: FsError | OSError) -> None:
         self.path = path
         self.error = error
@@ -78,7 +82,7 @@ class SyncJob:
         """Report an error of the block as one of this path in the target, and continue."""
         try:
             yield
-        except _Located as e:
+        except SourceError as e:
             self.totals.errors += 1
             self.observer.failed(e.path, e.error)
         except (FsError, OSError) as e:
@@ -91,7 +95,7 @@ class SyncJob:
         try:
             yield
         except (FsError, OSError) as e:
-            raise _Located(self.source.describe(path), e) from e
+            raise SourceError(self.source.describe(path), e) from e
 
     def record(self, action: Action, path: bytes) -> None:
         """Count and report a change of the target."""

@@ -5,16 +5,16 @@ import errno
 import os
 import stat
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.posix.attributes import fs_error
+from dfs.client.posix import acl
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.preserve import keeps_xattr
 from dfs.client.transfer.staging import staged_locally
-from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs
+from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot, Xattrs, target_exists
 from dfs.errors import FsError
 from dfs.system.mountinfo import KIND, mounts
 
@@ -24,8 +24,15 @@ SMALL = 256 << 10  # bytes up to which a read or write is cheaper than a thread
 class LocalTree:
     """See `FileTree` for the methods."""
 
-    def __init__(self, top: bytes) -> None:
-        """Read-only directories at and below `top` are made writable while they are changed."""
+    def __init__(
+        self, top: bytes, temporary: bytes = TEMPORARY, *, operands: Iterable[bytes] = ()
+    ) -> None:
+        """Read-only directories at and below `top` are made writable while they are changed.
+
+        `temporary` is the prefix of incomplete files. Messages spell the `operands` as given.
+        """
+        self._temporary = temporary
+        self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
         self._top = os.path.join(os.path.realpath(top), b"")
         self._mounts = {  # the names of volumes by device number
             os.makedev(*map(int, mount.device.split(":"))): mount.source.removeprefix("dfs:")
@@ -35,7 +42,10 @@ class LocalTree:
         self._writers: Counter[bytes] = Counter()  # by read-only directory
 
     def describe(self, path: bytes) -> str:
-        return os.fsdecode(path)
+        top = path
+        while top and top not in self._spellings:
+            top = top.rpartition(b"/")[0]
+        return os.fsdecode(self._spellings.get(top, b"") + path[len(top) :] or path)
 
     def volume_of(self, entry: TreeEntry) -> str | None:
         return self._mounts.get(entry.device)
@@ -74,14 +84,19 @@ class LocalTree:
     @contextlib.asynccontextmanager
     async def open(self, entry: TreeEntry) -> AsyncIterator["_Content"]:
         with _opened(entry.path, os.O_RDONLY | os.O_NONBLOCK) as descriptor:  # it may be a pipe now
+            now = _entry(entry.path, os.fstat(descriptor))
+            if (now.st_mode, now.owner) != (entry.st_mode, entry.owner) and now.ino != entry.ino:
+                raise FsError(
+                    "it was replaced during the copy: run the command again", errno.ESTALE
+                )
             yield _Content(descriptor)
 
     @contextlib.asynccontextmanager
     async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
-        with self._changing(slot) as path, staged_locally(path, TEMPORARY) as temporary:
+        with self._changing(slot) as path, staged_locally(path, self._temporary) as temporary:
             yield _Draft(temporary, slot._replace(name=os.path.basename(temporary)).path)
             if not replace and os.path.lexists(path):
-                raise fs_error(errno.EEXIST)
+                raise target_exists()
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         with self._changing(slot) as path:
@@ -99,14 +114,18 @@ class LocalTree:
         with _pinned(entry.path) as path:
             if owner != entry.owner:  # first, because it clears set-ID bits and capabilities
                 os.chown(path, *owner)
-            try:
-                if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
+            if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
+                # The mode may grant too much until the ACL is in place.
+                safe = mode if xattrs.get(acl.ACCESS) == present.get(acl.ACCESS) else mode & ~0o77
+                try:
                     if has_mode:
-                        os.chmod(path, mode | stat.S_IWUSR)
+                        os.chmod(path, safe | stat.S_IWUSR)
                     _replace_xattrs(path, present, xattrs)
-            finally:
-                if has_mode:
-                    os.chmod(path, mode)
+                finally:
+                    if has_mode:
+                        os.chmod(path, safe)
+            if has_mode:
+                os.chmod(path, mode)
             os.utime(path, ns=(os.stat(path).st_atime_ns, mtime))
 
     @contextlib.contextmanager
@@ -146,7 +165,7 @@ class _Content:
             start = os.lseek(self._descriptor, offset, os.SEEK_DATA)
             end = os.lseek(self._descriptor, start, os.SEEK_HOLE)
         except OSError as e:
-            if e.errno not in (errno.ENXIO, errno.EINVAL):
+            if e.errno not in (errno.ENXIO, errno.EINVAL, errno.ESPIPE):
                 raise
             only_holes = e.errno == errno.ENXIO and os.fstat(self._descriptor).st_size >= self.size
             return self.size if only_holes else offset, self.size
@@ -169,7 +188,7 @@ class _Draft:
             end = 0
             async for offset, data in pieces:
                 await write_at(descriptor, offset, data)
-                end = offset + len(data)
+                size, end = max(size, offset), offset + len(data) if data else end
             if end < size:
                 os.ftruncate(descriptor, size)
         finally:

@@ -12,6 +12,7 @@ from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
 from dfs.client.paths import list_directory, real_path, resolve
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.preserve import caller, keeps_xattr
@@ -34,7 +35,11 @@ BLOCK = 4096  # bytes up to which a file is not searched for holes
 class VolumeTree:
     """See `FileTree` for the methods. They address inodes, so no link can redirect them."""
 
-    def __init__(self, name: str, fs: FileSystem, chunks: ChunkClient) -> None:
+    def __init__(
+        self, name: str, fs: FileSystem, chunks: ChunkClient | None, temporary: bytes = TEMPORARY
+    ) -> None:
+        """Only a target needs `chunks`. `temporary` is the prefix of incomplete files."""
+        self._temporary = temporary
         self._name = name
         self.fs = fs
         self.chunks = chunks
@@ -82,7 +87,12 @@ class VolumeTree:
     @contextlib.asynccontextmanager
     async def draft(self, slot: TreeSlot, *, replace: bool) -> AsyncIterator["_Draft"]:
         staged = staged_in_volume(
-            self.fs, slot.directory.ino, slot.name, TEMPORARY, replace=replace, warn=log.warning
+            self.fs,
+            slot.directory.ino,
+            slot.name,
+            self._temporary,
+            replace=replace,
+            warn=log.warning,
         )
         async with contextlib.AsyncExitStack() as stack, staged as temporary:
             yield _Draft(self, TreeSlot(slot.directory, temporary), stack)
@@ -97,12 +107,16 @@ class VolumeTree:
         self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
     ) -> None:
         uid, gid = (None, None) if owner == entry.owner else owner
-        await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, mtime=mtime)
         if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
+            # The mode may grant too much until the ACL is in place.
+            safe = mode if xattrs.get(acl.ACCESS) == present.get(acl.ACCESS) else mode & ~0o77
+            await self.fs.setattr(entry.ino, mode=safe, uid=uid, gid=gid)
+            uid = gid = None
             for name in sorted(present.keys() - xattrs.keys()):
                 await self.fs.removexattr(entry.ino, name)
             for name, value in sorted(xattrs.items() - present.items()):
                 await self.fs.setxattr(entry.ino, name, value)
+        await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, mtime=mtime)
 
 
 class _Content:
@@ -146,19 +160,22 @@ class _Draft:
         attr, handle = await create_staged(self._stack, self._fs, *self._place, 0o600, caller())
         end = 0
         async for offset, data in pieces:
-            end = offset + await self._fs.write(handle, offset, data)
+            size = max(size, offset)
+            if data:
+                end = offset + await self._fs.write(handle, offset, data)
         await self._fs.flush(handle)
         if end < size:
             await self._fs.setattr(attr.ino, size=size)
-        return _entry(self._path, attr)
+        return _entry(self._path, attr)._replace(size=max(size, end))
 
     async def share(self, tree: FileTree, original: TreeEntry) -> TreeEntry | None:
         if not isinstance(tree, VolumeTree):
             return None
         if tree.fs is self._fs:
             return _entry(self._path, await self._share_within(original))
-        if tree.fs.session.params["salt"] == self._fs.session.params["salt"]:
-            return _entry(self._path, await self._share_from(tree.fs, original))
+        chunks = self._tree.chunks
+        if chunks and tree.fs.session.params["salt"] == self._fs.session.params["salt"]:
+            return _entry(self._path, await self._share_from(tree.fs, chunks, original))
         return None
 
     async def _share_within(self, original: TreeEntry) -> Attr:
@@ -174,13 +191,15 @@ class _Draft:
         await self._fs.flush(handle)
         return attr
 
-    async def _share_from(self, source: FileSystem, original: TreeEntry) -> Attr:
+    async def _share_from(
+        self, source: FileSystem, chunks: ChunkClient, original: TreeEntry
+    ) -> Attr:
         """Copy the extents of a file in a clone or a restore point."""
 
         def fail(_path: bytes, error: FsError) -> NoReturn:
             raise error
 
-        copy = LiveCopy(source, self._fs, self._tree.chunks, RestoreProgress(), unreadable=fail)
+        copy = LiveCopy(source, self._fs, chunks, RestoreProgress(), unreadable=fail)
         await copy.copy_into(original.ino, *self._place)
         attr = await self._fs.lookup(*self._place)
         for name in await self._fs.listxattr(attr.ino):  # the caller decides which ones to keep

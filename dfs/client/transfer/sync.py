@@ -3,6 +3,8 @@
 import errno
 import os
 import re
+import unicodedata
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, TypeVar
 
@@ -13,8 +15,9 @@ from dfs.base.formatting import count
 from dfs.base.ids import ROOT_INO
 from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import SyncJob
+from dfs.client.transfer.local import LocalTree
 from dfs.client.transfer.operands import resolve_operands, type_conflict
-from dfs.client.transfer.preserve import caller
+from dfs.client.transfer.staging import CLEANUP_TIMEOUT
 from dfs.client.transfer.tree import TEMPORARY, FileTree, TreeEntry, TreeSlot
 from dfs.errors import FsError
 
@@ -56,9 +59,23 @@ class TreeSync:
         self._extras: list[_Extra] = []
         self._blocked: list[_Pair] = []  # files whose place is taken by one of the extras
         self._directories: list[tuple[TreeEntry, TreeEntry]] = []  # (original, copy), parents first
+        self._retimed: set[tuple[bytes, bytes]] = set()  # those that only get a new time
 
     async def run(self, sources: Sequence[bytes], target: bytes, *, into: bool = False) -> None:
         """Copy each source to the target; see `resolve_operands` for `into`."""
+        await self._run(await self._operands(sources, target, into=into))
+
+    async def copy(self, operands: Sequence[tuple[TreeEntry, TreeSlot]]) -> None:
+        """Copy each original to its slot. A slot without a name stands for its directory."""
+        try:
+            await self._run([_Pair(original, slot, None, b"") for original, slot in operands])
+        except BaseException:
+            if isinstance(self._job.target, LocalTree):  # or its new directories stay private
+                with trio.CancelScope(relative_deadline=CLEANUP_TIMEOUT, shield=True):
+                    await _for_each(self._directories[::-1], self._finish_directory)
+            raise
+
+    async def _run(self, tops: list[_Pair]) -> None:
         send, receive = trio.open_memory_channel[_Pair](LOOKAHEAD)
 
         async def work() -> None:
@@ -68,7 +85,7 @@ class TreeSync:
         async with trio.open_nursery() as nursery, send:
             for _ in range(WORKERS):
                 nursery.start_soon(work)
-            await self._walk(await self._operands(sources, target, into=into), send)
+            await self._walk(tops, send)
         if self._extras and self._job.totals.errors:
             errors = count(self._job.totals.errors, "error")
             self._job.observer.notice(f"deletion was skipped because of {errors}")
@@ -100,6 +117,10 @@ class TreeSync:
         while pending:
             pair = pending.pop()
             with self._job.attempt(pair.slot.path):
+                if not pair.relative and pair.present is None:  # an earlier operand may create it
+                    slot = pair.slot
+                    present = await self._job.target.find(slot) if slot.name else slot.directory
+                    pair = pair._replace(present=present)
                 if pair.original.is_dir:
                     await trio.lowlevel.checkpoint()
                     pending += reversed(await self._enter(pair))
@@ -120,7 +141,10 @@ class TreeSync:
             self._directories.append((original, copy))
         else:
             copies = await job.target.list(copy)
-            if self._options.existing == "update":
+            await self._match_spellings(copy, pair.relative, originals, copies)
+            if self._options.lenient and not self._options.preserve:
+                self._retimed.add((original.path, copy.path))
+            if self._options.existing == "update" or self._options.lenient:
                 self._directories.append((original, copy))
                 if await self._files.attributes_differ(original, copy):
                     job.record("update", copy.path)
@@ -132,20 +156,54 @@ class TreeSync:
             wanted, present = originals.get(name), copies.get(name)
             slot, relative = TreeSlot(copy, name), os.path.join(pair.relative, name)
             if _TEMPORARY.fullmatch(name) and not (wanted or copies[name]).is_dir:
-                if present is not None and self._is_abandoned(present):
+                if (
+                    present
+                    and not wanted
+                    and self._is_abandoned(present)
+                    and not self._excludes(relative, present)
+                ):
                     await self._remove(_Extra(slot, present, relative))
             elif self._excludes(relative, wanted):
                 continue
             elif name in reserved or self._excludes(relative, present):
                 if wanted is not None:
-                    why = "reserved" if name in reserved else "excluded"
-                    path = job.source.describe(wanted.path)
-                    job.observer.notice(f"{path} was skipped: its place in the target is {why}")
+                    self._skip(wanted, "reserved" if name in reserved else "excluded")
             elif wanted is not None:
                 pairs.append(_Pair(wanted, slot, present, relative))
             elif self._options.delete:
                 self._extras.append(_Extra(slot, copies[name], relative))
         return pairs
+
+    async def _match_spellings(
+        self,
+        directory: TreeEntry,
+        relative: bytes,
+        originals: dict[bytes, TreeEntry],
+        copies: dict[bytes, TreeEntry],
+    ) -> None:
+        """Give copies the names of their originals, if the target takes both names as the same.
+
+        Otherwise, a disk that ignores letter case would lose the copy as an extra.
+        """
+        if not isinstance(self._job.target, LocalTree) or copies.keys() <= originals.keys():
+            return
+        unmatched: defaultdict[object, list[bytes]] = defaultdict(list)
+        for name in copies.keys() - originals.keys():
+            unmatched[_folded(name)].append(name)
+            unmatched[copies[name].identity].append(name)
+        for name in sorted(originals.keys() - copies.keys()):
+            if found := await self._job.target.find(TreeSlot(directory, name)):
+                aliases = unmatched[_folded(name)] or unmatched[found.identity]
+                for alias in aliases:
+                    copies.pop(alias, None)
+                if any(self._excludes(os.path.join(relative, alias), found) for alias in aliases):
+                    self._skip(originals.pop(name), "excluded")
+                else:
+                    copies[name] = found
+
+    def _skip(self, original: TreeEntry, why: str) -> None:
+        path = self._job.source.describe(original.path)
+        self._job.observer.notice(f"{path} was skipped: its place in the target is {why}")
 
     def _excludes(self, relative: bytes, entry: TreeEntry | None) -> bool:
         return entry is not None and self._options.exclude.match(relative, is_dir=entry.is_dir)
@@ -163,7 +221,7 @@ class TreeSync:
         else:
             if present is not None:
                 await job.target.remove(slot, present)
-            copy = await job.target.mkdir(slot, *self._files.mode_and_owner(original, caller()))
+            copy = await self._files.make_directory(original, slot)
         job.record("mkdir", slot.path)
         return copy
 
@@ -228,9 +286,17 @@ class TreeSync:
         original, copy = pair
         with self._job.attempt(copy.path):
             copy = await self._job.target.refresh(copy)
-            if await self._files.attributes_differ(original, copy):
+            if (original.path, copy.path) in self._retimed:
+                await self._job.target.set_attributes(
+                    copy, copy.mode, copy.owner, original.mtime, None
+                )
+            elif await self._files.attributes_differ(original, copy):
                 await self._files.copy_attributes(original, copy)
         await trio.lowlevel.checkpoint()
+
+
+def _folded(name: bytes) -> str:
+    return unicodedata.normalize("NFD", os.fsdecode(name)).casefold()
 
 
 def _is_volume_root(tree: FileTree, directory: TreeEntry) -> bool:

@@ -9,7 +9,7 @@ from typing import NamedTuple, Protocol
 
 from dfs.base.codec import Buffer
 from dfs.client.posix.namespace import Caller
-from dfs.errors import FsError
+from dfs.errors import AlreadyExists, FsError
 
 TEMPORARY = b".dfs-sync-"  # the prefix of incomplete files
 MAY_BE_TORN = "changed while it was being copied, so the copy may mix two versions: copy it again"
@@ -86,11 +86,21 @@ def source_changed() -> FsError:
     )
 
 
+def target_exists() -> FsError:
+    """Return the error for a file that may not be replaced. Its cause is `AlreadyExists`."""
+    error = FsError("it exists already: -f replaces it", errno.EEXIST)
+    error.__cause__ = AlreadyExists(str(error))
+    return error
+
+
 class FileDraft(Protocol):
     """A new file under a temporary name. Exactly one of the methods creates it."""
 
     async def write(self, size: int, pieces: AsyncIterator[tuple[int, Buffer]]) -> TreeEntry:
-        """Create a regular file from (offset, data) in ascending order. The rest is holes."""
+        """Create a regular file from (offset, data) in ascending order. The rest is holes.
+
+        The file has at least `size` bytes, and reaches to the last piece even if that is empty.
+        """
 
     async def share(self, tree: "FileTree", original: TreeEntry) -> TreeEntry | None:
         """Create a regular file that shares the original's chunks. None if that is impossible."""

@@ -8,7 +8,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.cli.common.location import VolumeLocation
 from dfs.cli.display.problems import ErrorReporter
-from dfs.cli.files.download import GetTransfer
+from dfs.cli.files.put_get import GetTransfer
 from dfs.client.paths import make_directories, resolve, write_path
 from dfs.client.session.router import VolumeSilent
 from dfs.client.treeremoval import remove_tree

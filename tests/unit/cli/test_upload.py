@@ -8,7 +8,7 @@ import pytest
 from dfs.base.ids import ROOT_INO
 from dfs.cli.common.location import VolumeLocation
 from dfs.cli.display.problems import ErrorReporter
-from dfs.cli.files.upload import PutTransfer
+from dfs.cli.files.put_get import PutTransfer
 from dfs.client.paths import read_path, resolve
 from dfs.client.transfer.preserve import copy_attributes
 from tests.unit.client.support import filesystem, names, new_home, read_file
