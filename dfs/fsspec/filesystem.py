@@ -9,11 +9,12 @@ down must not look like an empty data set.
 
 import contextlib
 import errno
+import logging
 import os
 import posixpath
 import secrets
-import shutil
-from collections.abc import Awaitable, Callable, Iterator
+import stat
+from collections.abc import Awaitable, Callable, Container, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -23,7 +24,7 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.config import apply_config
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
-from fsspec.utils import other_paths, tokenize
+from fsspec.utils import isfilelike, other_paths, tokenize
 
 from dfs.client.diagnosis import reached
 from dfs.client.history.restore_points import When
@@ -31,12 +32,16 @@ from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import real_path, resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
+from dfs.client.transfer.preserve import caller, inherit_permissions
 from dfs.client.transfer.tree import source_changed
-from dfs.client.volume import BLOCK, File, Volume
+from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
+from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, mode_for_download, mode_for_upload
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Info = dict[str, Any]
@@ -357,19 +362,11 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 raise source_changed()
 
     def _copy_tree(self, source: Info, target: str) -> Iterator[Info]:
-        """Copy to another volume with modes and symbolic links. Yields children before parents."""
-
-        async def link(volume: Volume, inside: str) -> None:
-            await _make_parents(volume, inside)
-            await volume.symlink(inside, source["destination"])
-
-        if source["islink"]:
-            self._call(link, target, write=True)
-        else:
-            self.cp_file(source["name"], target)
-            self.chmod(target, source["mode"] & 0o1777)  # no set-ID bits for the new owner
-            for entry in self.ls(source["name"]) if source["type"] == "directory" else ():
-                yield from self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
+        """Copy to another volume, and yield what was copied, children before parents."""
+        is_dir = source["type"] == "directory" and not source["islink"]
+        self._copy_entry(source["name"], target, follow=False, is_dir=is_dir)
+        for entry in self.ls(source["name"]) if is_dir else ():
+            yield from self._copy_tree(entry, f"{target}/{posixpath.basename(entry['name'])}")
         yield source
 
     def copy(
@@ -385,6 +382,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         targets = path2 if isinstance(path2, list) else [path2]
         for volume in {self._split(target)[0] for target in targets}:
             self.info(volume)  # a recursive copy would ignore this error as a vanished source
+        options["entered"] = self._operands(path1, path2) if recursive else None
         if self._only_looks_like_pattern(path1) and not isinstance(path2, list):
             path1, path2 = self._pair_up(path1, str(path2), self.isdir, recursive, maxdepth)
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
@@ -399,6 +397,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         **options: Any,
     ) -> None:
         """Download files, trees or the matches of a pattern."""
+        options["entered"] = self._operands(rpath, lpath) if recursive else None
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
             local = make_path_posix(lpath)
             rpath, lpath = self._pair_up(rpath, local, os.path.isdir, recursive, maxdepth)
@@ -419,44 +418,109 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         into = (target.endswith("/") or isdir(target)) and not source.endswith("/")
         return sources, other_paths(sources, target, exists=into)
 
-    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
-        """Copy a file: by reference within a volume, and by its bytes to another volume."""
+    def _operands(self, sources: Any, targets: Any) -> set[str]:
+        """Return the paths that a recursive copy enters even if they are symbolic links."""
+        if isinstance(sources, list) and isinstance(targets, list):
+            return {self._parent(source) for source in sources}
+        return set(self.expand_path(sources))
 
-        async def copy(volume: Volume, source: str, target: str) -> None:
-            await _make_parents(volume, target)
-            await volume.copy(source, target, replace=True)
+    def cp_file(
+        self, path1: str, path2: str, entered: Container[str] | None = None, **_: Any
+    ) -> None:
+        """Copy a file with its attributes. Within a volume, no data is transferred."""
+        original = self.info(path1)
+        follow = not _stays_link(original, entered)
+        is_dir = follow and original["type"] == "directory"
+        staged = self._temporary(path2) if self._intrans and not is_dir else None
+        self._copy_entry(path1, staged or path2, follow=follow, is_dir=is_dir)
+        if staged:
+            self.transaction.files.append(StagedCopy(self, staged, path2))
 
-        if (original := self.info(path1))["type"] == "directory":
-            self.makedirs(path2, exist_ok=True)
-        elif self._split(path1)[0] == self._split(path2)[0]:
-            self._call(copy, path1, path2, write=True)
-        elif original["type"] == "other":
-            with self._errors(path1):
-                raise FsError("it is a device, pipe or socket: use `dfs cp`", errno.EINVAL)
-        else:
-            with self._open(path1) as source:
-                target = self._open(path2, "wb", autocommit=False)
-                try:
-                    shutil.copyfileobj(source, target, BLOCK)
-                    self._require_unchanged(original)
-                    target.commit()
-                finally:
-                    target.discard()
+    def _copy_entry(self, source: str, target: str, *, follow: bool, is_dir: bool) -> None:
+        thread, (one, old), (other, new) = pool_thread(), self._split(source), self._split(target)
+
+        async def copy() -> None:
+            with contextlib.ExitStack() as loans:
+                to = await thread.value.borrow(self._choose(other, write=True))
+                loans.callback(to.release)
+                await _make_parents(to.volume, new)
+                if one == other and not is_dir:
+                    await to.volume.copy(old, new, replace=True, follow=follow)
+                    return
+                origin = await thread.value.borrow(self._choose(one, write=False))
+                loans.callback(origin.release)
+                await copy_entry(origin.volume, old, to.volume, new, follow=follow)
+
+        try:
+            with self._errors(source, target):
+                if new == "/":
+                    raise fs_error(errno.EEXIST)
+                thread.run(copy)
+        except FileExistsError:
+            if not (is_dir and self.isdir(target)):
+                raise
+
+    def get_file(
+        self,
+        rpath: str,
+        lpath: Any = None,
+        callback: Any = DEFAULT_CALLBACK,
+        outfile: Any = None,
+        **options: Any,
+    ) -> None:
+        """Download a file. The copy is readable by no more users than the original."""
+        entered = options.pop("entered", None)
+        if outfile is None and not isfilelike(lpath):
+            original, local = self.info(rpath), Path(lpath)
+            local.parent.mkdir(parents=True, exist_ok=True)
+            if _stays_link(original, entered):
+                log.warning(
+                    "dfs://%s is a symbolic link and was skipped: `dfs get -r` copies links", rpath
+                )
+                return
+            limit = self._call(mode_for_download, rpath) if original["name"] else 0o777
+            if original["type"] == "directory":
+                local.mkdir(limit, exist_ok=True)
+            elif not local.exists():
+                local.touch(limit & 0o666)
+            elif local.is_file() and (mode := local.stat().st_mode) & ~limit & 0o044:
+                local.chmod(mode & limit)
+        super().get_file(rpath, lpath, callback, outfile, **options)
+
+    def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
+        """Upload a file. The copy is readable by no more users than the original."""
+        limit = mode_for_upload(lpath)
+        new_directory = Path(lpath).is_dir() and not self.exists(rpath)
+        super().put_file(lpath, rpath, *args, **options, mode_limit=limit)
+        if new_directory and 0o055 & ~limit:
+            self.chmod(rpath, self.info(rpath)["mode"] & (limit | stat.S_ISGID))
+
+    def _temporary(self, path: str) -> str:
+        return f"{self._parent(path)}/{TEMPORARY}{secrets.token_hex(8)}"
 
     # ------------------------------------------------------------------ contents
 
-    def _open(self, path: str, mode: str = "rb", autocommit: bool = True, **_: Any) -> DfsFile:
+    def _open(
+        self,
+        path: str,
+        mode: str = "rb",
+        autocommit: bool = True,
+        mode_limit: int = 0o777,
+        **_: Any,
+    ) -> DfsFile:
         mode = mode.replace("b", "") + "b"
         staged = None
         if not autocommit and mode != "rb":
             if "w" not in mode:
                 raise ValueError(f"a transaction can only write whole files, not use mode {mode!r}")
-            staged = f"{self._parent(path)}/.dfs-fsspec-{secrets.token_hex(8)}"
+            staged = self._temporary(path)
         thread, (volume, inside) = pool_thread(), self._split(staged or path)
 
         async def open_file() -> tuple[VolumeLoan, File]:
             loan = await thread.value.borrow(self._choose(volume, write=mode != "rb"))
             try:
+                if staged or (mode_limit & 0o044 != 0o044):
+                    await _restrict(loan.volume, inside, self._split(path)[1], mode_limit)
                 return loan, await _open_file(loan.volume, inside, mode)
             except BaseException:
                 loan.release()
@@ -513,6 +577,38 @@ async def _describe(volume: Volume, name: str, inside: str, attr: Attr) -> Info:
         "created": attr.btime / 1e9,
         "version": attr.dataver,
     }
+
+
+def _stays_link(info: Info, entered: Container[str] | None) -> bool:
+    """Whether a recursive copy has met a link that leads to nothing, or to a directory it skips."""
+    if entered is None or not info.get("islink"):
+        return False
+    kind: str = info["type"]
+    return kind == "link" or (kind == "directory" and info["name"] not in entered)
+
+
+async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None:
+    """Prepare a file for content that will be at `final`, and whose mode may not exceed `limit`."""
+    fs = volume.fs
+    await _make_parents(volume, inside)
+    try:
+        old = await real_path(fs, os.fsencode(final))
+    except FsError as e:
+        if e.errno != errno.ENOENT:
+            raise
+        old = None
+    place = await resolve_parent(fs, os.fsencode(inside))
+    try:
+        attr = await fs.mknod(*place, 0o600 if old else 0o644 & limit, caller=caller())
+    except FsError as e:
+        if e.errno != errno.EEXIST:
+            raise
+    else:
+        if old:
+            await inherit_permissions(fs, attr.ino, *await resolve_parent(fs, old))
+    attr = await volume.stat(inside)
+    if attr.is_file and attr.mode & ~limit & 0o044:
+        await fs.setattr(attr.ino, mode=attr.mode & limit)
 
 
 def _raise_unless_missing(error: OSError) -> None:

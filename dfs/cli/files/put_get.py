@@ -222,7 +222,9 @@ class LocalSource:
         """Return more bytes, or none at the end. An abandoned thread ends with the process."""
         return await trio.to_thread.run_sync(self._read, size, abandon_on_cancel=self._blocking)
 
-    first = next  # COMPAT(0.3)
+    async def first(self) -> bytes:
+        """COMPAT(0.3): return the first bytes."""
+        return await self.next()
 
 
 async def _open_stream(path: bytes) -> tuple[LocalSource, int | None]:

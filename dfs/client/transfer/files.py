@@ -133,14 +133,17 @@ class FileSync:
 
     async def attributes_differ(self, original: TreeEntry, copy: TreeEntry) -> bool:
         """Whether `copy_attributes` would change anything."""
-        mode, owner, xattrs = await self._attributes(original, copy)
+        mode, owner, xattrs = self._attributes(original, copy, await self._xattrs(original))
         if (copy.mode, copy.owner, copy.mtime) != (mode, owner, original.mtime):
             return True
         return xattrs is not None and xattrs != await self._job.target.xattrs(copy)
 
     async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
         """Give a file or directory the attributes of the original."""
-        mode, owner, xattrs = await self._attributes(original, copy)
+        await self._apply(original, copy, await self._xattrs(original))
+
+    async def _apply(self, original: TreeEntry, copy: TreeEntry, found: Xattrs) -> None:
+        mode, owner, xattrs = self._attributes(original, copy, found)
         apply = partial(self._job.target.set_attributes, copy)
         if await self._tolerate(apply(mode, owner, original.mtime, xattrs)):
             return
@@ -162,11 +165,10 @@ class FileSync:
         mode = acl.mode_without(mode, (await self._xattrs(original)).get(acl.ACCESS))
         return await self._job.target.mkdir(slot, mode, owner)
 
-    async def _attributes(
-        self, original: TreeEntry, copy: TreeEntry
+    def _attributes(
+        self, original: TreeEntry, copy: TreeEntry, xattrs: Xattrs
     ) -> tuple[int, Caller, Xattrs | None]:
         mode, owner = self.mode_and_owner(original, copy.owner)
-        xattrs = await self._xattrs(original)
         if not self._job.options.preserve:
             xattrs.pop(b"security.capability", None)  # a privilege, like the set-ID bits
             if copy.is_dir:
@@ -211,10 +213,11 @@ class FileSync:
         if job.options.dry_run:
             copy = original._replace(device=-1)  # unlike any file of the target
         else:
+            xattrs = await self._xattrs(original)  # first, as the original may be removed meanwhile
             async with job.target.draft(slot, replace=job.options.existing != "refuse") as draft:
                 copy = await self._create(original, draft, reached)
                 # The mtime is from before the read, so the next run notices a concurrent write.
-                await self.copy_attributes(original, copy)
+                await self._apply(original, copy, xattrs)
         if original.kind == stat.S_IFREG:
             job.totals.bytes += copy.size
         job.record("copy", slot.path)

@@ -17,7 +17,7 @@ class SyncOptions:
     """How to copy. The defaults are those of `dfs sync`."""
 
     existing: Literal["update", "replace", "refuse"] = "update"
-    """What happens to a file that the target has. Only "update" changes existing directories."""
+    """What happens to a file that the target has. "update" also changes existing directories."""
     preserve: bool = True  # owner, group and set-ID bits
     xattrs: bool = True
     delete: bool = False

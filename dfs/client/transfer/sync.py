@@ -24,6 +24,7 @@ from dfs.errors import FsError
 T = TypeVar("T")
 
 WORKERS = 12  # concurrent operations, so that their commits are batched
+LOCAL_WORKERS = 8  # for a local target, which has no commits
 LOOKAHEAD = 10_000  # files by which the walk may be ahead of the copies
 ABANDONED = 24 * 3600 * 10**9  # ns without a change after which a temporary file has no writer
 S3_STAGING = b".dfs-s3"
@@ -83,7 +84,7 @@ class TreeSync:
                 await self._files.sync(original, slot, present)
 
         async with trio.open_nursery() as nursery, send:
-            for _ in range(WORKERS):
+            for _ in range(LOCAL_WORKERS if isinstance(self._job.target, LocalTree) else WORKERS):
                 nursery.start_soon(work)
             await self._walk(tops, send)
         if self._extras and self._job.totals.errors:

@@ -67,8 +67,9 @@ class Bucket:
         check_headers(headers)
         record = ObjectRecord(info.etag, headers, info.checksums, info.part_runs)
         async with open_draft(self._tree, parse_key(key), condition) as draft:
+            restrictions = await source.restrictions()
             await draft.copy(source, 0, info.size)
-            return await draft.publish(record)
+            return await draft.publish(record, permissions=restrictions)
 
     async def delete(self, key: bytes, condition: Condition = ALWAYS) -> None:
         """Delete an object if it exists."""

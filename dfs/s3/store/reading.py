@@ -8,7 +8,9 @@ import trio
 
 from dfs.base.codec import Buffer
 from dfs.client.filesystem import FileSystem
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr
+from dfs.client.posix.permissions import FilePermissions, get_permissions
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store.keys import possible_path, shown
@@ -41,6 +43,18 @@ class OpenObject:
             block = await self.fs.read(self._handle, at, min(BLOCK, end - at))
             await self.fs.session.read(lambda txn: require_unchanged(txn, self.attr, self.info.key))
             yield block
+
+    async def restrictions(self) -> FilePermissions | None:
+        """Return the permissions that a copy must keep, or None if every user may read the file."""
+        if not self.info.size:  # it has nothing to reveal, and no handle keeps it in existence
+            return None
+
+        def op(txn: Txn) -> FilePermissions:
+            require_unchanged(txn, self.attr, self.info.key)
+            return get_permissions(txn, self.attr.ino)
+
+        found = await self.fs.session.read(op)
+        return None if acl.mode_without(found.mode, found.acl) & 0o044 == 0o044 else found
 
 
 def require_unchanged(txn: Txn, attr: Attr, key: bytes) -> None:

@@ -10,6 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data.contents import INLINE
 from dfs.client.filesystem import FileSystem
 from dfs.client.posix.attributes import get_attr, get_inode, set_attr
+from dfs.client.posix.permissions import FilePermissions, get_permissions, set_permissions
 from dfs.errors import FsError
 from dfs.s3.deadline import answer_within
 from dfs.s3.errors import S3Error
@@ -113,11 +114,15 @@ class ObjectDraft:
                 return self._handle
 
     async def publish(
-        self, record: ObjectRecord, first: Callable[[Txn], object] = lambda _: None
+        self,
+        record: ObjectRecord,
+        first: Callable[[Txn], object] = lambda _: None,
+        permissions: FilePermissions | None = None,
     ) -> ObjectInfo:
         """Make the content visible and durable. An empty ETag is replaced by an opaque one.
 
-        `first` runs at the start of the transaction, and may raise `S3Error`.
+        `first` runs at the start of the transaction, and may raise `S3Error`. Without
+        `permissions`, a file keeps those of the file that it replaces.
         """
         tree, path = self._tree, self._path
         # Digests would let the servers of an encrypted volume confirm a guess of the content.
@@ -129,7 +134,11 @@ class ObjectDraft:
             if path.is_dir:
                 ino = tree.make_directories(txn, path.names)
             else:
+                replaced = tree.find(txn, path)
+                kept = permissions or (get_permissions(txn, replaced.ino) if replaced else None)
                 ino = self._link(txn, tree.vacate(txn, path, is_open))
+                if kept:
+                    set_permissions(txn, ino, kept, tree.now())
             attr = get_attr(txn, ino)
             etag = stored.etag or records.opaque_etag(attr)
             records.write_object(txn, attr, stored._replace(etag=etag), tree.now())

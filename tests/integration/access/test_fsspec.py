@@ -6,7 +6,6 @@ import itertools
 import pickle
 import random
 import re
-import shutil
 import subprocess
 import sys
 import zipfile
@@ -19,6 +18,8 @@ from manual.pages import ROOT
 
 import dfs.blocking
 from dfs.client import fileio
+from dfs.client.paths import write_path
+from dfs.client.transfer import remote
 from dfs.client.volume import Volume
 from dfs.errors import DfsError, Forbidden, FsError, InvalidArgument, Unreachable
 from dfs.fsspec import file as fsspec_file
@@ -196,15 +197,16 @@ def test_transfers_between_volumes_lose_no_concurrent_write(cluster, fs, top, mo
     fs.chmod(f"{top}/a", 0o600)
     with pytest.raises(FileNotFoundError, match="no volume"):
         fs.copy(top, "misspelled/d", recursive=True)
-    copy = shutil.copyfileobj
+    read, last = remote._Content.read, fs.info(f"{top}/b")["ino"]
     for name, code in ("a", errno.EBUSY), ("b", errno.EBUSY), ("new", errno.ENOTEMPTY):
 
-        def copy_and_write(source, *args, name=name):
-            copy(source, *args)
-            if source.path.endswith("/b"):
-                fs.pipe(f"{top}/{name}", b"2")
+        async def read_and_write(content, *args, name=name):
+            data = await read(content, *args)
+            if content._ino == last:
+                await write_path(content._fs, f"{top}/{name}".removeprefix("data").encode(), b"2")
+            return data
 
-        monkeypatch.setattr(shutil, "copyfileobj", copy_and_write)
+        monkeypatch.setattr(remote._Content, "read", read_and_write)
         with pytest.raises(OSError, match=top) as raised:
             fs.mv(top, f"far/{name}")
         assert (raised.value.errno, fs.cat(f"{top}/{name}")) == (code, b"2")

@@ -113,7 +113,10 @@ async def test_a_file_in_the_place_of_a_directory_costs_what_is_below(tmp_path, 
     async with filesystem(new_home()) as fs:
         await tree(fs)
         assert await download(fs, b"/", tmp_path / "out") == (4, 1)
-        assert capsys.readouterr().err == f"dfs: {tmp_path}/out/b: File exists\n"
+        assert (
+            capsys.readouterr().err
+            == f"dfs: {tmp_path}/out/b: a directory cannot replace a file: remove it first\n"
+        )
     assert (tmp_path / "out" / "b").read_text() == "mine"
 
 

@@ -1,5 +1,6 @@
 """`dfs put` on a cluster in memory: what is copied, as what, and what is only named."""
 
+import errno
 import os
 import threading
 
@@ -33,40 +34,21 @@ async def test_the_rest_is_copied_and_nothing_half(tmp_path, monkeypatch, capsys
         (tree / name).mkdir(parents=True)
         (tree / name / "f").write_bytes(name.encode() * 100_000)
     broken, gone = os.fsencode(tree / "broken" / "f"), os.fsencode(tree / "gone" / "f")
-    real_open, real_list = open, os.listdir
+    real_open, real_read = os.open, os.pread
+    errors = {gone: errno.ENOENT, os.fsencode(tree / "z"): errno.EACCES}
 
-    class Broken:
-        def __init__(self, file):
-            self.file = file
+    def failing_open(path, *args, **options):
+        if path in errors:
+            raise OSError(errors[path], os.strerror(errors[path]), path)
+        return real_open(path, *args, **options)
 
-        def __enter__(self):
-            return self
+    def failing_read(descriptor, length, offset):
+        if offset and os.readlink(b"/proc/self/fd/%d" % descriptor) == broken:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real_read(descriptor, min(length, 200_000), offset)
 
-        def __exit__(self, *_):
-            self.file.close()
-
-        def fileno(self):
-            return self.file.fileno()
-
-        def read(self, size):
-            data = self.file.read(size)
-            if self.file.tell() > 200_000:
-                raise OSError(5, "Input/output error")
-            return data
-
-    def opened(path, *args, **kw):
-        if path == gone:
-            raise FileNotFoundError(2, "No such file or directory", path)
-        file = real_open(path, *args, **kw)
-        return Broken(file) if path == broken else file
-
-    def listed(path):
-        if path == os.fsencode(tree / "z"):
-            raise PermissionError(13, "Permission denied", path)
-        return real_list(path)
-
-    monkeypatch.setattr("builtins.open", opened)
-    monkeypatch.setattr("os.listdir", listed)
+    monkeypatch.setattr(os, "open", failing_open)
+    monkeypatch.setattr(os, "pread", failing_read)
     async with filesystem(new_home()) as fs:
         assert await upload(fs, tree, recursive=True) == (1, 3)
         assert sorted(capsys.readouterr().err.splitlines()) == [

@@ -358,12 +358,11 @@ async def test_special_files_are_copied_but_are_no_target(tmp_path, kind):
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
-def test_a_pattern_file_protects_files_or_is_refused(tmp_path, encoding, newline):
+def test_pattern_file_in_any_unicode_encoding_protects_files(tmp_path, encoding, newline):
     source, target = make(tmp_path / "source", "new"), make(tmp_path / "target", "a", "old", "é")
     (tmp_path / "list").write_text("a\n\n# old\né\n", encoding, newline=newline)
     status = run(["sync", "--delete", f"--exclude-from={tmp_path}/list", str(source), str(target)])
-    expected, name = (2, "old") if encoding in ("utf-16-le", "utf-32") else (0, "new")
-    assert (status, files_in(target)) == (expected, ["a", name, "é"])
+    assert (status, files_in(target)) == (0, ["a", "new", "é"])
 
 
 def test_no_xattrs_neither_copies_nor_removes_attributes(tmp_path):

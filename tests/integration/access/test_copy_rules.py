@@ -1,0 +1,199 @@
+"""No interface that copies or rewrites a file makes it readable by more users."""
+
+import io
+import itertools
+import os
+from types import SimpleNamespace
+
+import fsspec
+import pytest
+import trio
+
+import dfs.blocking
+from dfs.cli.runner import run
+from dfs.client.posix import acl
+from dfs.fsspec import pool
+from dfs.s3.store.bucket import Bucket
+from tests.unit.s3.store.support import put
+
+pytestmark = [pytest.mark.realtime, pytest.mark.full]
+
+NO_ID = 2**32 - 1
+USERS = list(itertools.product((7, 8), (os.getegid(), 9)))  # (uid, gid)
+FILES = ("private", "one-user", "all-but-one", "closed/inside")
+
+
+def access_list(user, group, other):
+    """Return an ACL with an entry for user 7."""
+    entries = [(acl.USER_OBJ, 6, NO_ID), (acl.USER, user, 7), (acl.GROUP_OBJ, group, NO_ID)]
+    return acl.encode([*entries, (acl.MASK, 4, NO_ID), (acl.OTHER, other, NO_ID)])
+
+
+def command(*words):
+    assert run([*map(str, words)]) == 0
+
+
+def permitted(path, wanted):
+    found = path.stat()
+    listed = os.fsdecode(acl.ACCESS) in os.listxattr(path)
+    entries = acl.decode(os.getxattr(path, acl.ACCESS)) if listed else acl.from_mode(found.st_mode)
+    return {u for u in USERS if acl.grants(entries, (found.st_uid, found.st_gid), u, wanted)}
+
+
+def readers(path):
+    return permitted(path, 4) & permitted(path.parent, 1)
+
+
+@pytest.fixture(scope="module")
+def source(shared_cluster, tmp_path_factory):
+    """A local tree, which is also at rules:/tree."""
+    tree = tmp_path_factory.mktemp("rules") / "tree"
+    tree.mkdir()
+    (tree / "closed").mkdir(0o700)
+    for name in FILES:
+        (tree / name).write_text(name)
+    (tree / "private").chmod(0o600)
+    os.setxattr(tree / "one-user", acl.ACCESS, access_list(4, 0, 0))
+    os.setxattr(tree / "all-but-one", acl.ACCESS, access_list(0, 4, 4))
+    assert [len(readers(tree / name)) for name in FILES] == [0, 2, 2, 0]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DFS_CLUSTER", str(shared_cluster.dir))
+        for volume in "rules", "rules-far":
+            command("volume", "create", volume)
+        for volume in "rules", "rules-far":
+            command("sync", tree, f"{volume}:/tree")
+        command("snapshot", "create", "rules", "start")
+        yield tree
+    pool.pool_thread().close()
+
+
+@pytest.fixture
+def fs(source, shared_cluster, monkeypatch):
+    monkeypatch.setenv("DFS_CLUSTER", str(shared_cluster.dir))
+    return fsspec.filesystem("dfs")
+
+
+def volume_copy(c):
+    with dfs.blocking.open_volume(None, "rules") as volume:
+        volume.copy("tree", c.name)
+
+
+def fsspec_move(c):
+    c.fs.copy("rules-far/tree", "rules-far/moved", recursive=True)
+    c.fs.mv("rules-far/moved", c.url)
+
+
+def fsspec_transaction(c):
+    volume_copy(c)
+    with c.fs.transaction:
+        for name in FILES:
+            c.fs.pipe(f"{c.url}/{name}", name.encode())
+
+
+def put_stream(c):
+    volume_copy(c)
+    for name in FILES:
+        c.patch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(name.encode())))
+        command("put", "-f", "-", f"{c.place}/{name}")
+
+
+def s3(c, action):
+    async def change():
+        async with dfs.open_volume(None, "rules", delegate=False) as volume:
+            bucket = Bucket(volume.fs)
+            for name in FILES:
+                key = f"{c.name}/{name}".encode()
+                if action == "put":
+                    await put(bucket, key, name.encode())
+                    continue
+                if action == "copy":
+                    await volume.remove(key)
+                async with bucket.open(f"tree/{name}".encode() if action == "copy" else key) as old:
+                    await bucket.copy(old, key, {"content-type": "text/csv"})
+
+    volume_copy(c)
+    trio.run(change)
+
+
+COPIERS = {
+    "put": lambda c: command("put", "-r", c.source, c.place),
+    "put-p": lambda c: command("put", "-rp", c.source, c.place),
+    "put-stream": put_stream,
+    "get": lambda c: command("get", "-r", "rules:/tree", c.local),
+    "get-p": lambda c: command("get", "-rp", "rules:/tree", c.local),
+    "cp": lambda c: command("cp", "-r", "rules:/tree", c.place),
+    "cp-far": lambda c: command("cp", "-r", "rules-far:/tree", c.place),
+    "sync": lambda c: command("sync", c.source, c.place),
+    "sync-no-xattrs": lambda c: command("sync", "--no-xattrs", "rules:/tree", c.local),
+    "restore": lambda c: command("restore", "--at", "start", "rules:/tree", "--to", c.place),
+    "volume-copy": volume_copy,
+    "fsspec-copy": lambda c: c.fs.copy("rules/tree", c.url, recursive=True),
+    "fsspec-copy-far": lambda c: c.fs.copy("rules-far/tree", c.url, recursive=True),
+    "fsspec-put": lambda c: c.fs.put(str(c.source), c.url, recursive=True),
+    "fsspec-get": lambda c: c.fs.get("rules/tree", str(c.local), recursive=True),
+    "fsspec-move": fsspec_move,
+    "fsspec-transaction": fsspec_transaction,
+    "s3-put": lambda c: s3(c, "put"),
+    "s3-copy": lambda c: s3(c, "copy"),
+    "s3-metadata": lambda c: s3(c, "metadata"),
+}
+
+
+@pytest.mark.parametrize("name", COPIERS)
+def test_copy_is_readable_by_no_more_users(source, fs, tmp_path, monkeypatch, name):
+    local, place = tmp_path / "copy", f"rules:/{name}"
+    targets = {"name": name, "local": local, "place": place, "url": f"rules/{name}"}
+    COPIERS[name](SimpleNamespace(source=source, fs=fs, patch=monkeypatch, **targets))
+    if not local.exists():
+        command("sync", place, local)
+    for file in FILES:
+        assert (local / file).read_text() == file
+        assert readers(local / file) <= readers(source / file), file
+        if name not in ("sync-no-xattrs", "fsspec-put", "fsspec-get"):  # they copy no ACL
+            assert readers(local / file) == readers(source / file), file
+
+
+@pytest.mark.parametrize("target", ["rules", "rules-far"])
+def test_recursive_fsspec_copy_keeps_links_that_it_does_not_enter(fs, target):
+    top = f"links-to-{target}"
+    fs.pipe(f"rules/{top}/v1/weights", b"1")
+    with dfs.blocking.open_volume(None, "rules") as volume:
+        volume.symlink(f"{top}/latest", "v1")
+        volume.symlink(f"{top}/dangling", "nothing")
+    fs.copy(f"rules/{top}", f"{target}/links", recursive=True)
+    assert [e.get("destination") for e in fs.ls(f"{target}/links")] == ["nothing", "v1", None]
+    fs.copy(f"rules/{top}/latest", f"{target}/entered", recursive=True)
+    assert fs.cat(f"{target}/entered/weights") == b"1"
+
+
+@pytest.mark.parametrize("volume", ["rules", "rules-far"])
+def test_fsspec_copy_in_failed_transaction_is_discarded(fs, volume):
+    fs.pipe(path := f"{volume}/undone/f", b"old")
+    fs.start_transaction()
+    fs.copy("rules/tree/private", path)
+    fs.transaction.complete(commit=False)
+    assert fs.cat(fs.find(f"{volume}/undone")) == {path: b"old"}
+    with fs.transaction:
+        fs.copy("rules/tree/private", path)
+    assert fs.cat(fs.find(f"{volume}/undone")) == {path: b"private"}
+
+
+def test_find_applies_repeated_conditions(fs, capfd):
+    command("find", "rules:/tree", "--name", "p*", "--name", "*e")
+    command("find", "rules:/tree", "--type", "d", "--type", "f")
+    command("find", "rules:/tree", "--older", "2001-01-01", "--older", "now")
+    assert capfd.readouterr().out == "rules:/tree/private\n"
+
+
+@pytest.mark.mount
+def test_delete_refuses_target_below_which_source_is_mounted(fs, shared_cluster, tmp_path, capfd):
+    (point := tmp_path / "cloud").mkdir()
+    shared_cluster.dfs("mount", "rules", point)
+    try:
+        for operands in ("rules:/tree", str(tmp_path)), (str(tmp_path), "rules:/tree"):
+            assert run(["sync", "--delete", *operands]) == 1
+            assert f"through the mount at {point}" in capfd.readouterr().err
+        command("sync", "--delete", "--exclude", "/cloud", "rules:/tree", tmp_path)
+    finally:
+        shared_cluster.dfs("umount", point)
+    assert len(fs.find("rules/tree")) == len(FILES)
