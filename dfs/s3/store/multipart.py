@@ -17,6 +17,7 @@ import trio
 
 from dfs.client.posix import listing
 from dfs.client.posix.attributes import Attr
+from dfs.client.posix.permissions import FilePermissions, get_permissions
 from dfs.errors import FsError
 from dfs.s3.errors import S3Error
 from dfs.s3.store import records
@@ -32,7 +33,7 @@ from dfs.s3.store.keys import (
 from dfs.s3.store.listing import BATCH, read_each
 from dfs.s3.store.name_index import Entries, NameIndex, NameIndexes
 from dfs.s3.store.objects import ALWAYS, Body, Condition, ObjectInfo
-from dfs.s3.store.reading import OpenObject
+from dfs.s3.store.reading import OpenObject, require_unchanged
 from dfs.s3.store.records import MAX_PARTS, ObjectRecord, UploadInfo
 from dfs.s3.store.sharing import SourceRange
 from dfs.s3.store.tree import IsOpen, ObjectTree
@@ -45,6 +46,7 @@ log = logging.getLogger(__name__)
 A = TypeVar("A")
 T = TypeVar("T")
 
+RESTRICTED = 0o1000  # in the mode of a part whose permissions the object must take over
 MIN_PART = 5 << 20  # bytes of each part except the last
 EXPIRY = 7 * 86400 * 10**9  # nanoseconds after the last part
 _UPLOAD_ID = re.compile(r"[0-9a-f]{32}")  # the start time, then random bits
@@ -168,9 +170,11 @@ class MultipartUploads:
             )
         await self.get(key, upload_id)
         async with open_draft(self._tree, _part_path(upload_id, number)) as draft:
+            if kept := await source.restrictions():
+                kept = kept._replace(mode=kept.mode | RESTRICTED)
             await draft.copy(source, start, end)
             record = ObjectRecord("", {}, {})
-            info = await draft.publish(record, partial(self._require, key, upload_id))
+            info = await draft.publish(record, partial(self._require, key, upload_id), kept)
         return _part_info(number, info)
 
     def _find_part(self, directory: int, txn: Txn, number: int) -> tuple[Attr, PartInfo] | None:
@@ -209,7 +213,8 @@ class MultipartUploads:
             record = _joined_record(upload, parts, checksums(upload, parts) if checksums else {})
             async with open_draft(tree, path, condition) as draft:
                 await draft.join(tree.fs, [SourceRange(key, a, 0, a.size) for a, _ in found])
-                info = await draft.publish(record, partial(self._end, key, upload_id))
+                kept = await self._restrictions(key, [attr for attr, _ in found])
+                info = await draft.publish(record, partial(self._end, key, upload_id), kept)
         except S3Error:
             current = await tree.read(lambda txn: tree.info(txn, key, tree.find(txn, path)))
             if current is None or not upload_id or current.upload_id != upload_id:
@@ -217,6 +222,18 @@ class MultipartUploads:
             info = current
         await self._remove(upload_id)
         return info
+
+    async def _restrictions(self, key: bytes, parts: Sequence[Attr]) -> FilePermissions | None:
+        """Return the permissions of the copied parts. If they differ, the object is private."""
+
+        def read(txn: Txn, part: Attr) -> FilePermissions:
+            require_unchanged(txn, part, key)
+            return get_permissions(txn, part.ino)
+
+        found = set(await self._read_all(read, [part for part in parts if part.mode & RESTRICTED]))
+        if len(found) > 1:
+            return FilePermissions(*self._tree.owner, 0o600, None)
+        return found.pop() if found else None
 
     async def _check_parts(
         self, key: bytes, upload_id: str, chosen: Sequence[ChosenPart]

@@ -14,6 +14,7 @@ from dfs.cli.runner import run
 from dfs.client.posix import acl
 from dfs.fsspec import pool
 from dfs.s3.store.bucket import Bucket
+from dfs.s3.store.multipart import ChosenPart
 from tests.unit.s3.store.support import put
 
 pytestmark = [pytest.mark.realtime, pytest.mark.full]
@@ -106,10 +107,16 @@ def s3(c, action):
                 if action == "put":
                     await put(bucket, key, name.encode())
                     continue
-                if action == "copy":
+                original = key if action == "metadata" else f"tree/{name}".encode()
+                if original != key:
                     await volume.remove(key)
-                async with bucket.open(f"tree/{name}".encode() if action == "copy" else key) as old:
-                    await bucket.copy(old, key, {"content-type": "text/csv"})
+                async with bucket.open(original) as old:
+                    if action == "parts":
+                        upload = (await bucket.uploads.create(key, {})).id
+                        part = await bucket.uploads.copy_part(key, upload, 1, old, 0, len(name))
+                        await bucket.uploads.complete(key, upload, [ChosenPart(1, part.etag, {})])
+                    else:
+                        await bucket.copy(old, key, {"content-type": "text/csv"})
 
     volume_copy(c)
     trio.run(change)
@@ -135,6 +142,7 @@ COPIERS = {
     "fsspec-transaction": fsspec_transaction,
     "s3-put": lambda c: s3(c, "put"),
     "s3-copy": lambda c: s3(c, "copy"),
+    "s3-parts": lambda c: s3(c, "parts"),
     "s3-metadata": lambda c: s3(c, "metadata"),
 }
 
