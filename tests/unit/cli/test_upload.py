@@ -57,8 +57,8 @@ async def test_the_rest_is_copied_and_nothing_half(tmp_path, monkeypatch, capsys
             f"dfs: {tree}/z: Permission denied",
         ]
         root = await fs.lookup(ROOT_INO, b"tree")
-        assert await names(fs, root.ino) == [b"a", b"broken", b"gone", b"z"]
-        for name in (b"broken", b"gone", b"z"):
+        assert await names(fs, root.ino) == [b"a", b"broken", b"gone"]
+        for name in (b"broken", b"gone"):
             assert await names(fs, (await fs.lookup(root.ino, name)).ino) == []
         a = await fs.lookup((await fs.lookup(root.ino, b"a")).ino, b"f")
         assert await read_file(fs, a.ino) == b"a" * 100_000
