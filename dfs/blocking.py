@@ -141,10 +141,7 @@ class BlockingVolume(_Twin[Volume]):
     def open(self, path: Path, mode: str = "rb") -> BlockingFile:
         """Open a binary file. Closing it, or leaving its `with` block, commits the writes."""
         inner = self._thread.run(self._inner.open_file, path, mode)
-        file = BlockingFile(self._thread, inner, os.fsdecode(path), mode)
-        if file.mode == "ab":  # wrappers take position 0 for an empty file
-            file.seek(0, os.SEEK_END)
-        return file
+        return BlockingFile(self._thread, inner, os.fsdecode(path), mode)
 
     # These two use the caller's file in the caller's thread, so that file may block.
 

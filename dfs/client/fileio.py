@@ -11,17 +11,12 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from dfs.base.buffers import byte_view
-from dfs.client.volume import File
-from dfs.errors import FsError
+from dfs.client.volume import ClosedFile, File, binary_mode
 from dfs.system.trio_thread import TrioThread, in_background
 
 T = TypeVar("T")
 
 LINE_BLOCK = 64 << 10  # bytes that `readline` reads ahead
-
-
-class _ClosedFile(FsError, ValueError):
-    """The file is closed. `io` raises `ValueError` for this, and `File` raises EBADF."""
 
 
 class VolumeIO(io.BufferedIOBase):
@@ -41,7 +36,7 @@ class VolumeIO(io.BufferedIOBase):
         buffering: int = 0,
     ) -> None:
         self.name = name
-        self.mode = mode if "b" in mode else f"{mode}b"
+        self.mode = binary_mode(mode)
         self._thread = thread
         self._inner = inner
         self._buffering = buffering
@@ -73,15 +68,14 @@ class VolumeIO(io.BufferedIOBase):
 
     def tell(self) -> int:
         """Return the current position."""
+        self._check_open()
         return self._inner.tell() + len(self._unsent)
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Set the position and return it."""
-        if whence not in (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END):
-            raise ValueError(f"whence must be 0, 1 or 2, not {whence}")
+        """Set the position and return it. A position before the start raises EINVAL."""
         offset = operator.index(offset)
         with self._exclusive():
-            if not self._buffering or self._unsent or whence == os.SEEK_END:
+            if not self._buffering or self._unsent or whence not in (os.SEEK_SET, os.SEEK_CUR):
                 return self._run(self._inner.seek, offset, whence)
             self._inner.seek_nowait(offset + (self.tell() if whence == os.SEEK_CUR else 0))
             return self.tell()
@@ -90,7 +84,7 @@ class VolumeIO(io.BufferedIOBase):
         """Read `size` bytes, or the rest of the file. The result is shorter only at end of file."""
         size = -1 if size is None else operator.index(size)
         with self._exclusive():
-            if not 0 <= size < self._buffering:
+            if not 0 < size < self._buffering:
                 return self._run(self._inner.read, size)
             return self._take(self._read_ahead(size, self._buffering), size)
 
@@ -100,14 +94,14 @@ class VolumeIO(io.BufferedIOBase):
 
     def readline(self, size: int | None = -1) -> bytes:
         """Read one line, but not more than `size` bytes."""
-        line = bytearray()
+        line, size = bytearray(), -1 if size is None else operator.index(size)
         with self._exclusive():
             while len(line) != size and not line.endswith(b"\n"):
                 start = self._read_ahead(1, LINE_BLOCK)
                 length = (self._ahead.find(b"\n", start) + 1 or len(self._ahead)) - start
                 if not length:
                     break
-                if size is not None and size > 0:
+                if size > 0:
                     length = min(length, size - len(line))
                 line += self._take(start, length)
         return bytes(line)
@@ -119,13 +113,15 @@ class VolumeIO(io.BufferedIOBase):
             fits = len(self._unsent) + len(view) < self._buffering
             if not (self.writable() and (fits or in_background())):
                 return self._run(self._inner.write, view)
+            if "a" in self.mode and view and not self._unsent and not in_background():
+                self.seek(0, os.SEEK_END)  # so that `tell` counts from where the data will go
             self._ahead = b""
             self._unsent += view
             return len(view)
 
     def truncate(self, size: int | None = None) -> int:
         """Shrink or extend the file to `size` (default: the position) and return the new size."""
-        return self._run(self._inner.truncate, None if size is None else operator.index(size))
+        return self._run(self._inner.truncate, size)
 
     def flush(self) -> None:
         """Commit the writes. Other clients see them when they next open the file."""
@@ -159,9 +155,12 @@ class VolumeIO(io.BufferedIOBase):
     def _exclusive(self) -> contextlib.AbstractContextManager[Any]:
         """Check that the file is open, and return the lock for its position and buffers."""
         self._thread.check()
-        if self._closed:
-            raise _ClosedFile(f"{self.name}: I/O operation on closed file", errno.EBADF)
+        self._check_open()
         return self._mutex
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise ClosedFile(f"{self.name}: I/O operation on closed file", errno.EBADF)
 
     def _run(self, fn: Callable[..., Awaitable[T]], *args: Any) -> T:
         """Empty both buffers, then call `fn` in the background thread."""

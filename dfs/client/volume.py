@@ -14,6 +14,7 @@ A change is *committed* when a majority of the replicas have it on stable storag
 import builtins
 import contextlib
 import errno
+import io
 import logging
 import operator
 import os
@@ -27,8 +28,9 @@ from dfs.client.chunks.client import ChunkClient
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
-from dfs.client.oserrors import os_errors
+from dfs.client.oserrors import as_os_error, os_errors
 from dfs.client.paths import (
+    MAX_LINKS,
     exists,
     list_directory,
     make_directories,
@@ -50,6 +52,25 @@ Path = str | bytes | os.PathLike[str] | os.PathLike[bytes]
 BLOCK = 4 << 20  # bytes read or written at once
 MODES = ("rb", "r+b", "wb", "w+b", "xb", "x+b", "ab", "a+b")
 MAX_ID = (1 << 32) - 2  # of a user or a group
+MAX_POSITION = (1 << 63) - 1
+
+
+class ClosedFile(FsError, ValueError):
+    """The file is closed. `io` raises `ValueError` for this, and the kernel returns EBADF."""
+
+
+class WrongFileMode(FsError, io.UnsupportedOperation):
+    """The mode of the file does not allow the operation."""
+
+    __new__ = io.UnsupportedOperation.__new__
+
+
+def binary_mode(mode: str) -> str:
+    """Return the member of `MODES` that a mode such as "rb+" or "w" stands for."""
+    for known in MODES:
+        if sorted(known) in (sorted(mode), sorted(f"{mode}b")):
+            return known
+    raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
 
 
 class DirEntry(NamedTuple):
@@ -72,6 +93,7 @@ class File:
         appends: bool,
         writable: bool = True,
         path: Path | None = None,
+        readable: bool = True,
     ) -> None:
         self._guard = ForkGuard()
         self._filesystem = fs
@@ -79,6 +101,7 @@ class File:
         self._ino = ino
         self._appends = appends
         self._writable = writable
+        self._readable = readable
         self._path = path
         self._closed = False
         self._at = 0
@@ -88,8 +111,23 @@ class File:
         self._guard.check()
         return self._filesystem
 
-    async def read(self, size: int = -1) -> bytes:
+    def _check(self, use: str = "", *, allowed: bool = True) -> None:
+        """Raise EBADF unless the file is open and its mode has `allowed` this use."""
+        if self._closed:
+            raise as_os_error(ClosedFile("I/O operation on closed file", errno.EBADF), self._path)
+        if not allowed:
+            error = WrongFileMode(f"the file is not open for {use}", errno.EBADF)
+            raise as_os_error(error, self._path)
+
+    def _position(self, number: int) -> int:
+        if not 0 <= (number := operator.index(number)) <= MAX_POSITION:
+            raise as_os_error(fs_error(errno.EINVAL, f"position {number}"), self._path)
+        return number
+
+    async def read(self, size: int | None = -1) -> bytes:
         """Read `size` bytes, or the rest of the file. The result is shorter only at end of file."""
+        size = -1 if size is None else operator.index(size)
+        self._check("reading", allowed=self._readable)
         with os_errors(self._path):
             if size < 0:
                 size = max(0, await self.size() - self._at)
@@ -110,6 +148,7 @@ class File:
         """
         with os_errors(self._path):
             view = byte_view(data)
+            self._check("writing", allowed=self._writable)
             for start in range(0, len(view), BLOCK):
                 part = view[start : start + BLOCK]
                 if self._appends:
@@ -120,9 +159,12 @@ class File:
             return len(view)
 
     async def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        """Set the position and return it."""
+        """Set the position and return it. A position before the start raises EINVAL."""
+        self._check()
+        if whence not in (os.SEEK_SET, os.SEEK_CUR, os.SEEK_END):
+            raise ValueError(f"whence must be 0, 1 or 2, not {whence}")
         start = {os.SEEK_SET: 0, os.SEEK_CUR: self._at}.get(whence)
-        self._at = max(0, offset + (await self.size() if start is None else start))
+        self.seek_nowait(offset + (await self.size() if start is None else start))
         return self._at
 
     def tell(self) -> int:
@@ -131,7 +173,7 @@ class File:
 
     def seek_nowait(self, position: int) -> None:
         """Set the position, counted from the start of the file."""
-        self._at = max(0, position)
+        self._at = self._position(position)
 
     async def stat(self) -> Attr:
         """Return the attributes, including the effects of writes that are not committed yet."""
@@ -145,13 +187,15 @@ class File:
     async def truncate(self, size: int | None = None) -> int:
         """Shrink or extend the file to `size` (default: the position) and return the new size."""
         with os_errors(self._path):
-            size = self._at if size is None else size
+            self._check("writing", allowed=self._writable)
+            size = self._at if size is None else self._position(size)
             await self._fs.setattr(self._ino, size=size)
             return size
 
     async def flush(self) -> None:
         """Commit the writes. Other clients see them when they next open the file."""
         with os_errors(self._path):
+            self._check()
             await self._fs.fsync(self._handle)
 
     async def sync(self) -> None:
@@ -258,31 +302,51 @@ class Volume:
     async def open_file(self, path: Path, mode: str = "rb") -> File:
         """Like `open`, for a file that outlives a block. The caller must call `File.close`."""
         with os_errors(path):
-            kind = "".join(sorted(mode.replace("b", "")))
-            if mode not in MODES and f"{mode}b" not in MODES:
-                raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
+            kind = binary_mode(mode).removesuffix("b")
             readable = "r" in kind or "+" in kind
             if "r" in kind:
                 attr = await resolve(self.fs, os.fsencode(path))
                 handle = await self.fs.open(attr.ino, writable="+" in kind)
             else:
-                parent, name = await resolve_parent(self.fs, os.fsencode(path))
-                attr, handle = await self.fs.create(
+                attr, handle = await self._create(os.fsencode(path), kind)
+                if "w" in kind and self.fs.handles.file(handle).file.handles == 1:
+                    # A pending error concerns data that was just truncated, and whose `close`
+                    # has failed already. It must not fail the retry as well.
+                    self.fs.files.errors.mark_reported(attr.ino)
+            file = File(
+                self.fs,
+                handle,
+                attr.ino,
+                appends="a" in kind,
+                writable=kind != "r",
+                path=path,
+                readable=readable,
+            )
+            if kind == "a":  # COMPAT(0.3): "a+" starts to read at the beginning, as documented.
+                file.seek_nowait(attr.size)
+            return file
+
+    async def _create(self, path: bytes, kind: str) -> tuple[Attr, int]:
+        """Open or create a file, also at the end of a symbolic link that may be dangling."""
+        for _ in range(MAX_LINKS + 1):
+            parent, name = await resolve_parent(self.fs, path)
+            try:
+                return await self.fs.create(
                     parent,
                     name,
                     0o644,
                     self._caller,
                     exclusive="x" in kind,
                     truncate="w" in kind,
-                    readable=readable,
+                    readable="+" in kind,
                 )
-                if "w" in kind and self.fs.handles.file(handle).file.handles == 1:
-                    # A pending error concerns data that was just truncated, and whose `close`
-                    # has failed already. It must not fail the retry as well.
-                    self.fs.files.errors.mark_reported(attr.ino)
-            return File(
-                self.fs, handle, attr.ino, appends="a" in kind, writable=kind != "r", path=path
-            )
+            except FsError as e:
+                if e.errno != errno.ELOOP:
+                    raise
+            if (link := await self.fs.find(parent, name)) is not None and link.is_symlink:
+                directory = posixpath.dirname(path.rstrip(b"/"))
+                path = posixpath.join(directory, await self.fs.readlink(link.ino))
+        raise fs_error(errno.ELOOP, repr(path))
 
     async def read_bytes(self, path: Path) -> bytes:
         """Return the content of a file."""
@@ -291,8 +355,9 @@ class Volume:
 
     async def write_bytes(self, path: Path, data: Buffer) -> None:
         """Create a file with this content, or overwrite an existing one."""
+        view = byte_view(data)  # A wrong type must fail before the file is emptied.
         async with self.open(path, "wb") as file:
-            await file.write(data)
+            await file.write(view)
 
     async def read_text(self, path: Path) -> str:
         """Return the content of a file, decoded as UTF-8."""

@@ -66,7 +66,7 @@ class DfsFile(VolumeIO):
     def __reduce__(self) -> tuple[Any, ...]:
         if self.writable():
             raise ValueError(f"{self.name} is open for writing, so it cannot be pickled")
-        return _reopen, (self.fs, self.path, self.tell())
+        return _reopen, (self.fs, self.path, self._inner.tell())
 
 
 def _reopen(fs: AbstractFileSystem, path: str, position: int) -> Any:
