@@ -18,15 +18,17 @@ resumes. Garbage collection frees the data.
 import builtins
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
+
+import trio
 
 from dfs.base.formatting import count
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, scheme_in
 from dfs.client import states
 from dfs.client.connect import Cluster
-from dfs.client.data.replication import prepare_erasure
+from dfs.client.data.replication import prepare_erasure, validate_copies
 from dfs.client.links import VolumeLinks
 from dfs.client.session.flushing import flush_sessions
 from dfs.client.session.naming import summarize_sessions
@@ -47,6 +49,7 @@ from dfs.errors import (
 from dfs.rpc.hedging import all_answers
 from dfs.volume import entries, items, retention
 from dfs.volume.items import DIR, Inode
+from dfs.volume.parameters import parse_params
 from dfs.volume.redundancy import stored_params
 from dfs.volume.view import Txn
 
@@ -87,6 +90,25 @@ def check_name(name: str) -> None:
         )
 
 
+async def prepare_params(
+    cluster: Cluster, given: Mapping[str, Any], key: bytes | None = None
+) -> dict[str, Any]:
+    """Check the settings of a new volume against the cluster, and return their stored form.
+
+    `key` replaces the user's key for an encrypted volume. Nothing in the cluster changes.
+    """
+    params = stored_params(parse_params(given))
+    copies = params.pop("copies", 0)
+    if copies and (scheme_in(copies) or await validate_copies(cluster, copies)):
+        params["copies"] = copies
+    if params.pop("encrypt", False) and not params.get(SEALED_KEY):
+        from dfs.client.encryption import check_servers, new_key  # slow to import
+
+        await check_servers(cluster)
+        params[SEALED_KEY] = await trio.to_thread.run_sync(new_key, key)
+    return params
+
+
 class Registry:
     """The volumes of a cluster, accessed through a session on the system volume."""
 
@@ -105,14 +127,14 @@ class Registry:
 
         return await self.read(op)
 
-    async def there(self, name: str) -> VolumeInfo:
+    async def find_any_state(self, name: str) -> VolumeInfo:
         """Look up a volume, even a partly created one. Raises `VolumeNotFound`."""
         check_name(name)
         return await self.read(partial(_there, name=name))
 
     async def find(self, name: str) -> VolumeInfo:
         """Look up a completely created volume. Raises `VolumeNotFound`."""
-        info = await self.there(name)
+        info = await self.find_any_state(name)
         if info.state == CREATING and RECEIVING in info.params:
             raise VolumeNotFound(
                 f"volume {name!r} was not received completely: resume with `dfs receive {name}`,"
@@ -135,18 +157,23 @@ class Registry:
         return await self.session.read(op)
 
     async def create(self, name: str, params: dict[str, Any] | None = None) -> VolumeInfo:
-        """Make a volume; `params` override the defaults of the genesis entry.
+        """Create a volume with the settings `params`, such as `{"quota_bytes": "10G"}`.
 
-        The parameter `erasure`, such as "4+2", selects erasure coding. Raises `AlreadyExists`,
-        `InvalidArgument`, `NoQuorum`, `FsError` EIO, and `ConfigError` for a refused scheme.
+        The manual's page "Volume settings" lists them. Raises `AlreadyExists`, `InvalidArgument`,
+        `NoQuorum`, `FsError` EIO, and `ConfigError` for a refused scheme or a missing key.
         """
+        check_name(name)
+        return await self.create_prepared(name, await prepare_params(self.cluster, params or {}))
+
+    async def create_prepared(self, name: str, params: dict[str, Any]) -> VolumeInfo:
+        """Like `create`, for parameters that are already checked and in their stored form."""
         defaults = {
             "salt": self.cluster.random.randbytes(16),
             "chunk_size": CHUNK_SIZE,
             "compress": True,
             "class": "strict",
         }
-        new = self.new(name, {**defaults, **stored_params(params or {})})
+        new = self.new(name, {**defaults, **params})
         if scheme := scheme_in(new.params.get("copies", 0)):
             there = await self.read(partial(_get, name=name))
             if there is None:  # otherwise `begin` refuses, or resumes an attempt that did this
@@ -187,12 +214,12 @@ class Registry:
                 await session.transact(partial(settings.write, params=session.params))
         return await self.session.transact(partial(complete, info=info, settings=settings))
 
-    async def keep(self, name: str, policy: str) -> VolumeInfo:
+    async def set_retention(self, name: str, policy: str) -> VolumeInfo:
         """Set a volume's retention policy. Restore points outside it expire within minutes."""
-        return await self.note(name, {retention.PARAMETER: retention.storable(policy)})
+        return await self.update_params(name, {retention.PARAMETER: retention.storable(policy)})
 
-    async def note(self, name: str, params: dict[str, Any]) -> VolumeInfo:
-        """Update a volume's registry parameters. Sessions do not read these."""
+    async def update_params(self, name: str, params: dict[str, Any]) -> VolumeInfo:
+        """Update a volume's registry parameters, unchecked. Sessions do not read these."""
 
         def op(txn: Txn) -> VolumeInfo:
             there = _there(txn, name)
@@ -201,6 +228,8 @@ class Registry:
             return new
 
         return await self.session.transact(op)
+
+    there, keep, note = find_any_state, set_retention, update_params  # COMPAT(0.3)
 
     async def rename(self, name: str, new: str, params: dict[str, Any]) -> VolumeInfo:
         """Rename a volume and update its registry parameters. Open sessions are not affected.
@@ -230,7 +259,7 @@ class Registry:
         those sessions. With `volume_id`, another volume that has taken the name is not deleted.
         """
         while True:
-            info = await self.there(name)
+            info = await self.find_any_state(name)
             if volume_id not in (None, info.volume_id):
                 raise VolumeNotFound(
                     f"volume {name!r} was deleted, and a different volume now has its name"
@@ -439,7 +468,8 @@ def _deleted_meanwhile(info: VolumeInfo) -> VolumeNotFound:
 
 def _chosen(params: dict[str, Any]) -> dict[str, Any]:
     """Return the parameters that the creator of a volume chooses."""
-    return {key: value for key, value in params.items() if key not in _OWN}
+    chosen = {key: value for key, value in params.items() if key not in _OWN}
+    return chosen | {"encrypt": bool(params.get(SEALED_KEY))}
 
 
 def _exists(there: VolumeInfo) -> AlreadyExists:

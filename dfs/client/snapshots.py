@@ -19,7 +19,7 @@ from itertools import chain, count
 from typing import Any, TypeVar
 
 from dfs.client import links, states
-from dfs.client.registry import PENDING, RECEIVED, ROOT, Registry, VolumeInfo, begin
+from dfs.client.registry import PENDING, RECEIVED, ROOT, SEALED_KEY, Registry, VolumeInfo, begin
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint
 from dfs.client.session.fixed import FixedSession
 from dfs.client.session.flushing import flush_sessions
@@ -27,6 +27,7 @@ from dfs.client.settings import current_settings_for, read_settings
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
+from dfs.volume.parameters import parse_params
 from dfs.volume.view import Txn
 
 T = TypeVar("T")
@@ -156,10 +157,15 @@ async def clone_volume(
     `NoQuorum`, and `NotFound` if `state` has expired.
     """
     info = await volumes.find(volume)
+    params = parse_params(params or {})
+    if params.pop("encrypt", False) and not info.params.get(SEALED_KEY):
+        raise InvalidArgument(f"a clone of {volume} cannot be encrypted, because {volume} is not")
+    if "erasure" in params:
+        raise InvalidArgument("a clone shares its source's data: set erasure after cloning")
     chosen = {k: v for k, v in info.params.items() if k not in _NOT_CLONED}
 
     def start(txn: Txn, root: bytes) -> VolumeInfo:
-        new_volume = volumes.new(new, {**chosen, **(params or {}), ROOT: root})
+        new_volume = volumes.new(new, {**chosen, **params, ROOT: root})
         return begin(txn, new_volume, any_root=state is None)
 
     def start_now(txn: Txn, now_is: ForcedCheckpoint) -> VolumeInfo:
@@ -186,7 +192,7 @@ async def clone_volume(
     present = None if state is None else await current_settings_for(source)
     settings = await read_settings(source) if present is None else present.settings
     # A clone shares the data of its source, so parameters cannot give it another key.
-    settings = settings.changed(params or {})._replace(secret=settings.secret)
+    settings = settings.changed(params)._replace(secret=settings.secret)
     if state is None:
         begun = await list_now(volumes, info, start_now)
     else:

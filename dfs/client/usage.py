@@ -26,6 +26,7 @@ from dfs.errors import (
     from_wire,
 )
 from dfs.volume import items
+from dfs.volume.parameters import parse_params, stored_limit
 
 TIMEOUT = 10.0  # seconds for one request
 BATCH = 128  # volumes in one request
@@ -128,7 +129,10 @@ def decode_usage(
     try:
         held = (0, 0) if used is None else items.decode_usage(used)
         limits = (size, inodes) if quota is None else items.decode_quota(quota)
-        return VolumeUsage(*held, *limits, 0 if copies is None else items.decode_copies(copies))
+        size, inodes = map(stored_limit, limits)
+        return VolumeUsage(
+            *held, size, inodes, 0 if copies is None else items.decode_copies(copies)
+        )
     except DfsError as e:
         return e
 
@@ -153,6 +157,7 @@ async def change_limits(
     Open sessions learn of the change within a second. It uses a read-only session, so it works
     beside an exclusive one. The registry gets a copy for listings. Raises `VolumeNotFound`.
     """
+    wanted = parse_params({"quota_bytes": size, "quota_inodes": inodes})
     info = await volumes.find(name)
     check_mode(name, info.volume_id, info.params, "rw")
 
@@ -164,7 +169,7 @@ async def change_limits(
             name="dfs volume set",
             deadline=volumes.session.deadline,
         ) as session:
-            return await set_limits(session, size, inodes)
+            return await set_limits(session, wanted.get("quota_bytes"), wanted.get("quota_inodes"))
 
     try:
         after = await change("ro")
@@ -173,5 +178,5 @@ async def change_limits(
             raise
         # An older leader accepts the change only from a writing session.
         after = await change("rw")
-    await volumes.note(name, {"quota_bytes": after[0], "quota_inodes": after[1]})
+    await volumes.update_params(name, {"quota_bytes": after[0], "quota_inodes": after[1]})
     return after

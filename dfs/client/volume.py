@@ -59,10 +59,10 @@ class ClosedFile(FsError, ValueError):
     """The file is closed. `io` raises `ValueError` for this, and the kernel returns EBADF."""
 
 
-class WrongFileMode(FsError, io.UnsupportedOperation):
+class WrongFileMode(FsError, io.UnsupportedOperation):  # type: ignore[misc]  # both have `errno`
     """The mode of the file does not allow the operation."""
 
-    __new__ = io.UnsupportedOperation.__new__
+    __new__ = io.UnsupportedOperation.__new__  # type: ignore[assignment]  # as in `oserrors`
 
 
 def binary_mode(mode: str) -> str:

@@ -1,6 +1,5 @@
 """Validates and parses the parts of CSI requests.  Invalid input raises `Refused`."""
 
-import contextlib
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -8,14 +7,12 @@ from typing import Any, NamedTuple
 
 from dfs.admin.fstab import program_arguments
 from dfs.base.idmap import LAST
-from dfs.base.ids import Scheme
-from dfs.base.sizes import parse_number
 from dfs.client.geo.linking import FIRST_NAME
 from dfs.client.site_names import check_site_name
 from dfs.csi.protocol import label
 from dfs.csi.refusal import Refused, invalid
 from dfs.errors import InvalidArgument
-from dfs.volume import retention
+from dfs.volume.parameters import PARAMETERS, parse_params
 
 log = logging.getLogger(__name__)
 
@@ -143,42 +140,10 @@ class RequestedSize:
         return self.least <= (size or self.least) and (not self.most or 0 < size <= self.most)
 
 
-def _flag(name: str, text: str) -> bool:
-    if text.lower() not in ("true", "false"):
-        raise invalid(f"parameter {name} must be true or false, not {text!r}")
-    return text.lower() == "true"
-
-
-def _number(name: str, text: str) -> int:
-    with contextlib.suppress(InvalidArgument):  # its message suggests `none`, which is not allowed
-        if text.isascii() and 0 < (number := parse_number(text)) < 2**62:
-            return number
-    raise invalid(f"parameter {name} must be a number above 0, not {text!r}")
-
-
-def _scheme(name: str, text: str) -> Scheme:
-    try:
-        return Scheme.parse(text)
-    except ValueError as e:
-        raise invalid(f"parameter {name}: {e}") from None
-
-
-def _policy(_name: str, text: str) -> str:
-    try:
-        return retention.storable(text)
-    except InvalidArgument as e:
-        raise invalid(str(e)) from None
-
-
 ENCRYPT = "encrypt"  # the registry stores the sealed volume key in place of this flag
-# Parameters of a storage class, each with its parser and its name in the volume registry.
-_FIXED = {
-    "copies": (_number, "copies"),
-    "erasure": (_scheme, "erasure"),
-    "compress": (_flag, "compress"),
-    ENCRYPT: (_flag, ENCRYPT),
-}
-_MUTABLE = {"history": (_policy, retention.PARAMETER), "files": (_number, "quota_inodes")}
+_SETTINGS = [row.storage_class for row in PARAMETERS.values() if row.storage_class]
+_MUTABLE = ["history", "files"]  # A new redundancy converts all data, which outlasts a CSI call.
+_FIXED = [name for name in _SETTINGS if name not in _MUTABLE]
 _FOREIGN = "csi.storage.k8s.io/"  # prefix of informational parameters that Kubernetes adds
 CLAIM = ("csi.storage.k8s.io/pvc/namespace", "csi.storage.k8s.io/pvc/name")
 
@@ -214,18 +179,14 @@ class RequestedLinks(NamedTuple):
 
 def parameters(given: Mapping[str, str], *, mutable: bool = False) -> dict[str, Any]:
     """Translate class parameters into volume parameters; `mutable` allows only mutable ones."""
-    known = _MUTABLE if mutable else {**_FIXED, **_MUTABLE}
-    names = [*known, *(() if mutable else RequestedLinks._fields)]
-    found = {}
-    for name, text in given.items():
-        if name in known:
-            read, own = known[name]
-            found[own] = read(name, text)
-        elif name not in names and (mutable or not name.startswith(_FOREIGN)):
+    names = _MUTABLE if mutable else [*_SETTINGS, *RequestedLinks._fields]
+    for name in given:
+        if name not in names and (mutable or not name.startswith(_FOREIGN)):
             raise invalid(f"unknown parameter {name!r}; the parameters are {', '.join(names)}")
-    if {"copies", "erasure"} <= found.keys():
-        raise invalid("the parameters copies and erasure cannot be used together: omit one of them")
-    return found
+    try:
+        return parse_params({name: given[name] for name in _SETTINGS if name in given})
+    except InvalidArgument as e:
+        raise invalid(str(e)) from None
 
 
 def claim(given: Mapping[str, str]) -> str:

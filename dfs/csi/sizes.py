@@ -16,6 +16,7 @@ from dfs.client.states import State
 from dfs.csi.names import CREATOR, RECORD
 from dfs.csi.refusal import Refused
 from dfs.csi.requests import RequestedSize
+from dfs.volume.parameters import stored_limit
 
 SIZES = "sizes"  # in a volume's record: [since (ns), bytes], the oldest first
 
@@ -33,7 +34,7 @@ async def record_size(volumes: Registry, info: VolumeInfo) -> VolumeInfo:
     since = max([volumes.cluster.clock.time_ns(), *taken])
 
     def change(params: dict[str, Any]) -> dict[str, Any]:
-        record, size = params.get(RECORD, {}), params.get("quota_bytes", 0)
+        record, size = params.get(RECORD, {}), stored_limit(params.get("quota_bytes"))
         sizes = record.get(SIZES, ())
         if size == (sizes[-1][1] if sizes else 0):
             return params
@@ -53,7 +54,9 @@ async def clone_size(
     """
     if not requested.size:
         return 0
-    least: int = snapshot_size(source, state) if state else source.params.get("quota_bytes", 0)
+    least: int = (
+        snapshot_size(source, state) if state else stored_limit(source.params.get("quota_bytes"))
+    )
     if not least:
         shown = state or await mark_now(volumes, source)
         session = FixedSession(

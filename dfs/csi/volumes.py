@@ -7,18 +7,16 @@ itself.  Any instance of the driver can therefore answer a repeated call.
 import contextlib
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import trio
 
 from dfs.client.capacity import watching
-from dfs.client.connect import Cluster
-from dfs.client.data.replication import validate_copies
-from dfs.client.encryption import check_servers, new_key
 from dfs.client.links import VolumeLinks
-from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo
+from dfs.client.reconfigure import change_volume
+from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, prepare_params
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
@@ -53,8 +51,8 @@ from dfs.csi.requests import (
 )
 from dfs.csi.sizes import clone_size
 from dfs.errors import AlreadyExists, NotFound, VolumeNotFound
+from dfs.volume.parameters import stored_limit
 from dfs.volume.redundancy import stored_params
-from dfs.volume.retention import PARAMETER as HISTORY
 
 log = logging.getLogger(__name__)
 
@@ -121,7 +119,7 @@ class CsiVolumeSpec:
             why = "it was made with other sites or mirrors"
         elif record.get("source") != self.source:
             why = f"it was made from {record.get('source') or 'nothing'}"
-        elif not self.room.fits(size := params.get("quota_bytes", 0)):
+        elif not self.room.fits(size := stored_limit(params.get("quota_bytes"))):
             why = f"its size is {size} bytes"
         elif self.shared and not record.get(SHARED):
             why = "it was made for other access modes"
@@ -161,7 +159,7 @@ def volume_message(info: VolumeInfo) -> dict[str, Any]:
     """Return the fields of the CSI message Volume."""
     found: dict[str, Any] = {
         "volume_id": str(VolumeId(info.name, info.volume_id.hex())),
-        "capacity_bytes": info.params.get("quota_bytes", 0),
+        "capacity_bytes": stored_limit(info.params.get("quota_bytes")),
     }
     if is_shared(info):
         found["volume_context"] = {SHARED: "true"}
@@ -228,14 +226,11 @@ class VolumeController:
         """Create an empty volume or a clone, or return the result of an earlier identical call."""
         wanted = CsiVolumeSpec.of(request)
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
-            if copies := wanted.params.pop("copies", 0):
-                copies = await validate_copies(volumes.cluster, copies)
-            elif scheme := wanted.params.pop("erasure", None):
-                copies = scheme.redundancy()
-            if copies:
-                wanted.params["copies"] = copies
-            if wanted.params.pop(ENCRYPT, False):
-                wanted.params[SEALED_KEY] = await _new_key(volumes.cluster, request.secrets)
+            key = request.secrets.get(KEY, "").strip().encode()
+            if wanted.params.get(ENCRYPT) and not key:
+                raise invalid(f"an encrypted volume needs a secret with the entry {KEY!r}")
+            params = await prepare_params(volumes.cluster, wanted.params, key)
+            wanted = replace(wanted, params=params)
             there = await lookup(volumes, wanted.name)
             if any(wanted.links):
                 there = await self._create_linked(volumes, wanted, there, request.secrets)
@@ -251,7 +246,7 @@ class VolumeController:
         elif wanted.source:
             there = await self._clone(volumes, wanted)
         else:
-            there = await volumes.create(wanted.name, wanted.registered())
+            there = await volumes.create_prepared(wanted.name, wanted.registered())
         if wanted.source:  # a clone starts with its source's quotas, and a crash may leave them
             limits = [there.params.get(name, 0) for name in ("quota_bytes", "quota_inodes")]
             await change_limits(volumes, there.name, *limits)
@@ -276,11 +271,13 @@ class VolumeController:
                 await linker.join()
                 size, files = wanted.room.size or None, wanted.params.get("quota_inodes")
                 await change_limits(volumes, wanted.name, size, files)
-                there = await volumes.note(wanted.name, wanted.registered())
+                there = await volumes.update_params(wanted.name, wanted.registered())
             else:
                 there = await self._create(volumes, wanted, there)
             await linker.link(there)
-        return await volumes.note(wanted.name, {RECORD: {**there.params[RECORD], LINKED: True}})
+        return await volumes.update_params(
+            wanted.name, {RECORD: {**there.params[RECORD], LINKED: True}}
+        )
 
     async def _clone(self, volumes: Registry, wanted: CsiVolumeSpec) -> VolumeInfo:
         kind, _, text = wanted.source.partition(" ")
@@ -391,7 +388,7 @@ class VolumeController:
         name = VolumeId.parse(request.volume_id).name
         async with self._locks.hold(name), registry(self._file, request.secrets) as volumes:
             info = await find(volumes, request.volume_id)
-            size = info.params.get("quota_bytes", 0)
+            size = stored_limit(info.params.get("quota_bytes"))
             if size and requested.most and size > requested.most:
                 raise Refused("OUT_OF_RANGE", f"volume {name} has {size} bytes and cannot shrink")
             if size and size < requested.least:
@@ -404,11 +401,7 @@ class VolumeController:
         name = VolumeId.parse(request.volume_id).name
         async with self._locks.hold(name), registry(self._file, request.secrets) as volumes:
             await find(volumes, request.volume_id)
-            wanted = parameters(request.mutable_parameters, mutable=True)
-            if HISTORY in wanted:
-                await volumes.keep(name, wanted[HISTORY])
-            if "quota_inodes" in wanted:
-                await change_limits(volumes, name, inodes=wanted["quota_inodes"])
+            await change_volume(volumes, name, parameters(request.mutable_parameters, mutable=True))
         return {}
 
 
@@ -416,15 +409,6 @@ async def flush_mounts(volumes: Registry, info: VolumeInfo) -> None:
     """Make all mounts of a volume commit their writes, and log those that do not respond."""
     if unresponsive := await flush_volume(volumes, info.name):
         log.warning("volume %s: not committed in time by %s", info.name, ", ".join(unresponsive))
-
-
-async def _new_key(cluster: Cluster, secrets: Mapping[str, str]) -> bytes:
-    """Return a new volume key, sealed with the key in the call's secrets."""
-    key = secrets.get(KEY, "").strip().encode()
-    if not key:
-        raise invalid(f"an encrypted volume needs a secret with the entry {KEY!r}")
-    await check_servers(cluster)
-    return await trio.to_thread.run_sync(new_key, key)
 
 
 def _session_name(volumes: Registry) -> str:

@@ -341,6 +341,16 @@ _TYPES = (
         "volumes.md",
     ),
     CheckType(
+        "SETTING_INVALID",
+        WARNING,
+        "A setting of a volume is not in effect",
+        "A program has stored an invalid setting. An invalid quota is not enforced. With an invalid"
+        " retention policy, restore points are neither created nor expired.",
+        "Set a valid value with `dfs volume set`. Encryption cannot be added later: copy the files"
+        " to a volume that was created with `--encrypt`.",
+        "reference/volume-settings.md",
+    ),
+    CheckType(
         "LIMIT_NEAR",
         WARNING,
         "A fixed limit is nearly used up",

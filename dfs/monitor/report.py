@@ -129,6 +129,7 @@ class VolumeSummary:
     conflicts: int = 0
     backups: list[BackupSummary] = field(default_factory=list)
     site_actors: int = 0  # items in the version vector of a site
+    invalid_settings: list[str] = field(default_factory=list)  # each with its remedy
 
 
 @dataclass(frozen=True, slots=True)

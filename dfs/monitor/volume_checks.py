@@ -21,6 +21,8 @@ def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
             yield code, volume.name, text
+        if volume.invalid_settings:
+            yield "SETTING_INVALID", volume.name, "; ".join(volume.invalid_settings)
 
 
 def _old_clients(seen: ClusterObservation) -> Iterator[Finding]:

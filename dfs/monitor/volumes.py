@@ -19,6 +19,7 @@ from dfs.cluster.map import CHUNK
 from dfs.errors import DfsError, NotHome, VolumeDeleted, VolumeNotFound, from_wire
 from dfs.monitor.replicas import TIMEOUT, ReplicaPosition, peek
 from dfs.monitor.report import ClientActivity, PeerState, VolumeSummary
+from dfs.volume.parameters import stored_problems
 from dfs.wire.geo_report import MIRROR, SESSION_NAME, SOURCE, GeoReport
 
 if TYPE_CHECKING:
@@ -77,6 +78,7 @@ class VolumeTracker:
             volume = volumes[key] = self._volumes.get(key) or VolumeSummary(info.name, key.hex())
             volume.name, volume.state = info.name, info.state
             volume.encrypted = bool(info.params.get(SEALED_KEY))
+            volume.invalid_settings = [*stored_problems(info.name, info.params)]
             snapshots = await session.read(partial(states.snapshots, volume_id=key))
             volume.snapshots = sum(states.until(snapshot.name) is None for snapshot in snapshots)
             if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):

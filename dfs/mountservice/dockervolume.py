@@ -8,10 +8,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dfs.admin.fstab import check_conflicts, program_arguments
-from dfs.base.sizes import parse_bytes, parse_number
 from dfs.errors import AlreadyExists, Forbidden, InvalidArgument, VolumeNotFound
 from dfs.mountservice.mount import MountRequest
-from dfs.volume.redundancy import stored_params
+from dfs.volume.parameters import PARAMETERS, parse_params
 
 MAX_NAME_LENGTH = 63  # of a dfs volume; Docker's anonymous volumes have names of 64 characters
 MODES = ("shared", "exclusive", "read-only")
@@ -60,17 +59,9 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     volume, mode = left.pop("volume", usual), left.pop("mode", MODES[0])
     if mode not in MODES:
         raise InvalidArgument(f"unknown mode {mode!r}; the modes are {', '.join(MODES)}")
-    params: dict[str, Any] = {}
-    for option, read, param in (
-        ("size", parse_bytes, "quota_bytes"),
-        ("files", parse_number, "quota_inodes"),
-        ("copies", parse_number, "copies"),
-    ):
-        if option in left and (number := read(left.pop(option))):
-            params[param] = number
-    if "erasure" in left:
-        params["erasure"] = left.pop("erasure")
-        stored_params(params)  # refuses a malformed scheme, and one beside `copies`
+    settings = [row.docker for row in PARAMETERS.values() if row.docker]
+    given = parse_params({option: left.pop(option, None) for option in settings})
+    params = {key: value for key, value in given.items() if value}
     cluster = left.pop("cluster", None)
     # A flag is written as `-o noexec` or `-o noexec=true`.
     mounted = [key if _FLAG.get(value, False) else f"{key}={value}" for key, value in left.items()]
@@ -78,7 +69,7 @@ def parse(name: str, options: Mapping[str, str]) -> DockerVolumeSpec:
     try:
         program_arguments(mount_options)
     except InvalidArgument as e:
-        own = "size, files, copies, erasure, mode, volume, cluster"
+        own = ", ".join([*settings, "mode", "volume", "cluster"])
         raise InvalidArgument(f"{e}; the Docker options are {own}") from None
     return DockerVolumeSpec(volume, params, mode, mount_options, cluster)
 
@@ -99,25 +90,22 @@ async def create(file: Path, wanted: DockerVolumeSpec) -> str:
     An existing volume is used unchanged.  Raises `AlreadyExists` if its limits differ from the
     requested ones, and `VolumeNotFound` if the request names a folder of a missing volume.
     """
-    from dfs.client.data.replication import validate_copies
     from dfs.client.diagnosis import reached
     from dfs.client.opening import find_volume, registry
+    from dfs.client.registry import prepare_params
 
     name, colon, _ = wanted.volume.partition(":")
     async with reached(file) as cluster:
-        params: dict[str, Any] = {} if colon else dict(wanted.params)
-        if "copies" in params and (copies := await validate_copies(cluster, params.pop("copies"))):
-            params["copies"] = copies
+        params = {} if colon else await prepare_params(cluster, wanted.params)
         try:
             if not colon:
                 async with registry(cluster) as volumes:
-                    return _receipt((await volumes.create(name, params)).volume_id)
+                    return _receipt((await volumes.create_prepared(name, params)).volume_id)
         except (AlreadyExists, Forbidden):
             pass  # a user who may not create volumes may still have a grant for this one
         info, _ = await find_volume(cluster, name)
-        stored = stored_params(params)
-        other = [key for key, value in stored.items() if info.params.get(key) != value]
-        other = [key if key in params else "erasure" for key in other]
+        other = [key for key, value in params.items() if info.params.get(key) != value]
+        other = [key if key in wanted.params else "erasure" for key in other]
         if other and info.params:
             raise AlreadyExists(
                 f"volume {name} already exists with a different {', '.join(other)}: omit that"
@@ -138,7 +126,7 @@ async def delete(file: Path, wanted: DockerVolumeSpec, receipt: str) -> None:
     async with reached(file) as cluster:
         try:
             async with registry(cluster) as volumes:
-                info = await volumes.there(wanted.name)
+                info = await volumes.find_any_state(wanted.name)
                 if _receipt(info.volume_id) == receipt:
                     await volumes.delete(info.name, by=by, volume_id=info.volume_id)
         except (VolumeNotFound, Forbidden):

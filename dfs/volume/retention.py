@@ -29,7 +29,7 @@ def parse(text: str) -> tuple[Tier, ...]:
     if text == NONE:
         return ()
     try:
-        tiers = tuple(map(_tier, text.split()))
+        tiers = tuple(map(_tier, str(text).split()))
         why = "" if tiers else "it is empty"
     except InvalidArgument as e:
         why = str(e)

@@ -7,7 +7,14 @@ if __name__ == "__main__":
     sys.path[0] = str(Path(__file__).resolve().parents[1])
 
 from manual.pages import ROOT
-from manual.reference import commands, configuration, health_checks, metrics, python_api
+from manual.reference import (
+    commands,
+    configuration,
+    health_checks,
+    metrics,
+    python_api,
+    volume_settings,
+)
 
 NOTICE = "<!-- Generated from the code. Do not edit; run: python tests/manual/generate.py -->"
 GENERATORS = {
@@ -16,6 +23,7 @@ GENERATORS = {
     "docs/reference/metrics.md": metrics.sections,
     "docs/reference/python-api.md": python_api.sections,
     "docs/reference/python-lower-level.md": python_api.lower_level_sections,
+    "docs/reference/volume-settings.md": volume_settings.sections,
     "docs/reference/health.md": health_checks.sections,
     "docs/troubleshooting.md": health_checks.links,
 }

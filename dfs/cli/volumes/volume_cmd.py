@@ -2,7 +2,8 @@
 
 import os
 import pwd
-from contextlib import AsyncExitStack
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -44,10 +45,10 @@ from dfs.cli.volumes.volumeoptions import (
     quota_options,
 )
 from dfs.errors import DfsError, InUse
+from dfs.volume.parameters import PARAMETERS
 from dfs.volume.redundancy import as_fields
 
 if TYPE_CHECKING:
-    from dfs.client.chunks.client import ChunkClient
     from dfs.client.filesystem import FileSystem
     from dfs.client.registry import VolumeInfo
     from dfs.client.usage import VolumeUsage
@@ -80,12 +81,7 @@ def _owner() -> tuple[int, int]:
 @history_option
 @copies_option
 @erasure_option
-@click.option(
-    "--encrypt",
-    is_flag=True,
-    help="Encrypt file data with the key in the file DFS_KEY_FILE, or the key that "
-    "DFS_KEY_COMMAND prints. If the key is lost, the data is lost.",
-)
+@click.option("--encrypt", is_flag=True, help=PARAMETERS["encrypt"].help)
 @click.argument("name")
 def create(
     cluster_path: str | None,
@@ -114,34 +110,24 @@ def create(
       DFS_KEY_FILE=vault.key dfs volume create --encrypt vault
     """
     from dfs.cli.common.client import connect_registry
-    from dfs.client.data.replication import validate_copies
     from dfs.client.registry import check_name
 
     check_name(name)
     check_one_redundancy(copies, erasure)
-    params: dict[str, Any] = {"compress": False} if no_compress else {}
-    if any(owner := _owner()):
-        params["owner"] = owner
-    if quota_bytes:
-        params["quota_bytes"] = quota_bytes
-    if quota_files:
-        params["quota_inodes"] = quota_files
-    if history:
-        params["history"] = history
-    if erasure:
-        params["erasure"] = erasure
+    given = {
+        "no_compress": no_compress,
+        "owner": owner if any(owner := _owner()) else None,
+        "quota_bytes": quota_bytes,
+        "quota_files": quota_files,
+        "history": history,
+        "copies": copies,
+        "erasure": erasure,
+        "encrypt": encrypt,
+    }
+    params = {key: value for key, value in given.items() if value}
 
     async def work() -> "VolumeInfo":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
-            if copies and (asked := await validate_copies(volumes.cluster, copies)):
-                params["copies"] = asked
-            if encrypt:
-                import trio
-
-                from dfs.client.encryption import check_servers, new_key
-
-                await check_servers(volumes.cluster)
-                params["secret"] = await trio.to_thread.run_sync(new_key)
             created = await volumes.create(name, params)
             return with_default_copies(created, volumes.cluster.get_map())
 
@@ -356,66 +342,44 @@ def set_(
       dfs volume set --quota-bytes 20GiB --quota-files none scratch
       dfs volume set --history "10m:1d" --copies 2 scratch
     """
-    from dfs.cli.common.client import registry
-    from dfs.cli.common.client import volume as open_volume
-    from dfs.client.data.quota import read_limits
-    from dfs.client.data.replication import prepare_erasure, set_copies, validate_copies
-    from dfs.client.diagnosis import reached
-    from dfs.client.session.session import open_session
-    from dfs.client.usage import change_limits
+    from dfs.cli.common.client import connect_registry
+    from dfs.client.chunks.dedup import DedupChunkClient
+    from dfs.client.reconfigure import ChangedVolume, change_volume
 
     check_one_redundancy(copies, erasure)
     redundancy = erasure.redundancy() if erasure else copies
-    changes_quota = quota_bytes is not None or quota_files is not None
-    if not changes_quota and history is None and redundancy is None:
+    set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
+    params = {"quota_bytes": quota_bytes, "quota_files": quota_files, **set_too}
+    if all(value is None for value in params.values()):
         options = "--quota-bytes, --quota-files, --history, --copies or --erasure"
         raise click.UsageError(f"nothing to set: give {options}")
-    file = cluster_file(cluster_path)
-
     changed: list[str] = []
 
-    async def change(stack: AsyncExitStack) -> tuple[int, int]:
-        cluster = await stack.enter_async_context(reached(file))
-        volumes = await stack.enter_async_context(registry(cluster))
-        # Everything that may refuse the command comes before the first change.
-        volume_id = (await volumes.find(name)).volume_id
-        if copies:
-            asked = await validate_copies(cluster, copies)
-        if redundancy:
-            fs, chunks = await stack.enter_async_context(open_volume(file, name))
-        if erasure:
-            asked = await prepare_erasure(fs.session.cluster, erasure)
-        if changes_quota:
-            limits = await change_limits(volumes, name, quota_bytes, quota_files)
-            changed.append("quota")
-        else:
-            async with open_session(
-                cluster, volume_id, mode="ro", deadline=quorum_timeout()
-            ) as session:
-                limits = await read_limits(session)
-        if history is not None:
-            await volumes.keep(name, history)
-            changed.append("history")
-        if redundancy:
-            await set_copies(fs.session, asked)
-            changed.append(f"{'scheme' if erasure else 'number of copies'} for new data")
-            await volumes.note(name, {"copies": asked})
-            await _recopy(fs, chunks)
-        return limits
-
-    async def work() -> tuple[int, int]:
+    async def work() -> ChangedVolume:
         try:
-            async with AsyncExitStack() as stack:
-                return await change(stack)
+            async with connect_registry(cluster_file(cluster_path)) as volumes:
+                return await change_volume(
+                    volumes,
+                    name,
+                    params,
+                    on_change=changed.append,
+                    progress=_conversion_progress,
+                    chunks=DedupChunkClient,
+                )
         except DfsError:
             if changed:
                 warn(f"already changed: {', '.join(changed)}; repeat the command for the rest")
             raise
 
-    size, files = run_async(work)
+    size, files, lost = run_async(work)
+    if lost:
+        click.echo(
+            f"{count(lost, 'chunk')} cannot be copied, since no server has an intact "
+            "replica: `dfs fsck --lost` lists the files",
+            err=True,
+        )
     if as_json:
         fields = {"name": name, "quota_bytes": size or None, "quota_files": files or None}
-        set_too = {"history": history, "copies": copies, "erasure": erasure and str(erasure)}
         echo_json(fields | {key: value for key, value in set_too.items() if value is not None})
     else:
         kept = "" if history is None else f", history {history}"
@@ -487,7 +451,7 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonO
 
     async def find() -> None:
         async with connect_registry(file, mode="ro") as volumes:
-            await volumes.there(name)
+            await volumes.find_any_state(name)
 
     async def work() -> "VolumeInfo":
         async with connect_registry(file) as volumes:
@@ -507,17 +471,11 @@ def delete(cluster_path: str | None, yes: bool, force: bool, name: str) -> JsonO
     return {"name": name, "id": deleted.volume_id}
 
 
-async def _recopy(fs: "FileSystem", chunks: "ChunkClient") -> None:
-    """Give all file data of a volume the redundancy that the volume asks for."""
+@contextmanager
+def _conversion_progress(total: int) -> Iterator[Callable[[int], None]]:
+    from dfs.cli.common.invocation import interruptible
     from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.data.recopy import recopy
 
-    with ProgressMeter("copying") as meter:
-        meter.expect((await fs.statfs()).used)
-        done = await recopy(fs.session, fs.namespace, chunks, meter.done)
-    if done.lost:
-        click.echo(
-            f"{count(done.lost, 'chunk')} cannot be copied, since no server has an intact "
-            "replica: `dfs fsck --lost` lists the files",
-            err=True,
-        )
+    with interruptible(), ProgressMeter("copying") as meter:
+        meter.expect(total)
+        yield meter.done

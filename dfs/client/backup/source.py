@@ -20,16 +20,8 @@ from dfs.client.snapshots import flush_volume
 from dfs.client.states import State, until
 from dfs.errors import DfsError, InvalidArgument, NotFound
 from dfs.volume import items
-from dfs.volume.retention import PARAMETER
+from dfs.volume.parameters import sent_params
 
-SENT_PARAMS = (
-    "chunk_size",
-    "compress",
-    "class",
-    "quota_bytes",
-    "quota_inodes",
-    PARAMETER,
-)
 CLEANUP_TIMEOUT = 5.0  # seconds for dropping the pins after a failure
 
 
@@ -111,7 +103,7 @@ async def source(
             volumes.cluster, info.volume_id, info.params, state.root, state.seq, deadline=deadline
         )
         usage = await session.read(lambda txn: txn.get(items.USAGE_KEY))
-        params = {key: info.params[key] for key in SENT_PARAMS if key in info.params}
+        params = sent_params(info.params)
         if (present := await current_settings_for(session)) is not None:
             params |= settings_params(present, info.volume_id)
         if volumes.cluster.get_map().schemes:

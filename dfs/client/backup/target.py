@@ -32,17 +32,11 @@ from dfs.client.settings import VolumeSettings
 from dfs.client.snapshots import check_snapshot_name, check_there
 from dfs.client.states import State, until
 from dfs.errors import AlreadyExists, InvalidArgument, UnknownMethod
-from dfs.volume import retention
 from dfs.volume.entries import FOREIGN
+from dfs.volume.parameters import SENT_PARAMS, is_valid
 from dfs.volume.view import Txn
 
 MakeChunks = Callable[[Mapping[str, Any]], ChunkClient]  # for a volume with these parameters
-_CHOSEN = {
-    "compress": bool,
-    "class": str,
-    retention.PARAMETER: str,
-}  # with their types
-_NUMBERS = ("chunk_size", "quota_bytes", "quota_inodes")
 
 
 def chunk_client(cluster: Cluster, params: Mapping[str, Any]) -> ChunkClient:
@@ -200,20 +194,15 @@ async def token(volumes: Registry, name: str) -> str:
 def _params(head: StreamHead) -> dict[str, Any]:
     """Return the validated options of the source volume. Unknown options are ignored."""
     found: dict[str, Any] = {"salt": head.salt, FOREIGN: True}
-    for key in (*_CHOSEN, *_NUMBERS):
+    for key in SENT_PARAMS:
         if key in head.params:
             value = head.params[key]
-            if not (_is_number(value) if key in _NUMBERS else type(value) is _CHOSEN[key]):
+            if not is_valid(key, value):
                 raise InvalidArgument(f"the stream has {value!r} as the volume's {key}")
             found[key] = value
     if (offer := SourceSettings.of(head)) is not None and offer.settings.secret:
         found[SEALED_KEY] = offer.settings.secret  # marks the volume as encrypted
-    retention.policy_of(found)  # validate it now, not in the collector
     return found
-
-
-def _is_number(value: Any) -> bool:
-    return type(value) is int and 0 <= value < 1 << 63
 
 
 def _state(head: StreamHead, by: str) -> State:

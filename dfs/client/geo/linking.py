@@ -9,7 +9,6 @@ from typing import NamedTuple
 
 from dfs.base.ids import CLUSTER_SPACE, scheme_in
 from dfs.client import states
-from dfs.client.backup.source import SENT_PARAMS
 from dfs.client.connect import Cluster
 from dfs.client.data.replication import admit_class
 from dfs.client.geo.control import require_site
@@ -30,6 +29,7 @@ from dfs.errors import AlreadyExists, Busy, DfsError, InvalidArgument, NotFound,
 from dfs.rpc.hedging import all_answers
 from dfs.volume.entries import FOREIGN
 from dfs.volume.nodecache import NodeCache
+from dfs.volume.parameters import sent_params
 from dfs.wire.geo_report import IN_USE_KEY, MIRROR, OPPOSITE, SITE, SOURCE
 
 log = logging.getLogger(__name__)
@@ -165,13 +165,13 @@ async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> V
     """Create an empty volume with the same salt and key, so that chunks travel as they are."""
     now = await mark_now(volumes, info)
     state = FixedSession(volumes.cluster, info.volume_id, info.params, now.root, now.seq)
-    params = {key: info.params[key] for key in ("salt", *SENT_PARAMS) if key in info.params}
+    params = {"salt": info.params["salt"], **sent_params(info.params)}
     params |= {FOREIGN: True, COPY_OF: info.volume_id.hex()}
     settings, cluster = await read_settings(state), there.volumes.cluster
     await admit_class(cluster, settings.copies)
     if (scheme := scheme_in(settings.copies)) and refusal(cluster.get_map().chunkservers(), scheme):
         settings = settings._replace(copies=0)  # a small site's own writes are safer as replicas
-    return await there.volumes.create(there.volume, settings.in_params(params))
+    return await there.volumes.create_prepared(there.volume, settings.in_params(params))
 
 
 async def _connect(

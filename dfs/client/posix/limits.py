@@ -16,6 +16,7 @@ from dfs.base.formatting import human_size
 from dfs.client.posix.attributes import fs_error
 from dfs.errors import FsError
 from dfs.volume import items
+from dfs.volume.parameters import stored_limit
 
 Get = Callable[[bytes], bytes | None]
 
@@ -86,7 +87,7 @@ def limits_of(params: dict[str, Any], value: bytes | None) -> tuple[int, int]:
     """Return (bytes, inodes) from the QUOTA item `value`, or else from the genesis parameters."""
     if value is not None:
         return items.decode_quota(value)
-    return params.get("quota_bytes", 0), params.get("quota_inodes", 0)
+    return stored_limit(params.get("quota_bytes")), stored_limit(params.get("quota_inodes"))
 
 
 def exceeded(limit: str, used: str, what: str, wanted: str = "") -> FsError:

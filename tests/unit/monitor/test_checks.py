@@ -127,6 +127,7 @@ CASES = [
     ("DATA_UNAVAILABLE node4; NODE_DOWN node4", {"c4": DOWN, "c1": {"unavailable": (1, (4,))}}),
     ("", {"volume": {"quota_bytes": 2 * GIB}}),
     ("", {"volume": {"quota_bytes": 1000, "bytes": 0}}),
+    ("SETTING_INVALID v", {"volume": {"invalid_settings": ["history is 7"]}}),
     ("QUOTA_NEAR v", {"volume": {"quota_inodes": 100, "inodes": 90}}),
     ("QUOTA_REACHED v", {"volume": {"quota_bytes": 10 << 20, "bytes": 19 << 19}}),
     ("CLIENT_OLD v", {"m1": {"old_clients": (("fuse", "10.0.0.1", (b"\0",)),)}}),
