@@ -69,15 +69,23 @@ async def _newest(cluster: Cluster) -> tuple[ClusterMap, Answers]:
     return node_map, answers
 
 
-async def name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
-    """Add the registry's data on all volumes, including those that no node has open."""
+async def name_volumes(
+    cluster: Cluster, report: dict[str, Any], volumes: dict[bytes, tuple[str, str]] | None = None
+) -> None:
+    """Add the registry's data on all volumes, including those that no node has open.
+
+    `volumes` has the name and state of each volume id, if the caller has already read them.
+    """
     if report["partitions_without_quorum"][METADATA]:
         return
     seen = {entry["id"]: entry for entry in report["volumes"]}
+    up = {n["number"] for n in report["nodes"] if n["roles"].get(PROGRAMS[METADATA], {}).get("up")}
     try:
-        with trio.fail_after(REGISTRY_TIMEOUT):
-            async with registry(cluster, mode="ro") as opened:
-                volumes = await opened.list()
+        # Without a leader, the replica that the caller has read may lack the last commits.
+        if volumes is None or seen.get(SYSTEM_VOLUME.hex(), {}).get("owner") not in up:
+            with trio.fail_after(REGISTRY_TIMEOUT):
+                async with registry(cluster, mode="ro") as opened:
+                    volumes = {v.volume_id: (v.name, v.state) for v in await opened.list()}
     except (DfsError, trio.TooSlowError) as e:
         reported = str(e) or f"no answer within {REGISTRY_TIMEOUT:g} s"
         text = f"the registry of volumes cannot be read: {reported}"
@@ -88,15 +96,15 @@ async def name_volumes(cluster: Cluster, report: dict[str, Any]) -> None:
     for entry in seen.values():
         if not entry["system"]:
             entry["state"] = "deleted"  # overwritten below if the registry lists it
-    used = await survey(cluster, [v.volume_id for v in volumes if v.state == CREATED])
-    for info in volumes:
-        new = {"id": info.volume_id.hex(), "system": False}
-        entry = seen.setdefault(info.volume_id.hex(), new)
-        entry.update(name=info.name, state=info.state)
-        usage = used.get(info.volume_id)
+    used = await survey(cluster, [key for key, (_, state) in volumes.items() if state == CREATED])
+    for key, (name, state) in volumes.items():
+        new = {"id": key.hex(), "system": False}
+        entry = seen.setdefault(key.hex(), new)
+        entry.update(name=name, state=state)
+        usage = used.get(key)
         if isinstance(usage, DfsError):
             entry["usage_error"] = str(usage)
-            text = f"the size of volume {info.name} is not known: {usage}"
+            text = f"the size of volume {name} is not known: {usage}"
             report["errors"].append(_error("cluster", METADATA, text, 1))
         elif usage is not None:
             entry["bytes"], entry["inodes"] = usage.bytes, usage.inodes

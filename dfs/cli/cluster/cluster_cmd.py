@@ -313,7 +313,7 @@ def secure(cluster_path: str | None, finish: bool) -> JsonObject:
     return {"finished": finish}
 
 
-@cluster.group()
+@cluster.group(cls=CommandGroup)
 def credential() -> None:
     """Manage the operator credential, which grants full access."""
 

@@ -21,7 +21,6 @@ from dfs.system.contexts import chosen_cluster
 if TYPE_CHECKING:
     import trio
 
-    from dfs.cluster.map import ClusterMap
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -102,15 +101,6 @@ def cluster_file(choice: str | None) -> Path:
             "choose another file with --cluster or DFS_CLUSTER, or with `dfs context`"
         )
     return path
-
-
-def metadata_addresses(cluster: "ClusterMap", name: str | None) -> dict[str, str]:
-    """Return the address of the named metadata node, or of all, by name; raises `ConfigError`."""
-    addresses = {node.name: node.metadata_addr for node in cluster.nodes if node.metadata_addr}
-    if name is not None and name not in addresses:
-        names = ", ".join(addresses)
-        raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
-    return addresses if name is None else {name: addresses[name]}
 
 
 def quorum_timeout() -> float:

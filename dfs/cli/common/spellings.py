@@ -35,8 +35,6 @@ def _synonyms(word: str) -> tuple[str, ...]:
 class CommandGroup(click.Group):
     """A group that accepts `SYNONYMS`, and answers an unknown command with a suggestion."""
 
-    group_class = type  # subgroups have this class too
-
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command with this name or with a synonym of it."""
         return next(filter(None, map(self.commands.get, _synonyms(cmd_name))), None)

@@ -42,7 +42,7 @@ def duration(text: str) -> float:
     return float(seconds)
 
 
-class SecondsType(click.ParamType):
+class SecondsType(click.types.FloatParamType):
     """A duration in seconds. A bare number may have any form that `float` accepts."""
 
     name = "duration"

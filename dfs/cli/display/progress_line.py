@@ -43,7 +43,7 @@ class ProgressLine:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        if self.on_terminal:
+        if self._timer.is_alive():
             self._timer.cancel()
             self._timer.join()
         if self._live is not None:

@@ -1,6 +1,5 @@
 """`dfs hints`, which lists and drops the writes that nodes store for unreachable replicas."""
 
-from pathlib import Path
 from typing import Any
 
 import click
@@ -14,14 +13,11 @@ from dfs.cli.common.invocation import (
     echo_json,
     json_option,
     json_result,
-    metadata_addresses,
     run_async,
 )
 from dfs.cli.common.spellings import AliasedOption, CommandGroup
 from dfs.cli.display.tables import print_table
-from dfs.errors import DfsError, InvalidArgument, NotFound
-
-TIMEOUT = 5.0  # seconds for a node to respond
+from dfs.errors import DfsError
 
 
 @click.group(cls=CommandGroup)
@@ -44,7 +40,9 @@ def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str
 
     The exit status is 1 if a node does not answer.
     """
-    names, found = run_async(_collect, cluster_file(cluster_path), node)
+    from dfs.admin.node_queries import list_hints
+
+    names, found = run_async(list_hints, cluster_file(cluster_path), node or None)
     if as_json:
         echo_json(
             [
@@ -54,12 +52,12 @@ def list_(ctx: click.Context, cluster_path: str | None, as_json: bool, node: str
                     "node": holder,
                     "targets": [{**t, "target": _name(names, t["node"])} for t in kept],
                 }
-                for holder, kept in found
+                for holder, kept in found.items()
             ]
         )
     else:
         _print(names, found)
-    ctx.exit(1 if any(isinstance(kept, DfsError) for _, kept in found) else 0)
+    ctx.exit(1 if any(isinstance(kept, DfsError) for kept in found.values()) else 0)
 
 
 @hints.command()
@@ -86,7 +84,11 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> JsonObjec
       dfs hints drop node3
       dfs hints drop 17 --node node1
     """
-    dropped = run_async(_drop, cluster_file(cluster_path), target, holder or "")
+    from dfs.admin.node_queries import drop_hints
+
+    dropped, errors = run_async(drop_hints, cluster_file(cluster_path), target, holder or None)
+    for line in errors:
+        click.echo(f"not asked: {line}", err=True)
     total = sum(dropped.values())
     where = ", ".join(f"{n} at {name}" for name, n in dropped.items())
     click.echo(
@@ -96,66 +98,15 @@ def drop(cluster_path: str | None, target: str, holder: str | None) -> JsonObjec
     return {"target": target, "dropped": dropped}
 
 
-async def _collect(file: Path, name: str) -> tuple[dict[int, str], list[tuple[str, Any]]]:
-    """Return the node names by number, and each node with its hints or its error."""
-    from dfs.client.diagnosis import reached
-    from dfs.rpc.hedging import all_answers
-
-    async with reached(file) as cluster:
-        members = cluster.get_map().nodes
-        addresses = metadata_addresses(cluster.get_map(), name or None)
-
-        async def ask(holder: str) -> Any:
-            (kept,), _ = await cluster.rpc.call(addresses[holder], "hints.list", timeout=TIMEOUT)
-            return kept
-
-        found = await all_answers(addresses, ask)
-        return {n.number: n.name for n in members}, [*found.items()]
-
-
-async def _drop(file: Path, target: str, holder: str) -> dict[str, int]:
-    """Drop hints for a target; how many each holder dropped.  Raises `NotFound` for none."""
-    from dfs.client.diagnosis import reached
-    from dfs.cluster.map import METADATA
-
-    names, found = await _collect(file, holder)
-    numbers = {name: number for number, name in names.items()}
-    number = numbers.get(target, int(target) if target.isdecimal() else -1)
-    if number < 0:
-        raise InvalidArgument(
-            f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed node, "
-            "give the number that `dfs hints list` shows"
-        )
-    unresponsive = [f"{name}: {kept}" for name, kept in found if isinstance(kept, DfsError)]
-    holding = [
-        name
-        for name, kept in found
-        if not isinstance(kept, DfsError) and any(t["node"] == number and t["count"] for t in kept)
-    ]
-    if not holding:
-        suffix = f" ({'; '.join(unresponsive)})" if unresponsive else ""
-        raise NotFound(f"no node that answers keeps hints for {target}{suffix}")
-    dropped: dict[str, int] = {}
-    async with reached(file) as cluster:
-        for node in cluster.get_map().nodes:
-            if node.name in holding:
-                (dropped[node.name],), _ = await cluster.rpc.call(
-                    node.address(METADATA), "hints.drop", (number,), timeout=TIMEOUT
-                )
-    for line in unresponsive:
-        click.echo(f"not asked: {line}", err=True)
-    return dropped
-
-
 def _name(names: dict[int, str], number: int) -> str:
     return names.get(number, str(number))
 
 
-def _print(names: dict[int, str], found: list[tuple[str, Any]]) -> None:
+def _print(names: dict[int, str], found: dict[str, Any]) -> None:
 
     rows = [["kept at", "for", "hints", "size", "oldest", "stored", "delivered", "dropped", ""]]
     errors = []
-    for holder, kept in found:
+    for holder, kept in found.items():
         if isinstance(kept, DfsError):
             errors.append(f"{holder}: {kept}")
             continue

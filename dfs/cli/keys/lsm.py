@@ -5,30 +5,16 @@ from typing import Any
 
 import click
 
+from dfs.admin.node_queries import lsm_statistics
 from dfs.base.formatting import count, human_size
-from dfs.cli.common.invocation import echo_json, metadata_addresses, run_async
+from dfs.cli.common.invocation import echo_json, run_async
 from dfs.cli.display.tables import print_table
-from dfs.client.diagnosis import reached
 from dfs.errors import DfsError
-from dfs.rpc.hedging import all_answers
-
-TIMEOUT = 5.0  # seconds for a node to respond
 
 
 def show_lsm(file: Path, name: str, *, as_json: bool) -> None:
     """Ask every metadata node, or the one of that name; raises `ConfigError` for no such node."""
-
-    async def work() -> list[tuple[str, Any]]:
-        async with reached(file) as cluster:
-            addresses = metadata_addresses(cluster.get_map(), name or None)
-
-            async def ask(node: str) -> Any:
-                (state,), _ = await cluster.rpc.call(addresses[node], "node.lsm", timeout=TIMEOUT)
-                return state
-
-            return [*(await all_answers(addresses, ask)).items()]
-
-    answers = run_async(work)
+    answers = run_async(lsm_statistics, file, name or None).items()
     if as_json:
         echo_json(
             {

@@ -48,7 +48,8 @@ def show(file: Path, *, as_json: bool) -> bool:
 async def _collect(file: Path) -> ClusterReport:
     async with reach(file) as cluster:
         report = await ClusterMonitor(cluster).poll()
-        await name_volumes(cluster, report.status)
+        volumes = {bytes.fromhex(v.id): (v.name, v.state) for v in report.volumes}
+        await name_volumes(cluster, report.status, volumes if report.volumes_known else None)
         return report
 
 

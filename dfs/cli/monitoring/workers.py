@@ -1,26 +1,20 @@
 """`dfs node workers`, which lists, runs, pauses and resumes the daemons' background workers."""
 
 from pathlib import Path
-from typing import Any
 
 import click
-import trio
 
-from dfs.admin.nodes import PING_TIMEOUT, reach
+from dfs.admin.node_queries import WorkerLists, control_worker, list_workers
 from dfs.base.formatting import human_size, printable
 from dfs.cli.common.invocation import JsonObject, echo_json, run_async
 from dfs.cli.display.tables import print_table
-from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import PROGRAMS
-from dfs.env import Rpc
-from dfs.errors import ConfigError, DfsError, NotFound
-
-Found = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]
+from dfs.errors import DfsError
 
 
 def show(file: Path, name: str | None, *, as_json: bool) -> bool:
     """Print the workers of one node or of all; returns False if a daemon did not respond."""
-    cluster, found = run_async(_collect, file, name)
+    cluster, found = run_async(list_workers, file, name)
     names = {node.number: node.name for node in cluster.nodes}
     if as_json:
         echo_json(
@@ -38,64 +32,13 @@ def show(file: Path, name: str | None, *, as_json: bool) -> bool:
 
 def control(file: Path, name: str, worker: str, action: str) -> list[JsonObject]:
     """Run, pause or resume a worker in each daemon of a node that has it."""
-    done = run_async(_control, file, name, worker, action)
+    done = run_async(control_worker, file, name, worker, action)
     for role, status in done:
         click.echo(f"{name} {PROGRAMS[role]}: {worker} is {status['state']}")
     return [{"node": name, "role": PROGRAMS[role], "workers": [status]} for role, status in done]
 
 
-def _named(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:
-    nodes = [node for node in cluster.nodes if name in (None, node.name)]
-    if not nodes:
-        names = ", ".join(node.name for node in cluster.nodes)
-        raise ConfigError(f"there is no node {name}; the nodes are {names}")
-    return nodes
-
-
-async def _collect(file: Path, name: str | None) -> tuple[ClusterMap, Found]:
-    async with reach(file) as cluster:
-        node_map = cluster.get_map()
-        found: Found = {}
-        async with trio.open_nursery() as nursery:
-            for node in _named(node_map, name):
-                for role in ROLES:
-                    if node.address(role):
-                        nursery.start_soon(_ask, cluster.rpc, node, role, found)
-        return node_map, dict(sorted(found.items(), key=lambda item: item[0]))
-
-
-async def _ask(rpc: Rpc, node: ClusterNode, role: str, found: Found) -> None:
-    try:
-        (workers,), _ = await rpc.call(node.address(role), "node.workers", timeout=PING_TIMEOUT)
-        found[node.number, role] = workers
-    except DfsError as e:
-        found[node.number, role] = e
-
-
-async def _control(
-    file: Path, name: str, worker: str, action: str
-) -> list[tuple[str, dict[str, Any]]]:
-    async with reach(file) as cluster:
-        (node,) = _named(cluster.get_map(), name)
-        done: list[tuple[str, dict[str, Any]]] = []
-        absent: list[str] = []
-        for role in ROLES:
-            if not node.address(role):
-                continue
-            try:
-                (status,), _ = await cluster.rpc.call(
-                    node.address(role), "node.steer", (worker, action), timeout=PING_TIMEOUT
-                )
-            except NotFound as e:
-                absent.append(f"{PROGRAMS[role]}: {e}")
-            else:
-                done.append((role, status))
-        if not done:
-            raise NotFound(f"{name} has no such worker; {'; '.join(absent)}")
-        return done
-
-
-def _print(names: dict[int, str], found: Found) -> None:
+def _print(names: dict[int, str], found: WorkerLists) -> None:
     rows = [["node", "role", "worker", "state", "items/s", "bytes/s", "progress"]]
     errors = []
     for (number, role), workers in found.items():

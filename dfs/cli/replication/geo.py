@@ -1,4 +1,4 @@
-"""What `dfs site` and `dfs mirror` share: options, connections and the status table."""
+"""What `dfs site` and `dfs mirror` share: commands, options, connections and the status table."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
@@ -10,7 +10,15 @@ import click
 
 from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.completion import volume_names
-from dfs.cli.common.invocation import JsonObject, cluster_file, echo_json, run_async
+from dfs.cli.common.invocation import (
+    JsonObject,
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    json_result,
+    run_async,
+)
 from dfs.cli.common.registry import with_registry
 from dfs.cli.common.suggestions import files
 from dfs.cli.common.units import duration
@@ -91,6 +99,24 @@ def with_both(
     return run_async(run)
 
 
+@click.command()
+@cluster_option
+@json_result
+@volume_argument
+def pause(cluster_path: str | None, volume: str) -> JsonObject:
+    """Stop offering and fetching changes in this cluster."""
+    return set_paused(cluster_path, volume, paused=True)
+
+
+@click.command()
+@cluster_option
+@json_result
+@volume_argument
+def resume(cluster_path: str | None, volume: str) -> JsonObject:
+    """Continue the replication after `pause`."""
+    return set_paused(cluster_path, volume, paused=False)
+
+
 def set_paused(cluster_path: str | None, volume: str, *, paused: bool) -> JsonObject:
     """Run `pause` or `resume`."""
     from dfs.client.geo import control
@@ -113,6 +139,19 @@ def wait(
     names = sorted(with_registry(cluster_path, work, mode="ro"))
     click.echo(f"the changes of volume {volume} have reached {', '.join(names)}")
     return {"volume": volume, "peers": names}
+
+
+@click.command()
+@cluster_option
+@json_option
+@volume_argument
+def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
+    """Show the lag and errors of VOLUME's sites and mirrors.
+
+    The command works at either end of a link. A lag is the age of the oldest change that may not
+    have arrived. The exit status is 1 if replication has an error.
+    """
+    show_status(cluster_path, volume, as_json=as_json)
 
 
 def show_status(cluster_path: str | None, volume: str, *, as_json: bool) -> None:

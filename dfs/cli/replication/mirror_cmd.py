@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dfs.base.formatting import local_time
-from dfs.cli.common.invocation import JsonObject, cluster_option, json_option, json_result
+from dfs.cli.common.invocation import JsonObject, cluster_option, json_result
 from dfs.cli.common.registry import with_registry
 from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.display.progress_line import ProgressLine
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from dfs.client.registry import Registry
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=[geo.status, geo.pause, geo.resume])
 def mirror() -> None:
     """Keep a read-only copy of a volume in another cluster.
 
@@ -66,18 +66,6 @@ def add(
     geo.with_both(cluster_path, other_path, work)
     click.echo(f"{name} is a mirror of volume {volume}")
     return {"volume": volume, "peer": name}
-
-
-@mirror.command()
-@cluster_option
-@json_option
-@geo.volume_argument
-def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
-    """Show the lag and the errors of VOLUME's mirrors.
-
-    The command works at either end. The exit status is 1 if replication has an error.
-    """
-    geo.show_status(cluster_path, volume, as_json=as_json)
 
 
 @mirror.command()
@@ -135,24 +123,6 @@ def demote(cluster_path: str | None, volume: str, name: str) -> JsonObject:
     source = with_registry(cluster_path, lambda volumes: linking.demote(volumes, volume, name))
     click.echo(f"volume {volume} is a read-only mirror of {source}")
     return {"volume": volume, "peer": source}
-
-
-@mirror.command()
-@cluster_option
-@json_result
-@geo.volume_argument
-def pause(cluster_path: str | None, volume: str) -> JsonObject:
-    """Stop offering or fetching changes in this cluster."""
-    return geo.set_paused(cluster_path, volume, paused=True)
-
-
-@mirror.command()
-@cluster_option
-@json_result
-@geo.volume_argument
-def resume(cluster_path: str | None, volume: str) -> JsonObject:
-    """Continue after `dfs mirror pause`."""
-    return geo.set_paused(cluster_path, volume, paused=False)
 
 
 @mirror.command()

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dfs.client.registry import Registry
 
 
-@click.group(cls=CommandGroup)
+@click.group(cls=CommandGroup, commands=[geo.status, geo.pause, geo.resume])
 def site() -> None:
     """Let several clusters read and write one volume.
 
@@ -93,19 +93,6 @@ def link(cluster_path: str | None, other_path: str, remote_volume: str, volume: 
 
 @site.command()
 @cluster_option
-@json_option
-@geo.volume_argument
-def status(cluster_path: str | None, as_json: bool, volume: str) -> None:
-    """Show the sites of VOLUME, their lag and their errors.
-
-    A lag is the age of the oldest change that may not have arrived. The exit status is 1 if
-    replication has an error.
-    """
-    geo.show_status(cluster_path, volume, as_json=as_json)
-
-
-@site.command()
-@cluster_option
 @json_result
 @geo.timeout_option
 @geo.volume_argument
@@ -143,24 +130,6 @@ def wait(cluster_path: str | None, sites: int | None, timeout: float, volume: st
     from dfs.wire.geo_report import SITE
 
     return geo.wait(cluster_path, volume, SITE, sites, timeout)
-
-
-@site.command()
-@cluster_option
-@json_result
-@geo.volume_argument
-def pause(cluster_path: str | None, volume: str) -> JsonObject:
-    """Stop offering and fetching changes at this site."""
-    return geo.set_paused(cluster_path, volume, paused=True)
-
-
-@site.command()
-@cluster_option
-@json_result
-@geo.volume_argument
-def resume(cluster_path: str | None, volume: str) -> JsonObject:
-    """Continue after `dfs site pause`."""
-    return geo.set_paused(cluster_path, volume, paused=False)
 
 
 @site.command()

@@ -83,6 +83,11 @@ def test_user_volume_and_maintenance_commands_print_the_documented_fields(
     assert result(seoul, "user grant", "ann", "v:ro")["volumes"] == {"v": "ro"}
     result(seoul, "user rotate", "ann", "-o", tmp_path / "ann.dfs")
     assert result(seoul, "user revoke", "ann")["deleted"]
+    seoul.dfs("user", "add", "bob", "-o", tmp_path / "bob.dfs")
+    assert result(seoul, "user delete", "bob")["deleted"]
+    assert "bob" not in seoul.dfs("user", "ls").stdout
+    assert [node["name"] for node in result(seoul, "node list")] == seoul.nodes
+    assert seoul.dfs("cluster", "node", "ls").stdout.splitlines()[1].startswith("node1 ")
     seoul.dfs("snapshot", "create", "v", "one")
     assert result(seoul, "snapshot delete", "v", "absent", "one", status=1)["deleted"] == ["one"]
     assert result(seoul, "volume delete", "--yes", "v")["id"] == made["id"]

@@ -14,7 +14,7 @@ from tests.support.clusters.fakecluster import FakeCluster
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
     made = FakeCluster()
-    made.patch(monkeypatch, "dfs.cli.keys.lsm")
+    made.patch(monkeypatch, "dfs.admin.node_queries")
     (tmp_path / "cluster.json").write_text("{}")
     monkeypatch.setenv("DFS_CLUSTER", str(tmp_path))
     return made

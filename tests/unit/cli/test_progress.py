@@ -2,10 +2,8 @@
 
 import io
 
-import trio
-
 from dfs.cli.common.invocation import warn
-from dfs.cli.display import progress
+from dfs.cli.display import progress, progress_line
 
 
 class Terminal(io.TextIOWrapper):
@@ -19,15 +17,19 @@ class Terminal(io.TextIOWrapper):
         return self.buffer.getvalue().decode()
 
 
-async def test_a_message_during_a_transfer_gets_its_own_line(monkeypatch):
+def test_a_message_during_a_transfer_gets_its_own_line(monkeypatch):
     terminal = Terminal()
     monkeypatch.setattr("sys.stderr", terminal)
     monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(progress_line, "DELAY", 3600)
     with progress.ProgressMeter("get") as meter:
         meter.expect(100)
-        await trio.sleep(progress.BAR_DELAY)
+        meter.done(0)
+        assert not terminal.getvalue()
+        monkeypatch.setattr(progress_line, "DELAY", 0)
         meter.done(50)
         warn("v:/a: gone")
     assert "dfs: v:/a: gone\n" in terminal.getvalue()
+    assert "50/100 bytes" in terminal.getvalue()
     before = terminal.getvalue().partition("dfs: v:/a")[0]
     assert before.endswith(("\x1b[2K", "\r"))  # the bar's line was wiped

@@ -1,0 +1,155 @@
+"""Requests to individual daemons about their hints, storage engine, gossip and workers."""
+
+from pathlib import Path
+from typing import Any
+
+import trio
+
+from dfs.admin.nodes import PING_TIMEOUT, reach
+from dfs.client.connect import Cluster
+from dfs.client.diagnosis import grouped, reached, reason
+from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
+from dfs.daemon.datadir import PROGRAMS
+from dfs.env import Rpc
+from dfs.errors import ConfigError, DfsError, Forbidden, InvalidArgument, NotFound, Unreachable
+from dfs.rpc.hedging import all_answers, first_answer
+
+TIMEOUT = 5.0  # seconds for a node to respond
+WorkerLists = dict[tuple[int, str], tuple[dict[str, Any], ...] | DfsError]  # by node and role
+
+
+def metadata_addresses(cluster: ClusterMap, name: str | None) -> dict[str, str]:
+    """Return the address of the named metadata node, or of all, by name; raises `ConfigError`."""
+    addresses = {node.name: node.metadata_addr for node in cluster.nodes if node.metadata_addr}
+    if name is not None and name not in addresses:
+        names = ", ".join(addresses)
+        raise ConfigError(f"there is no metadata node {name}; the metadata nodes are {names}")
+    return addresses if name is None else {name: addresses[name]}
+
+
+async def _ask_metadata_nodes(cluster: Cluster, name: str | None, method: str) -> dict[str, Any]:
+    addresses = metadata_addresses(cluster.get_map(), name)
+
+    async def ask(node: str) -> Any:
+        (answer,), _ = await cluster.rpc.call(addresses[node], method, timeout=TIMEOUT)
+        return answer
+
+    return await all_answers(addresses, ask)
+
+
+async def lsm_statistics(file: Path, name: str | None) -> dict[str, Any]:
+    """Return the storage engine's statistics, or the error, of one metadata node or of all."""
+    async with reached(file) as cluster:
+        return await _ask_metadata_nodes(cluster, name, "node.lsm")
+
+
+async def list_hints(file: Path, name: str | None) -> tuple[dict[int, str], dict[str, Any]]:
+    """Return the node names by number, and the hints or the error of one metadata node or all."""
+    async with reached(file) as cluster:
+        names = {node.number: node.name for node in cluster.get_map().nodes}
+        return names, await _ask_metadata_nodes(cluster, name, "hints.list")
+
+
+async def drop_hints(file: Path, target: str, name: str | None) -> tuple[dict[str, int], list[str]]:
+    """Drop the hints for a target on one node or on all; raises `NotFound` if there are none.
+
+    Returns how many each node dropped, and a message for each node that did not answer.
+    """
+    dropped, errors = {}, []
+    async with reached(file) as cluster:
+        addresses = metadata_addresses(cluster.get_map(), name)
+        numbers = {node.name: node.number for node in cluster.get_map().nodes}
+        number = numbers.get(target, int(target) if target.isdecimal() else -1)
+        if number < 0:
+            raise InvalidArgument(
+                f"there is no node {target}; the nodes are {', '.join(numbers)}. For a removed "
+                "node, give the number that `dfs hints list` shows"
+            )
+        for node, hints in (await _ask_metadata_nodes(cluster, name, "hints.list")).items():
+            if isinstance(hints, DfsError):
+                errors.append(f"{node}: {hints}")
+            elif any(each["node"] == number and each["count"] for each in hints):
+                (dropped[node],), _ = await cluster.rpc.call(
+                    addresses[node], "hints.drop", (number,), timeout=TIMEOUT
+                )
+    if not dropped:
+        suffix = f" ({'; '.join(errors)})" if errors else ""
+        raise NotFound(f"no node that answers keeps hints for {target}{suffix}")
+    return dropped, errors
+
+
+async def gossip_view(
+    file: Path, name: str | None
+) -> tuple[ClusterMap, str, tuple[dict[str, Any], ...]]:
+    """Return the map, and the name and member list of the named node or the first that answers."""
+    failures: dict[str, DfsError] = {}
+    async with reach(file) as cluster:
+        known = cluster.get_map()
+        addresses = metadata_addresses(known, name)
+
+        async def ask(node: str) -> Any:
+            (rows,), _ = await cluster.rpc.call(
+                addresses[node], "node.members", timeout=PING_TIMEOUT
+            )
+            return rows
+
+        found = await first_answer(addresses, ask, failures)
+    if found is not None:
+        return known, *found
+    if refused := next((e for e in failures.values() if isinstance(e, Forbidden)), None):
+        raise refused
+    reasons = grouped((node, reason(e, addresses[node])) for node, e in failures.items())
+    raise Unreachable(f"no node returned its list of live members: {reasons}")
+
+
+def _named(cluster: ClusterMap, name: str | None) -> list[ClusterNode]:
+    nodes = [node for node in cluster.nodes if name in (None, node.name)]
+    if not nodes:
+        names = ", ".join(node.name for node in cluster.nodes)
+        raise ConfigError(f"there is no node {name}; the nodes are {names}")
+    return nodes
+
+
+async def list_workers(file: Path, name: str | None) -> tuple[ClusterMap, WorkerLists]:
+    """Return the map, and the workers or the error of each daemon of one node or of all."""
+    async with reach(file) as cluster:
+        node_map = cluster.get_map()
+        found: WorkerLists = {}
+        async with trio.open_nursery() as nursery:
+            for node in _named(node_map, name):
+                for role in ROLES:
+                    if node.address(role):
+                        nursery.start_soon(_ask_workers, cluster.rpc, node, role, found)
+        return node_map, dict(sorted(found.items(), key=lambda item: item[0]))
+
+
+async def _ask_workers(rpc: Rpc, node: ClusterNode, role: str, found: WorkerLists) -> None:
+    try:
+        (workers,), _ = await rpc.call(node.address(role), "node.workers", timeout=PING_TIMEOUT)
+        found[node.number, role] = workers
+    except DfsError as e:
+        found[node.number, role] = e
+
+
+async def control_worker(
+    file: Path, name: str, worker: str, action: str
+) -> list[tuple[str, dict[str, Any]]]:
+    """Run, pause or resume a worker; return each role that has it, with its new status."""
+    async with reach(file) as cluster:
+        (node,) = _named(cluster.get_map(), name)
+        done: list[tuple[str, dict[str, Any]]] = []
+        absent: list[str] = []
+        for role in ROLES:
+            if not node.address(role):
+                continue
+            try:
+                (status,), _ = await cluster.rpc.call(
+                    node.address(role), "node.steer", (worker, action), timeout=PING_TIMEOUT
+                )
+            except NotFound as e:
+                absent.append(f"{PROGRAMS[role]}: {e}")
+            else:
+                done.append((role, status))
+        if not done:
+            raise NotFound(f"{name} has no such worker; {'; '.join(absent)}")
+        return done
