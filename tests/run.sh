@@ -16,7 +16,7 @@ BIN="$VENV/bin"
 
 # The pytest options of the tier, and the tests that run a second time, on the pyfuse3 transport.
 case "$*" in
-"") tier=(--quick) on_pyfuse3=(--quick tests/mount/test_posix_{files,io}.py) ;;
+"") tier=(--quick) on_pyfuse3=(--quick tests/mount/test_posix_{files,io}.py -k "not exclusive") ;;
 --full) tier=() on_pyfuse3=(--quick tests/mount) ;;
 --slow) tier=(--slow) on_pyfuse3=(tests/mount) ;;
 *) [ "$1" != --full ] || shift ;;

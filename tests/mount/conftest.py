@@ -1,5 +1,6 @@
 """One cluster, some mounts of it and a tmpfs for all the tests of POSIX semantics."""
 
+import inspect
 import itertools
 import os
 import subprocess
@@ -22,6 +23,15 @@ def pytest_collection_modifyitems(items):
     for item in items:
         if mark := item.get_closest_marker("kernel_transport"):
             item.add_marker(pytest.mark.skip(reason=mark.args[0]))
+
+
+def pytest_generate_tests(metafunc):
+    """Repeat the tests marked `also_exclusive`, unless they choose their own mounts."""
+    marks = {mark.name for mark in metafunc.definition.iter_markers()}
+    own_mounts = "sides" in inspect.signature(metafunc.function).parameters
+    if "also_exclusive" in marks and "shared_only" not in marks and not own_mounts:
+        mounts = [("posix",), ("exclusive", "--exclusive")]
+        metafunc.parametrize("default_mount", mounts, ids=["shared", "exclusive"])
 
 
 class Sides:
@@ -115,21 +125,28 @@ def mount(tmp_path):
 
 
 @pytest.fixture
-def mnt(sides):
+def default_mount():
+    """The volume and the mount options of `mnt` and `same`."""
+    return ("posix",)
+
+
+@pytest.fixture
+def mnt(sides, default_mount):
     """A fresh directory on the mount."""
-    where = sides.mount() / f"t{next(_numbers)}"
+    where = sides.mount(*default_mount) / f"t{next(_numbers)}"
     where.mkdir(mode=0o777)
     os.chmod(where, 0o777)
     return where
 
 
 @pytest.fixture
-def same(sides):
+def same(sides, default_mount):
     """`same(script)`: the script sees the same on the mount as on tmpfs."""
 
-    def run(script, *options, volume="posix", reference="noatime"):
+    def run(script, *options, volume=None, reference="noatime"):
         name = f"s{next(_numbers)}"
-        places = [sides.mount(volume, *options) / name, sides.reference(reference) / name]
+        mount = (volume,) if volume else default_mount
+        places = [sides.mount(*mount, *options) / name, sides.reference(reference) / name]
         for place in places:
             place.mkdir()
             os.chmod(place, 0o777)

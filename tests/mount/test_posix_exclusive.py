@@ -1,12 +1,10 @@
-"""Runs the POSIX tests on an exclusive mount, where the kernel buffers writes.
+"""Exclusive mounts, where the kernel buffers writes. Modules marked `also_exclusive` use one too.
 
 With the writeback cache, the kernel owns file sizes and times and decides when to write pages. It
 therefore does work that a shared mount does in its handlers.
 """
 
 import errno
-import inspect
-import itertools
 import mmap
 import os
 import resource
@@ -19,16 +17,8 @@ from pathlib import Path
 import pytest
 
 from dfs.system.mountinfo import mounts_at
-from tests.mount import (
-    test_posix_files,
-    test_posix_io,
-    test_posix_permissions,
-    test_posix_random,
-    test_posix_times,
-)
 from tests.mount.differential import (
     attributes,
-    compare,
     content,
     create,
     errno_of,
@@ -40,59 +30,12 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.mount
 
-_numbers = itertools.count()
 EXCLUSIVE = ("exclusive", "--exclusive")
 
 
 @pytest.fixture
-def mnt(sides):
-    """A fresh directory on the exclusive mount."""
-    where = sides.mount(*EXCLUSIVE) / f"t{next(_numbers)}"
-    where.mkdir(mode=0o777)
-    os.chmod(where, 0o777)
-    return where
-
-
-@pytest.fixture
-def same(sides):
-    """`same(script)`: the script sees the same on the exclusive mount as on tmpfs."""
-
-    def run(script, reference="noatime"):
-        name = f"x{next(_numbers)}"
-        places = [sides.mount(*EXCLUSIVE) / name, sides.reference(reference) / name]
-        for place in places:
-            place.mkdir()
-            os.chmod(place, 0o777)
-        compare(script, *places)
-
-    return run
-
-
-EXCEPT = {
-    # Truncating a file to the size that it has changes its times on tmpfs and not here.
-    "test_content_operations_change_the_same_times_as_on_tmpfs",
-    # The kernel sends pages that a write(2) has half copied; O_DIRECT reads what was sent.
-    "test_writes_of_threads_do_not_tear",
-    # The kernel caches the times that were set, and shows them until it forgets the inode.
-    "test_times_out_of_range_become_the_nearest_valid_time",
-}
-
-for _module in (
-    test_posix_files,
-    test_posix_io,
-    test_posix_permissions,
-    test_posix_random,
-    test_posix_times,
-):
-    for _name, _fn in list(vars(_module).items()):
-        if not _name.startswith("test_") or _name in EXCEPT:
-            continue
-        if "sides" not in inspect.signature(_fn).parameters:
-            globals()[_name] = _fn
-
-
-def test_operations_on_content_change_times(same):
-    same(lambda s: test_posix_times.content_changes(s, to_the_same_size=False))
+def default_mount():
+    return EXCLUSIVE
 
 
 @pytest.mark.parametrize("flags", [os.O_WRONLY, os.O_WRONLY | os.O_APPEND])

@@ -13,7 +13,7 @@ import pytest
 
 from tests.mount.differential import EXCHANGE, content, create, errno_of, put, renameat2
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 GIB, TIB = 1 << 30, 1 << 40
 
 
@@ -266,6 +266,7 @@ def test_o_direct_o_sync_and_o_dsync_work(mnt):
     assert content(f) == bytes(4096) + page[:]
 
 
+@pytest.mark.shared_only("the kernel sends half-copied pages, which O_DIRECT reads")
 def test_writes_of_threads_do_not_tear(mnt):
     """POSIX: a write and a read of one file are each atomic against the other, within one mount."""
     f = mnt / "f"

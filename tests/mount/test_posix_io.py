@@ -18,7 +18,7 @@ import pytest
 
 from tests.mount.differential import call, content, create
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 RWF_NOAPPEND = 0x20
 F_OFD_GETLK, F_OFD_SETLK = 36, 37
 

@@ -21,7 +21,7 @@ from tests.mount.differential import (
     user,
 )
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 ALICE, BOB, TEAM = 4001, 4002, 5000
 W, R = os.O_WRONLY, os.O_RDONLY
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.mount.differential import EXCHANGE, NOREPLACE, renameat2
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 NAMES = ["a", "b", "c", "d/a", "d/b", "d/e/a", "d/e/b", "d", "d/e", "f", "f/a"]
 FLAGS = (0, os.O_EXCL, os.O_TRUNC, os.O_APPEND)
 

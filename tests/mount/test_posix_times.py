@@ -20,7 +20,7 @@ from tests.mount.differential import (
     user,
 )
 
-pytestmark = pytest.mark.mount
+pytestmark = [pytest.mark.mount, pytest.mark.also_exclusive]
 UTIME_NOW, UTIME_OMIT = (1 << 30) - 1, (1 << 30) - 2
 
 
@@ -65,6 +65,7 @@ def test_utimensat_supports_nanoseconds_now_and_omit(same):
     same(script)
 
 
+@pytest.mark.shared_only("the kernel shows the times that were set while it caches them")
 def test_times_out_of_range_become_the_nearest_valid_time(mnt):
     """ext4 does the same with its range of 1901 to 2446. The range of dfs is 1677 to 2554."""
     create(mnt / "f")
@@ -171,8 +172,9 @@ def content_changes(s, *, to_the_same_size):
     s.changes(lambda: os.close(os.open("f", os.O_RDONLY | os.O_CREAT)), watch=w)
 
 
-def test_content_operations_change_the_same_times_as_on_tmpfs(same):
-    same(lambda s: content_changes(s, to_the_same_size=True))
+def test_content_operations_change_the_same_times_as_on_tmpfs(same, default_mount):
+    # On an exclusive mount, a truncation to the same size leaves the times as they are.
+    same(lambda s: content_changes(s, to_the_same_size="--exclusive" not in default_mount))
 
 
 def test_a_mapping_that_was_written_changes_mtime_by_msync(same):

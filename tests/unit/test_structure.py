@@ -96,5 +96,7 @@ def test_the_methods_and_files_that_a_design_note_names_exist(note):
 
 
 def test_no_file_imports_a_test_module():
-    pattern = re.compile(r"^ *(from \S+ import .*|from \S*|import \S*)\btest_", re.MULTILINE)
+    pattern = re.compile(
+        r"^ *(from \S+ import (\([^)]*|.*)|from \S*|import \S*)\btest_", re.MULTILINE
+    )
     assert [f for f in (ROOT / "tests").rglob("*.py") if pattern.search(f.read_text())] == []
