@@ -40,7 +40,7 @@ def test_an_unexpected_exception_is_an_internal_error():
     assert "KeyError" in text
 
 
-def test_a_group_around_one_error_travels_as_that():
+def test_a_group_with_one_error_travels_as_that_error():
     lone = ExceptionGroup("nursery", [ExceptionGroup("inner", [NotFound("gone", b"x")])])
     back = from_wire(*to_wire(lone))
     assert (type(back), str(back), back.details) == (NotFound, "gone", (b"x",))

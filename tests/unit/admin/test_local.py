@@ -258,10 +258,10 @@ LAST_THREAD = """
 import ctypes, signal, socket, sys, threading, time
 port = socket.create_server(("127.0.0.1", 0))
 print(port.getsockname()[1], flush=True)
-told = threading.Event()
-signal.signal(signal.SIGTERM, lambda *_: told.set())
+signalled = threading.Event()
+signal.signal(signal.SIGTERM, lambda *_: signalled.set())
 def last():  # as one that is in the middle of a write
-    told.wait()
+    signalled.wait()
     time.sleep(0.3)
     ctypes.CDLL(None)._exit(0)
 threading.Thread(target=last).start()
@@ -310,7 +310,7 @@ def test_the_last_log_lines_of_a_process_are_returned(tmp_path):
     assert process.log_tail(2) == "  98\n  99"
 
 
-def test_programs_that_move_megabytes_do_it_in_huge_pages(monkeypatch):
+def test_programs_with_large_buffers_use_huge_pages(monkeypatch):
     monkeypatch.delenv("GLIBC_TUNABLES", raising=False)
     for program, huge in (("fuse", True), ("chunkserver", True), ("metadata", False)):
         given = environment(program)

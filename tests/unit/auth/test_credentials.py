@@ -125,7 +125,7 @@ async def test_a_credential_of_another_cluster_is_refused(credential, tmp_path):
         assert asked == []
 
 
-async def test_a_clock_that_is_before_the_certificates_does_not_matter(monkeypatch, tmp_path):
+async def test_a_clock_earlier_than_the_certificates_does_not_matter(monkeypatch, tmp_path):
     future = tuple(dt.datetime(year, 1, 1, tzinfo=dt.UTC) for year in (9000, 9999))
     monkeypatch.setattr("dfs.auth.authority._ALWAYS", future)
     authority = CertificateAuthority.create(ID)

@@ -25,7 +25,7 @@ except RemoteProtocolError:
 """
 
 
-def test_arrays_take_the_memory_of_their_elements_not_of_their_claims():
+def test_array_memory_follows_actual_elements_not_the_claimed_length():
     done = subprocess.run(
         [sys.executable, "-c", _CLAIMS], capture_output=True, text=True, check=True
     )

@@ -62,7 +62,7 @@ async def test_a_dead_replica_is_asked_last_next_time() -> None:
         assert [node for node, *_ in w.asked] == [w.homes(b"k")[1]] * 2
 
 
-async def test_no_quorum_is_believed_when_every_node_says_so() -> None:
+async def test_no_quorum_is_raised_only_when_every_node_reports_it() -> None:
     def answer(node: int, *_: Any) -> Any:
         raise NoQuorum(f"node {node} sees nobody")
 

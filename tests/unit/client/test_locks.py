@@ -45,7 +45,7 @@ async def test_locks_are_local_if_the_leader_does_not_support_them():
         await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
         found = await fs.find_lock(two, LockClaim(2), shared=True)
         assert (found.start, found.end, found.owner[1]) == (0, 9, 1)
-        await fs.lock(two, LockClaim(2, flock=True))  # the other family
+        await fs.lock(two, LockClaim(2, flock=True))  # the other kind of lock
         with trio.move_on_after(5) as scope:
             await fs.lock(two, LockClaim(2))
         assert scope.cancelled_caught

@@ -156,7 +156,7 @@ async def test_reset_says_whether_there_was_anything(cluster):
 
 
 @pytest.mark.full
-async def test_the_plan_is_of_the_newest_map_and_all_that_is_staged(cluster):
+async def test_the_plan_uses_the_newest_map_and_all_staged_edits(cluster):
     members = members_of(cluster)
     await members.stage([Add(new("node5")), Drain("node1")])
     had = sum(1 in row for row in cluster.map.tables[0])
@@ -348,7 +348,7 @@ async def test_edits_are_staged_again_when_the_voters_refuse(cluster, step, erro
 
 
 async def test_edits_of_others_that_come_meanwhile_are_kept(cluster):
-    """What is put back supersedes what this operator wrote, not what it has not seen."""
+    """The restored edits supersede only what this operator wrote, not edits that it has not seen."""
     members = members_of(cluster)
     await members.stage([Drain("node1")])
     contexts = []

@@ -61,7 +61,7 @@ async def test_walking_counting_and_removing():
 
 @pytest.mark.full
 async def test_removing_goes_deeper_than_the_recursion_limit():
-    """And names what it cannot remove, with all that depends on it, once."""
+    """Each entry that cannot be removed is reported once, and its parents are kept."""
     async with filesystem(new_home()) as fs:
         at, depth = ROOT_INO, sys.getrecursionlimit() + 50
         for _ in range(depth):

@@ -267,7 +267,7 @@ class Seeds:
         return (answer,), b""
 
 
-async def test_the_map_comes_from_any_seed_that_lives(monkeypatch):
+async def test_the_map_comes_from_any_live_seed(monkeypatch):
     class Map:
         epoch = 1
 

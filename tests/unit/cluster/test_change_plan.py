@@ -128,7 +128,7 @@ def test_a_removed_node_is_banned_permanently():
     assert apply_edits(done, [Add(new(9))]).node(7).name == "node9"
 
 
-def test_replace_is_one_move():
+def test_a_replacement_is_a_single_move():
     m = apply_edits(MAP, [Replace("node2", new(7, zone="z2"))])
     assert m.transition.leaving == (2,)
     for role in ROLES:

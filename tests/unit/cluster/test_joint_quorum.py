@@ -46,7 +46,7 @@ def test_bitmaps():
     assert [p for p in range(PARTITIONS) if has(bits, p)] == [0, 9, PARTITIONS - 1]
 
 
-def test_phase_1_is_left_when_two_of_three_have_pushed_to_two():
+def test_phase_1_ends_when_two_of_three_have_pushed_to_two():
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 3: pushed(5, 6)}) == []
     assert missing_for_phase_2(ONE, {1: pushed(4, 5)})
     assert missing_for_phase_2(ONE, {1: pushed(4, 5), 3: pushed(6)})
@@ -152,7 +152,7 @@ def _partition(i):
     return partition_of(digest(i.to_bytes(16, "big")))
 
 
-def test_phase_2_is_left_when_no_reader_of_a_can_have_a_quorum():
+def test_phase_2_ends_when_no_reader_of_the_old_replicas_can_have_a_quorum():
     assert missing_for_stable(TWO, {1: MetadataProgress(3), 2: MetadataProgress(3)}) == []
     assert missing_for_stable(TWO, {1: MetadataProgress(3), 2: MetadataProgress(2)}) == [
         f"node node2 is still at epoch 2: {PARTITIONS} partitions waiting",

@@ -182,13 +182,13 @@ def test_fewer_nodes_than_three_have_fewer_copies():
         ({"chunk_weight": float("nan")}, "weights"),
     ],
 )
-def test_create_refuses(changes, message):
+def test_create_refuses_invalid_input(changes, message):
     with pytest.raises(ConfigError, match=message):
         ClusterMap.create(CLUSTER, [*NODES, replace(node(6), **changes)])
 
 
 @pytest.mark.parametrize("params", [(3, 1, 2, 1), (3, 4, 2, 2), (3, 2, 0, 2), (0, 0, 0, 0)])
-def test_params_must_overlap(params):
+def test_read_and_write_quorums_must_overlap(params):
     with pytest.raises(ConfigError):
         ClusterMap.create(CLUSTER, NODES, params=ReplicationParams(*params))
 

@@ -102,7 +102,7 @@ def test_an_unchanged_partition_is_not_touched():
         assert m.last_change(METADATA, SAME) == 1
 
 
-def test_chunks_are_written_and_read_at_b_at_once():
+def test_chunks_are_written_and_read_at_the_new_replicas_at_once():
     p = ONE.changed(CHUNK)[0]
     b = ONE.replicas(CHUNK, p)
     for m in CHAIN[1:]:
@@ -208,7 +208,7 @@ def test_a_drained_node_is_removed_in_one_step():
         ([*NODES, node(5, name="x")], [], "same number"),
     ],
 )
-def test_begin_refuses(nodes, leaving, message):
+def test_begin_refuses_invalid_changes(nodes, leaving, message):
     with pytest.raises(ConfigError, match=message):
         MAP.begin(nodes, leaving=leaving)
 

@@ -10,7 +10,7 @@ NODES = [member(i) for i in range(1, 10)]
 
 
 @pytest.mark.parametrize(("count", "voters"), [(1, 1), (2, 1), (3, 3), (4, 3), (6, 5), (9, 7)])
-def test_an_odd_number_of_at_most_seven(count, voters):
+def test_the_number_of_voters_is_odd_and_at_most_seven(count, voters):
     assert len(wanted_voters(NODES[:count], ())) == voters
 
 
@@ -42,7 +42,7 @@ def majorities(voters):
 
 @pytest.mark.parametrize("leaving", [(), (1,), (1, 2), (1, 2, 3, 4)])
 @pytest.mark.parametrize("count", range(1, 10))
-def test_majorities_of_consecutive_epochs_meet(count, leaving):
+def test_majorities_of_consecutive_epochs_intersect(count, leaving):
     voters = tuple(range(1, min(count, 7) + 1))
     for _ in range(14):
         after = next_voters(NODES, voters, leaving)

@@ -45,7 +45,7 @@ async def test_ends_by_the_deadline_with_the_last_error():
     assert len(attempt.times) > 5
 
 
-async def test_other_errors_pass():
+async def test_other_errors_are_not_retried():
     with pytest.raises(Corrupt):
         await attempt(1, error=Corrupt)
     assert len(attempt.times) == 1

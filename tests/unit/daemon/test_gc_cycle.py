@@ -64,7 +64,7 @@ async def test_a_file_that_holds_no_cycle_is_named():
         await GcCycleKeeper(disk, lambda: 0).load()
 
 
-async def test_a_collector_that_was_overtaken_may_not_delete_here():
+async def test_a_superseded_collector_may_not_delete():
     """A daemon that is notified of cycles 4 and 7 uses 4 in between.
 
     A late notification of cycle 6 does not change that.

@@ -21,7 +21,7 @@ from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.network import SimNetwork
 from tests.support.waiting import wait_until_async
 
-PATIENCE = 60.0  # real seconds; a healthy run needs about one, a loaded machine may need many
+TIMEOUT = 60.0  # real seconds; a healthy run needs about one, a loaded machine may need many
 
 
 def a_map(addresses):
@@ -136,7 +136,7 @@ async def test_three_daemons_on_real_sockets():
     # itself, and waits much longer before it declares one dead.
     *addresses, chunk = [f"tcp://127.0.0.1:{free_port()}" for _ in range(4)]
     cluster = a_map_of(addresses, chunk)
-    with trio.fail_after(PATIENCE * 3):
+    with trio.fail_after(TIMEOUT * 3):
         async with trio.open_nursery() as nursery:
             daemons = [Daemon(i, lambda: cluster) for i in range(3)]
             for daemon in (*daemons, Daemon(0, lambda: cluster, role=CHUNK)):
@@ -268,22 +268,22 @@ async def test_a_newer_map_is_reported_until_it_is_taken():
     async with simulated(3) as world:
         await trio.sleep(2)
         newer = world.map.successor(world.map.nodes)
-        told = {1: [], 2: []}
-        for i in told:
+        reported = {1: [], 2: []}
+        for i in reported:
             world.gossips[i].on_epoch(
-                lambda address, epoch, digest, i=i: told[i].append((address, epoch, digest))
+                lambda address, epoch, digest, i=i: reported[i].append((address, epoch, digest))
             )
         world.maps[0] = newer
         world.gossips[0].map_changed()
         await trio.sleep(2)
-        for i, seen in told.items():
+        for i, seen in reported.items():
             assert ("tcp://10.0.0.0:1", 2, newer.digest) in seen, i
         world.maps[1] = world.maps[2] = newer
         await trio.sleep(2)
-        for seen in told.values():
+        for seen in reported.values():
             seen.clear()
         await trio.sleep(5)
-        assert told == {1: [], 2: []}
+        assert reported == {1: [], 2: []}
 
 
 async def test_a_second_map_of_one_epoch_is_reported():
@@ -329,7 +329,7 @@ async def test_a_gossip_runs_once():
             await world.gossips[0].run()
 
 
-def test_boots_grow_over_restarts_and_power_loss():
+def test_the_boot_count_grows_across_restarts_and_power_loss():
     disk = SimDisk(random.Random(1))
     assert [next_boot(disk) for _ in range(3)] == [1, 2, 3]
     disk.crash()

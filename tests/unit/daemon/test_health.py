@@ -53,7 +53,7 @@ async def test_all_problems_are_reported():
     assert str(health) == ""  # the condition must persist again before it counts
 
 
-async def test_a_disk_that_is_full_or_read_only(monkeypatch):
+async def test_a_full_or_read_only_disk_is_reported(monkeypatch):
     disk, health = SimDisk(Random(1)), healthy()
     watch_disk(health, disk, DiskWatch(DiskLimits(), disk.usage, "x"))
     assert str(health) == ""

@@ -71,7 +71,7 @@ async def ask(address, request):
     return head.split(b"\r\n")[0].decode(), body
 
 
-async def test_the_server():
+async def test_the_metrics_server_answers_http_requests():
     wrong = ""
     in_loop = []
 

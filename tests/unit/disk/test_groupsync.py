@@ -19,7 +19,7 @@ class Recorder:
 
 
 class Disk:
-    """Runs the sync in the open: the test decides when it begins and ends."""
+    """Lets the test decide when a sync begins and ends."""
 
     def __init__(self, file, delay=1.0):
         self.file, self.delay, self.error = file, delay, None

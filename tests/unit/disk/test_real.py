@@ -37,7 +37,7 @@ def test_a_restored_file_has_another_identity_and_a_changed_one_has_not(tmp_path
     assert disk.identity("f") != before
 
 
-def test_a_kernel_that_cannot_write_past_its_cache_writes_through_it(tmp_path, monkeypatch):
+def test_writes_use_the_page_cache_if_the_kernel_cannot_bypass_it(tmp_path, monkeypatch):
     calls = []
     real = os.pwritev
 

@@ -1,4 +1,4 @@
-"""Mounts that find the sessions of those that died."""
+"""A new mount finds the sessions of dead mounts."""
 
 import os
 

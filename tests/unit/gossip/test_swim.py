@@ -150,7 +150,7 @@ def test_a_number_with_another_node_id_is_refused():
 # -------------------------------------------------------------------------------------- probing
 
 
-def test_a_silent_peer_is_asked_through_others_then_suspected_then_dead():
+def test_a_silent_peer_is_probed_indirectly_then_suspected_then_declared_dead():
     core = a_core()
     for i in (1, 2, 3, 4):
         deliver(core, now=0.0, sender=i)
@@ -214,7 +214,7 @@ def test_a_relay_says_that_there_is_no_answer():
     assert (nack.address, nack.message[4]) == ("tcp://10.0.0.1:1", 77)
 
 
-def test_a_ping_for_another_is_not_answered():
+def test_a_ping_for_another_member_is_not_answered():
     core = a_core()
     assert not sends(core.handle(message(PING, 1, 5, 8), 1.0))
     (ack,) = sends(core.handle(message(PING, 1, 5, 0), 1.0))

@@ -36,7 +36,7 @@ async def pair(handlers):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_hanging_peer_is_left_alone_and_comes_back():
+async def test_a_hung_peer_is_avoided_until_it_recovers():
     hanging = True
 
     async def work(_ctx, _args, _data):

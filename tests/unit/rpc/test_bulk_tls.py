@@ -25,7 +25,7 @@ from tests.unit.rpc.support import ID, serving
 pytestmark = [pytest.mark.realtime, pytest.mark.usefixtures("elsewhere")]
 
 CHUNK = random.Random(1).randbytes(4 << 20)
-PATIENCE = 60
+TIMEOUT = 60
 CORES = 2
 
 
@@ -47,7 +47,7 @@ class SslWatch:
                 if threading.current_thread() is not self._loop:
                     self.threads.add(threading.current_thread())
                     self.thread_calls += 1
-                    assert self.go.wait(PATIENCE)
+                    assert self.go.wait(TIMEOUT)
                 return method(*args)
             finally:
                 self.busy.discard(channel)
@@ -80,15 +80,15 @@ def watch(monkeypatch):
 
     monkeypatch.setattr("dfs.rpc.client.BulkTlsChannel", WatchedChannel)
     monkeypatch.setattr("dfs.rpc.pool.usable_cores", lambda: CORES)
-    monkeypatch.setattr("dfs.rpc.client.CONNECT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("dfs.rpc.client.CONNECT_TIMEOUT", TIMEOUT)
     yield watch
     assert not watch.overlaps
     for thread in watch.threads:
-        thread.join(PATIENCE)
+        thread.join(TIMEOUT)
         assert not thread.is_alive()
 
 
-until = partial(wait_until_async, timeout=PATIENCE, interval=0.002)
+until = partial(wait_until_async, timeout=TIMEOUT, interval=0.002)
 
 
 class Peer:
@@ -112,12 +112,12 @@ class Peer:
                 task_status.started(self)
                 await trio.sleep_forever()
 
-    async def call(self, method, args=(), data=b"", timeout=PATIENCE):
+    async def call(self, method, args=(), data=b"", timeout=TIMEOUT):
         return await self.client.call(
             self.address, method, args, data, timeout=timeout, priority=Priority.BULK
         )
 
-    async def put(self, parts=(CHUNK,), back=0, timeout=PATIENCE):
+    async def put(self, parts=(CHUNK,), back=0, timeout=TIMEOUT):
         checksum, data = await self.call("take", (back,), parts, timeout)
         assert (checksum, crc32(data)) == (crc32(b"".join(parts)), crc32(CHUNK[:back]))
 

@@ -1,4 +1,4 @@
-"""Frames that go past the queue arrive whole and in order, however little the socket takes."""
+"""Frames that bypass the queue arrive whole and in order, even with short writes."""
 
 import socket
 

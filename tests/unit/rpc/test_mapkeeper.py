@@ -150,7 +150,7 @@ def test_a_fork_counts_even_if_it_cannot_be_saved(caplog):
     assert "cannot record the map fork" in caplog.text
 
 
-def test_gossip_shows_forks_and_news_without_raising():
+def test_gossip_reveals_forks_and_newer_maps_without_raising():
     one, two = chain(2)
     keeper = MapKeeper(one)
     assert keeper.heard(2, two.digest)
@@ -245,7 +245,7 @@ async def test_a_newer_request_makes_the_node_fetch_the_map_first():
         nursery.cancel_scope.cancel()
 
 
-async def test_polling_is_enough_to_hear_of_a_map():
+async def test_polling_alone_discovers_a_new_map():
     one, two = chain(2)
     clock = SystemClock()
     async with SimNetwork(random.Random(1), clock) as network, trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""Whatever a peer sends, with or without a credential: no crash, no long wait, and others are served."""
+"""Arbitrary bytes from a peer cause no crash or long wait, and other peers are still served."""
 
 import random
 import socket

@@ -121,6 +121,6 @@ async def test_answered_requests_cause_no_later_wakeup():
 
 
 @pytest.mark.full
-async def test_a_busy_second_leaves_one_alarm_not_one_for_each_request():
+async def test_many_requests_in_one_second_share_one_alarm():
     assert await _turns_of_timers(300, 0.001) <= 1
     assert await _turns_of_timers(4000, 0.001) <= 2

@@ -1,4 +1,4 @@
-"""What a tree leaves behind: nodes that the next one does not have go from the cache of a view."""
+"""Nodes that the next tree no longer has are evicted from the cache of a view."""
 
 from random import Random
 
@@ -61,7 +61,7 @@ def test_a_missing_node_of_the_new_tree_is_named_and_one_of_the_old_is_passed_ov
 
 @pytest.mark.full
 def test_a_view_that_follows_checkpoints_for_long_keeps_the_nodes_of_the_last_ones_only():
-    """Or a mount would grow up to the budget of its cache, however little it holds."""
+    """Otherwise a mount would fill its cache budget, however small the volume is."""
     rnd, blobs = Random(1), {}
     cache = NodeCache()
     view = View(cache, built(ITEMS, blobs), 1, SALT)

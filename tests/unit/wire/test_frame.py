@@ -1,4 +1,4 @@
-"""The frame format: golden bytes, limits, large frames, and what a broken header earns."""
+"""The frame format: golden bytes, limits, large frames, and broken headers."""
 
 from pathlib import Path
 

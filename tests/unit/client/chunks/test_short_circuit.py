@@ -370,7 +370,7 @@ def test_this_machine_is_known():
     assert boot_id()
 
 
-def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
+def test_short_reads_run_inline_while_the_disk_is_fast(monkeypatch):
     now, took = 0.0, 0.0001
 
     def clock():
@@ -389,7 +389,7 @@ def test_short_reads_stay_in_the_loop_while_the_medium_is_quick(monkeypatch):
     assert quick.inline(4096)
     assert quick.inline(short_circuit.SHORT)
     assert not quick.inline(short_circuit.SHORT + 1)
-    took = 1.0  # one stall, and it has to prove itself again
+    took = 1.0  # after one stall, the disk must prove fast again
     quick.timed(pull)
     took = 0.0001
     for _ in range(short_circuit.READS - 1):

@@ -49,7 +49,7 @@ async def test_parts_that_are_read_ahead_come_together():
     chunks = Chunks()
     async with cache_of(chunks) as cache:
         cache.prefetch(CHUNK, 0, LENGTH, LENGTH)
-        cache.prefetch(CHUNK, LARGE, LARGE, LENGTH)  # on its way
+        cache.prefetch(CHUNK, LARGE, LARGE, LENGTH)  # already being fetched
         assert await content(cache, 0, LENGTH) == CONTENT[:LENGTH]
         assert chunks.asked == [(0, LENGTH)]
         assert cache.statistics()["parts"] == MAX_FETCH_PARTS
@@ -85,7 +85,7 @@ async def test_one_bad_part_does_not_fail_the_others():
             await content(cache, LARGE, 1)
 
 
-async def test_the_budget_holds():
+async def test_the_cache_stays_within_its_budget():
     async with cache_of(Chunks(), 2 * LARGE) as cache:
         cache.prefetch(CHUNK, 0, LENGTH, LENGTH)
         await trio.sleep(1)

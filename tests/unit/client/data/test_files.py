@@ -175,7 +175,7 @@ async def test_dirty_data_is_committed_after_a_second():
         await fs.release(fh)
 
 
-async def test_an_error_of_the_write_back_comes_once_and_the_data_is_kept():
+async def test_a_write_back_error_is_reported_once_and_the_data_is_kept():
     leader = new_home()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -207,7 +207,7 @@ async def test_a_full_cluster_is_enospc_at_close():
         assert await read_file(fs, attr.ino) == b"x" * 10_000
 
 
-async def test_holes_read_as_zeros_and_truncation_forgets():
+async def test_holes_read_as_zeros_and_truncation_discards_data():
     leader = new_home()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"end", at=9 * MIB)
@@ -504,7 +504,7 @@ async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
 
 @pytest.mark.parametrize(("append", "size"), [(False, 3), (False, 9), (True, 3)])
 async def test_data_below_a_truncation_is_committed_with_it(append, size):
-    """Zeros in its place would be neither what was there before nor after."""
+    """Zeros in its place would match neither the old nor the new content."""
     leader = new_home()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         attr, handle = await fs.create(1, b"f", 0o644)
@@ -876,7 +876,7 @@ async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(mon
 
 
 @pytest.mark.parametrize("length", [100_000, 3 * MIB])
-async def test_a_reader_gets_no_less_when_a_fetch_has_a_defect(length):
+async def test_a_failed_fetch_does_not_shorten_a_read(length):
     leader = new_home()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * length)

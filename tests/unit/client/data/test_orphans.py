@@ -151,7 +151,7 @@ async def test_a_file_without_a_name_is_not_opened_again():
         await a.release(again)
 
 
-async def test_a_dead_client_holds_nothing_for_long():
+async def test_a_dead_client_does_not_keep_orphans_for_long():
     leader = new_home()
     async with filesystem(leader) as a:
         ino = await write_file(a, 1, b"f", b"x")

@@ -53,7 +53,7 @@ class Harness:
         for chunk_id in named:
             entries = [node.store.index.get(chunk_id) for node in self.servers.nodes.values()]
             stamps = sorted((e.stamp for e in entries if e is not None), reverse=True)
-            # A request is a moment old when it arrives.
+            # A request has already aged slightly when it arrives.
             assert self.servers.clock.time_ns() - stamps[1] <= age + 10**9
         return age / 1e9
 

@@ -30,7 +30,7 @@ def test_a_sync_interval_seen_twice_is_predicted():
     assert file.previous_writes == 2
 
 
-def test_new_files_are_expected_to_be_like_the_last():
+def test_new_files_inherit_the_prediction_of_the_previous_file():
     predictor = SyncPredictor()
     for number in range(MIN_STREAK):
         file = OpenFile(number)

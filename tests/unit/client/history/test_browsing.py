@@ -94,7 +94,7 @@ async def test_the_snapshots_directory_is_read_only():
         assert await v.list() == ["d", "f"]
 
 
-async def test_a_name_of_the_volume_itself_comes_first():
+async def test_a_real_entry_takes_precedence_over_the_snapshots_directory():
     async with past() as p:
         async with p.open() as v:
             await v.write_bytes(".snapshots", b"mine")

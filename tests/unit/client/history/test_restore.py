@@ -204,7 +204,7 @@ async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
         assert await sound(p, v) == []
 
 
-async def test_a_file_that_was_begun_is_removed_when_the_rest_of_it_is_lost(monkeypatch):
+async def test_a_partly_restored_file_is_removed_if_its_other_data_is_lost(monkeypatch):
     monkeypatch.setattr(module, "PAGE", 3)
     monkeypatch.setattr(module, "BATCH_BYTES", 300)
     async with past() as p, p.open() as v:

@@ -219,7 +219,7 @@ async def test_unrecoverable_data_is_reported_and_never_reads_as_zeros():
 
 
 @pytest.mark.full
-async def test_a_lost_root_gives_all_that_a_past_state_and_the_journal_have():
+async def test_a_lost_root_is_recovered_from_a_restore_point_and_the_journal():
     async with past() as p:
         async with p.open() as v:
             await v.mkdir("d")

@@ -106,7 +106,7 @@ def test_calendar_and_daylight_saving_edge_cases(now, text, expected):
     assert shown(parse(text, ns(now), BERLIN)) == expected
 
 
-def test_an_hour_that_comes_twice_is_the_first_unless_a_zone_says_more():
+def test_an_ambiguous_hour_means_its_first_occurrence_unless_a_zone_is_given():
     now = ns("2026-10-25 08:00:00")
     first, second = ns("2026-10-25 02:30:00"), ns("2026-10-25 02:30:00", fold=1)
     assert second - first == 3600 * SECOND

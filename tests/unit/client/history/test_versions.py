@@ -28,7 +28,7 @@ async def version_summaries(p, path, states, **options):
 
 
 @pytest.mark.full
-async def test_a_file_is_followed_through_everything():
+async def test_the_versions_of_a_file_follow_every_kind_of_change():
     async with past() as p, p.open() as v:
         states = [await p.keep()]
 
@@ -74,7 +74,7 @@ async def test_a_file_is_followed_through_everything():
         ]
 
 
-async def test_links_that_come_and_go_move_nothing():
+async def test_adding_and_removing_links_is_not_reported_as_a_move():
     async with past() as p, p.open() as v:
         await v.write_bytes("a", b"one")
         states = [await p.keep()]

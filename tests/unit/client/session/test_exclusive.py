@@ -107,7 +107,9 @@ async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
     async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
 
         async def cut(_received):
-            """More entries than an answer holds: the view is behind until a watch has the rest."""
+            """Queue more entries than a reply holds, so the view lags until a watch fetches the
+            rest.
+            """
 
         monkeypatch.setattr(fs.session._follower, "absorb", cut)
         with trio.fail_after(5):

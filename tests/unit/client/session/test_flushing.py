@@ -1,4 +1,4 @@
-"""All mounts of a volume commit what they hold back when they are asked to, in a whole cluster."""
+"""All mounts of a volume commit their buffered writes on request, in a whole cluster."""
 
 import contextlib
 from random import Random

@@ -76,7 +76,7 @@ async def test_two_sessions_never_lose_an_update():
         assert a.statistics()["conflicts"] + b.statistics()["conflicts"] > 0
 
 
-async def test_lost_answers_are_asked_for_again_and_nothing_happens_twice():
+async def test_lost_replies_are_retried_and_nothing_is_applied_twice():
     leader = new_home()
     async with open_session(leader.client(seed=3), VOLUME) as s:
         s.cluster.rpc.lose_answer = s.cluster.rpc.lose_request = 0.3
@@ -116,7 +116,7 @@ async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
         assert caught.value.errno == errno.EEXIST
 
 
-async def test_a_view_that_is_not_fresh_answers_nothing_and_gives_up_with_eio():
+async def test_a_stale_view_serves_no_reads_and_fails_with_eio():
     leader = new_home()
     async with open_session(leader.client(), VOLUME, deadline=5.0) as s:
         await s.transact(increment(7))
@@ -273,7 +273,7 @@ def mutant_request(self, no, txns, *rest):
     return REAL_REQUEST(self, no, tuple(((), (), effects) for _, _, effects in txns), *rest)
 
 
-async def test_the_lost_update_test_sees_a_client_that_sends_no_reads(monkeypatch):
+async def test_a_client_that_sends_no_read_set_is_detected(monkeypatch):
     monkeypatch.setattr(Committer, "_request", mutant_request)
     with violates("await b.read(size_of(7)) == 50"):
         await test_two_sessions_never_lose_an_update()

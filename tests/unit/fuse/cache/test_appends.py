@@ -33,7 +33,7 @@ class File:
         self.invalidated += 1
 
 
-async def test_an_old_size_that_came_late_to_the_kernel_overwrites_nothing():
+async def test_a_stale_size_that_reaches_the_kernel_late_overwrites_nothing():
     file, sizes, inodes = File(b"by others"), StaleSizes(), OpenInodes()
     appends = AppendTracker(file, inodes, sizes, file)
     sizes.changed(INO)

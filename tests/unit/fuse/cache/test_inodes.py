@@ -65,7 +65,7 @@ def test_lookups_are_counted():
 
 
 class Plain:
-    """The table as it would be written without a thought for memory."""
+    """A simple reference table that does not optimize memory."""
 
     def __init__(self):
         self.counts, self.at = {}, {}
@@ -129,7 +129,7 @@ def test_over_budget_the_oldest_inodes_are_offered_once_per_pass():
     fill(table, [100])
     assert offered == [[1000 + n for n in range(7)]]
     fill(table, range(101, 103))
-    assert len(offered) == 1  # not with each lookup, while the kernel makes up its mind
+    assert len(offered) == 1  # not on every lookup while the kernel is still pruning
     fill(table, range(103, 200))
     assert offered[1][0] == 1007
     first = [ino for inos in offered[:8] for ino in inos]

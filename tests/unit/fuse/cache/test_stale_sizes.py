@@ -24,7 +24,7 @@ def opens(sizes, thread, ino):
     return True
 
 
-async def test_a_size_is_right_once_it_was_asked_for_and_until_the_next_change():
+async def test_a_size_is_valid_from_its_fetch_until_the_next_change():
     sizes = StaleSizes()
     assert opens(sizes, 5, 1)
     for _ in range(3):
@@ -66,7 +66,7 @@ async def test_a_new_size_is_in_doubt_while_another_thread_may_have_an_old_one()
 @pytest.mark.parametrize("inos", [(1, 1), (1, 2)])
 @pytest.mark.parametrize("order", ["0011", "0101", "0110"])
 async def test_threads_with_id_0_succeed_on_their_retry(inos, order):
-    """As those of other containers are."""
+    """Threads of other PID namespaces all have the ID 0."""
     sizes = StaleSizes()
     sizes.changed(1, 2)
     tried = [0, 0]

@@ -1,4 +1,4 @@
-"""An exclusive mount without a kernel: what it asks the kernel for, and what it leaves to it."""
+"""An exclusive mount without a kernel: the features it requests, and the work it delegates."""
 
 import os
 from types import SimpleNamespace

@@ -52,7 +52,7 @@ class AnyLookup(LargeListing):
 
 
 class FirstLookup(LargeListing):
-    """One lookup is enough."""
+    """A mutant for which one lookup is enough."""
 
     __slots__ = ()
 

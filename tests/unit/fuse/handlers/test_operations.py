@@ -284,7 +284,7 @@ def test_a_startup_failure_is_reported_to_the_parent(tmp_path, capsys):
 
 
 async def test_a_file_that_another_client_made_first_is_not_opened_without_a_lookup():
-    """The kernel has found nothing and so checked nothing: it must look, and check, again."""
+    """The kernel found no file and so checked no permissions. It must repeat both steps."""
     leader = new_home()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, RecordingInvalidator())

@@ -150,7 +150,10 @@ async def test_appends_committed_during_a_replay_are_not_replayed_again(
 async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
     handoff, size, monkeypatch
 ):
-    """It was appended in company and committed alone; the process died as soon as that was kept."""
+    """The data was appended in shared mode and committed under the lease.
+
+    The process died as soon as that operation was logged.
+    """
     leader, nonces, line = new_home(), [], b"x" * size
     leader.delegates, leader.delegate_wait = True, 0.0
     successor = Successor(nonces)

@@ -1,4 +1,4 @@
-"""Requests that a dead process had read, and perhaps done."""
+"""Replay of requests that a dead process had read and may have executed."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""Why the supervisor says that it has ended a mount."""
+"""The reason that the supervisor logs when it ends a mount."""
 
 import subprocess
 import sys

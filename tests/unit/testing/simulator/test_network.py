@@ -1,4 +1,4 @@
-"""Each fault of the simulated network does what it says, and one seed gives one history."""
+"""Each fault of the simulated network has its effect, and a seed determines the history."""
 
 import random
 
