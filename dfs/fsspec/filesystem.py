@@ -26,6 +26,7 @@ from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
 from fsspec.utils import isfilelike, other_paths, tokenize
 
+from dfs.base.buffers import byte_view
 from dfs.client.diagnosis import reached
 from dfs.client.history.restore_points import When
 from dfs.client.opening import TIMEOUT, list_volumes
@@ -547,8 +548,9 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         """Write a whole file. With `mode="create"`, only one of several writers succeeds."""
+        view = byte_view(value)  # A wrong type must fail before the file is emptied.
         with self.open(path, "xb" if mode == "create" else "wb", **options) as file:
-            file.write(value)
+            file.write(view)
 
 
 def _directory(name: str) -> Info:
@@ -644,10 +646,8 @@ async def _open_file(volume: Volume, inside: str, mode: str) -> File:
             break
         except FsError as e:
             attempts -= 1
-            if not attempts or e.errno not in (errno.ESTALE, errno.ELOOP):
+            if not attempts or e.errno != errno.ESTALE:
                 raise
-            if e.errno == errno.ELOOP:  # `Volume` does not write through a symbolic link
-                inside = os.fsdecode(await real_path(volume.fs, os.fsencode(inside)))
     if "a" in mode:
         await file.seek(0, os.SEEK_END)
     return file
