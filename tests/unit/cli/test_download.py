@@ -1,4 +1,4 @@
-"""`dfs get` on a cluster in memory: what is copied, as what, and what is only named."""
+"""`dfs get` on an in-memory cluster: copied files, their attributes, and reported failures."""
 
 import os
 
@@ -17,7 +17,7 @@ from tests.unit.client.support import filesystem, new_home
 
 
 async def download(fs, source, to, *, recursive=True, preserve=False, force=False):
-    """Returns (files copied, what was told)."""
+    """Return the number of copied files and the messages."""
     problems = ErrorReporter()
     done = GetTransfer(fs, problems, recursive=recursive, force=force, preserve=preserve)
     await done.run([VolumeLocation("v", source, directory=False)], os.fsencode(to))
@@ -31,7 +31,7 @@ async def tree(fs):
             await write_path(fs, b"/%s/%s" % (d, name), d + name)
 
 
-async def test_what_vanishes_is_named_and_the_rest_copied(tmp_path, monkeypatch, capsys):
+async def test_vanished_files_are_reported_and_the_rest_copied(tmp_path, monkeypatch, capsys):
     """A file and a directory go, and a file is replaced, after the walk has seen them."""
     async with filesystem(new_home()) as fs:
         await tree(fs)
@@ -50,15 +50,15 @@ async def test_what_vanishes_is_named_and_the_rest_copied(tmp_path, monkeypatch,
 
         monkeypatch.setattr(fs, "readdir", readdir)
         assert await download(fs, b"/", tmp_path / "out") == (3, 2)
-        told = sorted(capsys.readouterr().err.splitlines())
-        assert told[0] == "dfs: v:/a/f: No such file or directory"
-        assert told[1].startswith("dfs: v:/b: ")
+        reported = sorted(capsys.readouterr().err.splitlines())
+        assert reported[0] == "dfs: v:/a/f: No such file or directory"
+        assert reported[1].startswith("dfs: v:/b: ")
         copied = {str(p.relative_to(tmp_path)) for p in tmp_path.rglob("*") if p.is_file()}
         assert copied == {"out/a/g", "out/c/f", "out/c/g"}
         assert (tmp_path / "out" / "a" / "g").read_bytes() == b"new"
 
 
-async def test_bytes_that_are_lost_cost_one_file(tmp_path, monkeypatch, capsys):
+async def test_lost_data_fails_only_its_own_file(tmp_path, monkeypatch, capsys):
     async with filesystem(new_home()) as fs:
         await tree(fs)
         lost, real = (await resolve(fs, b"/b/f")).ino, fs.open
@@ -73,7 +73,7 @@ async def test_bytes_that_are_lost_cost_one_file(tmp_path, monkeypatch, capsys):
         assert capsys.readouterr().err == "dfs: v:/b/f: chunk 12 cannot be read\n"
 
 
-async def test_without_a_quorum_it_ends_at_once(tmp_path, monkeypatch):
+async def test_without_a_quorum_the_download_ends_at_once(tmp_path, monkeypatch):
     async with filesystem(new_home()) as fs:
         await tree(fs)
 
@@ -107,7 +107,7 @@ async def test_silent_servers_are_waited_for_once_and_not_for_each_file(
     assert len(capsys.readouterr().err.splitlines()) < 50
 
 
-async def test_a_file_in_the_place_of_a_directory_costs_what_is_below(tmp_path, capsys):
+async def test_a_file_in_place_of_a_directory_fails_only_that_subtree(tmp_path, capsys):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "b").write_text("mine")
     async with filesystem(new_home()) as fs:
@@ -121,8 +121,8 @@ async def test_a_file_in_the_place_of_a_directory_costs_what_is_below(tmp_path, 
 
 
 @pytest.mark.parametrize("preserve", [False, True])
-async def test_what_a_copy_keeps(tmp_path, preserve):
-    """The time always; owner, group and all of the mode if asked."""
+async def test_a_copy_keeps_times_and_on_request_owner_and_mode(tmp_path, preserve):
+    """The time is always kept. Owner, group and the full mode are kept on request."""
     async with filesystem(new_home()) as fs:
         await tree(fs)
         d, f = await resolve(fs, b"/a"), await resolve(fs, b"/a/f")

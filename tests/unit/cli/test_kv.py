@@ -52,8 +52,8 @@ def test_a_missing_key_is_one_line_and_status_one(cluster, capsys):
 def test_hinted_writes_are_reported(cluster):
     cluster.answers["kv.put"] = (b"c", 1, {"acked": (1, 2), "hinted": (3,)})
     assert run("kv", "put", "k", "v").stdout == "ok: durable on 2 nodes, a hint for 1 node\n"
-    told = json.loads(run("kv", "put", "k", "v", "--json").stdout)
-    assert told["info"] == {"acked": [1, 2], "hinted": [3]}
+    report = json.loads(run("kv", "put", "k", "v", "--json").stdout)
+    assert report["info"] == {"acked": [1, 2], "hinted": [3]}
 
 
 def test_siblings_are_shown_with_a_context_that_resolves_them(cluster):
@@ -90,8 +90,8 @@ def test_binary_keys_and_values(cluster):
     run("kv", "put", "--hex", "00ff", "fe01")
     assert cluster.registers == {(0, b"\0\xff"): (b"\xfe\x01",)}
     assert run("kv", "get", "--hex", "00ff").stdout == "fe01\n"
-    told = json.loads(run("kv", "get", "--hex", "00FF", "--json").stdout)
-    assert (told["key"], told["values"]) == ({"hex": "00ff"}, [{"hex": "fe01"}])
+    report = json.loads(run("kv", "get", "--hex", "00FF", "--json").stdout)
+    assert (report["key"], report["values"]) == ({"hex": "00ff"}, [{"hex": "fe01"}])
     assert run("kv", "scan", "--hex", "00").stdout == "00ff\tfe01\n"
     assert run("kv", "scan").stdout == "\\x00\\\\xff\t(2 B of binary data)\n"
     run("kv", "put", "--hex", "00ff", "02", "--blind")
@@ -129,8 +129,8 @@ def test_scan(cluster):
     limited = run("kv", "scan", "--limit", "2")
     assert limited.stdout.count("\n") == 2
     assert limited.stderr == "there are more than 2 keys: raise --limit to see more\n"
-    told = json.loads(run("kv", "scan", "b", "--json").stdout)
-    assert [(e["key"], e["values"]) for e in told] == [("b", ["value of b"])]
+    report = json.loads(run("kv", "scan", "b", "--json").stdout)
+    assert [(e["key"], e["values"]) for e in report] == [("b", ["value of b"])]
     assert run("kv", "scan", "zzz").stdout == ""
 
 
@@ -214,9 +214,9 @@ def test_lsm_reports_damage_full_disks_and_unresponsive_nodes(cluster):
     assert "LOST           b'a' to b'b' of 7.sst: fetching from other replicas" in text
     assert "FULL DISK" in text
     assert "node2: tcp://127.0.0.1:7402: connection refused" in text
-    told = json.loads(run("kv", "lsm", "--json").stdout)
-    assert "refused" in told["node2"]["error"]
-    assert told["node1"]["lost"] == [["61", "62", "7.sst"]]
+    report = json.loads(run("kv", "lsm", "--json").stdout)
+    assert "refused" in report["node2"]["error"]
+    assert report["node1"]["lost"] == [["61", "62", "7.sst"]]
 
 
 # ------------------------------------------------------------------------------------------ hints
@@ -240,9 +240,9 @@ def test_hints_list(cluster):
     assert rows[1] == ["node1", "node3", "2", "4.0", "KiB", "12", "s", "5", "2", "1"]
     assert rows[2][:3] == ["node1", "17", "0"]
     assert rows[2][-3:] == ["left", "to", "anti-entropy"]
-    told = json.loads(run("hints", "list", "--json").stdout)
-    assert [t["target"] for t in told[0]["targets"]] == ["node3", "17"]
-    assert told[1] == {"node": "node2", "targets": []}
+    report = json.loads(run("hints", "list", "--json").stdout)
+    assert [t["target"] for t in report[0]["targets"]] == ["node3", "17"]
+    assert report[1] == {"node": "node2", "targets": []}
     assert run("hints", "list", "node2").stdout == "no hints are kept\n"
     cluster.down.add(cluster.address("node1"))
     silent = CliRunner().invoke(cli, ["hints", "list"])

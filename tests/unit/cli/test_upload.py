@@ -1,4 +1,4 @@
-"""`dfs put` on a cluster in memory: what is copied, as what, and what is only named."""
+"""`dfs put` on an in-memory cluster: copied files, their attributes, and reported failures."""
 
 import errno
 import os
@@ -18,7 +18,7 @@ ROOT = VolumeLocation("v", b"/", directory=True)
 
 
 async def upload(fs, *sources, to=ROOT, recursive=False, force=False, preserve=False):
-    """Returns (files copied, what was told)."""
+    """Return the number of copied files and the messages."""
     problems = ErrorReporter()
     done = PutTransfer(
         fs, fs._chunks, problems, recursive=recursive, force=force, preserve=preserve
@@ -27,7 +27,9 @@ async def upload(fs, *sources, to=ROOT, recursive=False, force=False, preserve=F
     return done.files, problems.count
 
 
-async def test_the_rest_is_copied_and_nothing_half(tmp_path, monkeypatch, capsys):
+async def test_failed_files_leave_no_partial_copy_and_the_rest_is_copied(
+    tmp_path, monkeypatch, capsys
+):
     """A file whose reading fails in the middle, one that is gone, a directory without rights."""
     tree = tmp_path / "tree"
     for name in ("a", "broken", "gone", "z"):
@@ -64,7 +66,7 @@ async def test_the_rest_is_copied_and_nothing_half(tmp_path, monkeypatch, capsys
         assert await read_file(fs, a.ino) == b"a" * 100_000
 
 
-async def test_a_second_copy_adds_what_is_new_and_names_what_is_there(tmp_path, capsys):
+async def test_a_second_copy_adds_new_files_and_reports_existing_ones(tmp_path, capsys):
     for name in ("a", "b"):
         (tmp_path / "t").mkdir(exist_ok=True)
         (tmp_path / "t" / name).write_text(name)
@@ -89,7 +91,7 @@ async def test_a_pipe_is_read_when_named_and_skipped_when_found(tmp_path, capsys
         assert await upload(fs, fifo) == (1, 0)
         writer.join()
         assert await read_path(fs, b"/fifo") == b"through the pipe"
-        # with -r nobody may be there to write
+        # With -r, the pipe may have no writer.
         assert await upload(fs, fifo, recursive=True) == (0, 1)
         assert "fifo is a device, pipe or socket" in capsys.readouterr().err
         assert await upload(fs, tmp_path, recursive=True) == (1, 0)
@@ -117,8 +119,8 @@ async def test_a_link_is_followed_when_named_and_copied_when_found(tmp_path):
 
 
 @pytest.mark.parametrize("preserve", [False, True])
-async def test_what_a_copy_keeps(tmp_path, monkeypatch, preserve):
-    """The time always; the owner, and the set-user-ID bit that means him, if asked."""
+async def test_a_copy_keeps_times_and_on_request_the_owner(tmp_path, monkeypatch, preserve):
+    """The time is always kept. The owner and the set-user-ID bit are kept on request."""
     d, f = tmp_path / "d", tmp_path / "d" / "f"
     d.mkdir()
     f.write_text("x" * 100_000)
@@ -138,7 +140,7 @@ async def test_what_a_copy_keeps(tmp_path, monkeypatch, preserve):
         assert kept == ((0o4751, 7, 8) if preserve else (0o751, 1000, 1001))
 
 
-def test_only_root_gives_files_away(tmp_path, monkeypatch):
+def test_only_root_can_change_the_owner(tmp_path, monkeypatch):
     (tmp_path / "f").write_text("")
     (tmp_path / "f").chmod(0o6755)
     os.chown(tmp_path / "f", 0, 5)

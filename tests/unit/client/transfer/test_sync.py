@@ -117,8 +117,8 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
 @as_root
 async def test_an_unreadable_source_deletes_nothing():
     async with filesystem(new_home()) as fs:
-        with as_nobody() as home:
-            source = make(home / "source", "d/f", "old", "turns/f")
+        with as_nobody() as leader:
+            source = make(leader / "source", "d/f", "old", "turns/f")
             await sync(fs, source, b"/")
             (source / "old").rename(source / "new")
             shutil.rmtree(source / "turns")
@@ -127,7 +127,7 @@ async def test_an_unreadable_source_deletes_nothing():
                 (source / name).chmod(mode)
                 await sync(fs, source, b"/", delete=True, errors=[(source / name, errno.EACCES)])
                 (source / name).chmod(0o700)
-            await sync(fs, home / "no", b"/", delete=True, errors=[(home / "no", errno.ENOENT)])
+            await sync(fs, leader / "no", b"/", delete=True, errors=[(leader / "no", errno.ENOENT)])
             for name in b"d/f", b"old", b"turns/f":
                 assert await read_path(fs, name) == name
             await sync(fs, source, b"/", delete=True)
@@ -153,15 +153,15 @@ async def test_a_user_updates_read_only_directories_of_another_owner():
     async with filesystem(new_home()) as fs:
         d = await make_directories(fs, b"/d", 0o555)
         await write_path(fs, b"/d/old", b"x", 0o4444)
-        with as_nobody() as home:
-            await sync(fs, b"/", home)
+        with as_nobody() as leader:
+            await sync(fs, b"/", leader)
             await fs.rename(d.ino, b"old", d.ino, b"new")
-            await sync(fs, b"/", home, delete=True)
+            await sync(fs, b"/", leader, delete=True)
             await fs.setxattr((await resolve(fs, b"/d/new")).ino, b"user.a", b"1")
-            assert (await sync(fs, b"/", home)).changes == [("update", f"{home}/d/new")]
-            assert (await sync(fs, b"/", home)).changes == []
-            assert files_in(home) == ["d/new"]
-            assert [os.stat(p).st_mode & 0o7777 for p in paths(home)] == [0o555, 0o444]
+            assert (await sync(fs, b"/", leader)).changes == [("update", f"{leader}/d/new")]
+            assert (await sync(fs, b"/", leader)).changes == []
+            assert files_in(leader) == ["d/new"]
+            assert [os.stat(p).st_mode & 0o7777 for p in paths(leader)] == [0o555, 0o444]
 
 
 async def test_links_in_the_target_are_replaced_and_never_followed(tmp_path):
