@@ -22,7 +22,7 @@ from tests.support.plugins.cputime import CpuTimes
 from tests.support.plugins.randomness import Randomness
 from tests.support.plugins.watchdog import LIMIT, SOAK_LIMIT, Watchdog
 
-# Thousands of processes are started.  Where Python is told not to keep what it compiles, each would
+# Thousands of processes are started.  If Python may not keep its bytecode, each would
 # compile all of its modules once more, which is a third of what a start costs.
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     sys.pycache_prefix = str(Path(__file__).parents[1] / ".pytest_cache/compiled")

@@ -31,7 +31,7 @@ from tests.conftest import run_seeded
 from tests.property.fileoracle import Disk, Model
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file
 
 WINDOW = 64 << 10
 SIZES = (10, 10, 100, 4096, 20_000, WINDOW, 3 * WINDOW)
@@ -505,7 +505,7 @@ class Crowd:
 async def run(seed, mode):
     rnd = random.Random(seed)
     settings = MODES[mode]
-    leader = new_home(**({"quota_bytes": LIMIT} if settings.get("quota") else {}))
+    leader = new_leader(**({"quota_bytes": LIMIT} if settings.get("quota") else {}))
     leader.delegates = settings.get("delegates", False)
     leader.latency = rnd.choice([0.0005, 0.02, 0.1])
     fails = rnd.choice([0.1, 0.3]) if settings.get("fails") else 0.0

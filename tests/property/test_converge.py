@@ -14,7 +14,7 @@ from dfs.volume import tree
 from dfs.volume.check import check
 from tests.conftest import run_seeded
 from tests.support.plugins.pinned import expect_violation
-from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_home, read_file
+from tests.unit.client.support import PARAMS, VOLUME, filesystem, names, new_leader, read_file
 
 NAMES = (b"a", b"b", b"c")
 EXPECTED = {
@@ -90,7 +90,7 @@ async def content(fs, ino, seen):
 
 
 async def run(seed, lossy):
-    leader, rng = new_home(), random.Random(seed)
+    leader, rng = new_leader(), random.Random(seed)
     async with filesystem(leader, seed=1) as a, filesystem(leader, seed=2) as b:
         for fs in (a, b):
             fs.rpc.lose_answer = fs.rpc.lose_request = lossy

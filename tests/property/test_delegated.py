@@ -27,7 +27,7 @@ from dfs.volume.check import check
 from tests.conftest import run_seeded
 from tests.property.filesystem_pair import OPS, Pair, small, volume_items
 from tests.support.plugins.pinned import expect_violation
-from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_home, read_file
+from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader, read_file
 
 SIZES = (0, 1, 100, 4096, 4097, 17_000)
 MORE = {"look": 1, "lose": 1, "fsync": 2, "fsyncdir": 1, "pause": 2}
@@ -151,7 +151,7 @@ def small_batches(monkeypatch):
 
 @contextlib.asynccontextmanager
 async def holder(bits, latency, **options):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, hash_bits=bits, delegate=True, **options) as fs:
         for i in range(5):  # enough to be given the delegation, and it leaves nothing

@@ -13,7 +13,7 @@ from dfs.volume.check import check
 from tests.conftest import run_seeded
 from tests.property.filesystem_pair import OPS, Pair, small, volume_items
 from tests.support.plugins.pinned import violates
-from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_home
+from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
 
 op = st.tuples(
     st.sampled_from([name for name, weight in OPS.items() for _ in range(weight)]),
@@ -26,7 +26,7 @@ quick = settings(
 
 
 async def run(steps, bits):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, hash_bits=bits) as fs:
         pair = Pair(leader, fs)
         for step in steps:

@@ -11,7 +11,7 @@ from dfs.errors import FsError
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
-from tests.unit.client.support import filesystem, new_home, read_file
+from tests.unit.client.support import filesystem, new_leader, read_file
 
 LIMIT = 200_000
 NAMES = [b"a", b"b", b"c", b"d"]
@@ -76,7 +76,7 @@ async def step(fs, rnd, model, handles):
 
 
 async def run(seed, delegates):
-    rnd, leader, model, handles = random.Random(seed), new_home(quota_bytes=LIMIT), Model(), {}
+    rnd, leader, model, handles = random.Random(seed), new_leader(quota_bytes=LIMIT), Model(), {}
     leader.delegates = delegates
     async with filesystem(leader, delegate=delegates) as fs:
         for _ in range(STEPS):

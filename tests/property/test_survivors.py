@@ -23,7 +23,7 @@ from dfs.fuse.survive.session_log import LoggedSessions
 from dfs.testing.simulator.seeded import run_seeded
 from tests.support.plugins.pinned import expect_violation
 from tests.support.plugins.tiers import tiered
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 LIVES, STEPS = 8, 60
 
@@ -93,7 +93,7 @@ def slow(write, random):
 
 async def live(seed):
     """Return the violations that the clients of one schedule find."""
-    random, leader, model = Random(seed), new_home(), {}
+    random, leader, model = Random(seed), new_leader(), {}
     leader.delegates = random.random() < 0.8
     file = os.memfd_create("handoff")
     try:

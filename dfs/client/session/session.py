@@ -329,7 +329,7 @@ class Session(OldSessionNames):
         return bool(own) and not all(each.row.write for each in own.values())
 
     async def group_by_lease(self, inos: Iterable[int]) -> dict[int, list[int]]:
-        """The inodes by the root of the subtree write lease on them, whoever holds it, or by 0.
+        """The inodes by the root of the subtree write lease on them, of any session, or by 0.
 
         A transaction on inodes of different groups ends those leases.
         """

@@ -13,7 +13,7 @@ from dfs.client.paths import make_directories, resolve, write_path
 from dfs.client.session.router import VolumeSilent
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError, NoQuorum
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 
 async def download(fs, source, to, *, recursive=True, preserve=False, force=False):
@@ -33,7 +33,7 @@ async def tree(fs):
 
 async def test_vanished_files_are_reported_and_the_rest_copied(tmp_path, monkeypatch, capsys):
     """A file and a directory go, and a file is replaced, after the walk has seen them."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
         listed = fs.readdir
 
@@ -59,7 +59,7 @@ async def test_vanished_files_are_reported_and_the_rest_copied(tmp_path, monkeyp
 
 
 async def test_lost_data_fails_only_its_own_file(tmp_path, monkeypatch, capsys):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
         lost, real = (await resolve(fs, b"/b/f")).ino, fs.open
 
@@ -74,7 +74,7 @@ async def test_lost_data_fails_only_its_own_file(tmp_path, monkeypatch, capsys):
 
 
 async def test_without_a_quorum_the_download_ends_at_once(tmp_path, monkeypatch):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
 
         async def opened(ino, **_):
@@ -90,7 +90,7 @@ async def test_without_a_quorum_the_download_ends_at_once(tmp_path, monkeypatch)
 async def test_silent_servers_are_waited_for_once_and_not_for_each_file(
     tmp_path, monkeypatch, capsys
 ):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for n in range(100):
             await write_path(fs, b"/%d" % n, b"x")
 
@@ -110,7 +110,7 @@ async def test_silent_servers_are_waited_for_once_and_not_for_each_file(
 async def test_a_file_in_place_of_a_directory_fails_only_that_subtree(tmp_path, capsys):
     (tmp_path / "out").mkdir()
     (tmp_path / "out" / "b").write_text("mine")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
         assert await download(fs, b"/", tmp_path / "out") == (4, 1)
         assert (
@@ -123,7 +123,7 @@ async def test_a_file_in_place_of_a_directory_fails_only_that_subtree(tmp_path, 
 @pytest.mark.parametrize("preserve", [False, True])
 async def test_a_copy_keeps_times_and_on_request_owner_and_mode(tmp_path, preserve):
     """The time is always kept. Owner, group and the full mode are kept on request."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
         d, f = await resolve(fs, b"/a"), await resolve(fs, b"/a/f")
         await fs.setattr(f.ino, mode=0o4751, uid=7, gid=8, mtime=10**18 + 1)
@@ -139,7 +139,7 @@ async def test_a_copy_keeps_times_and_on_request_owner_and_mode(tmp_path, preser
 async def test_a_link_as_target_is_followed(tmp_path):
     (tmp_path / "real").write_text("old")
     (tmp_path / "link").symlink_to("real")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await tree(fs)
         assert await download(fs, b"/a/f", tmp_path / "link", force=True) == (1, 0)
     assert (tmp_path / "link").is_symlink()
@@ -148,7 +148,7 @@ async def test_a_link_as_target_is_followed(tmp_path):
 
 async def test_new_directories_get_their_modes_and_existing_ones_keep_theirs(tmp_path):
     modes = {"locked": 0o500, "locked/read-only": 0o555, "shared": 0o1777, "existing": 0o777}
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for path, mode in modes.items():
             await make_directories(fs, path.encode(), mode)
             await write_path(fs, f"{path}/file".encode(), b"data")
@@ -162,7 +162,7 @@ async def test_new_directories_get_their_modes_and_existing_ones_keep_theirs(tmp
 
 
 async def test_a_file_that_changes_is_copied_with_a_warning(tmp_path, monkeypatch, capsys):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await write_path(fs, b"/f", b"old")
         read = fs.read
 

@@ -10,13 +10,13 @@ from dfs.cli.common.location import VolumeLocation
 from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import GetTransfer, PutTransfer
 from dfs.client.posix import acl
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 
 async def round_trip(source, target):
     problems, place = ErrorReporter(), VolumeLocation("v", b"/copy", directory=False)
     flags = {"recursive": True, "force": False, "preserve": True}
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await PutTransfer(fs, fs._chunks, problems, **flags).run([bytes(source)], place)
         await GetTransfer(fs, problems, **flags).run([place], bytes(target))
     assert problems.count == 0

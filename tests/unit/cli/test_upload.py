@@ -12,7 +12,7 @@ from dfs.cli.display.problems import ErrorReporter
 from dfs.cli.files.put_get import PutTransfer
 from dfs.client.paths import read_path, resolve
 from dfs.client.transfer.preserve import copy_attributes
-from tests.unit.client.support import filesystem, names, new_home, read_file
+from tests.unit.client.support import filesystem, names, new_leader, read_file
 
 ROOT = VolumeLocation("v", b"/", directory=True)
 
@@ -51,7 +51,7 @@ async def test_failed_files_leave_no_partial_copy_and_the_rest_is_copied(
 
     monkeypatch.setattr(os, "open", failing_open)
     monkeypatch.setattr(os, "pread", failing_read)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert await upload(fs, tree, recursive=True) == (1, 3)
         assert sorted(capsys.readouterr().err.splitlines()) == [
             f"dfs: {tree}/broken/f: Input/output error",
@@ -70,7 +70,7 @@ async def test_a_second_copy_adds_new_files_and_reports_existing_ones(tmp_path, 
     for name in ("a", "b"):
         (tmp_path / "t").mkdir(exist_ok=True)
         (tmp_path / "t" / name).write_text(name)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert await upload(fs, tmp_path / "t", recursive=True) == (2, 0)
         (tmp_path / "t" / "c").write_text("c")
         assert await upload(fs, tmp_path / "t", recursive=True) == (1, 2)
@@ -87,7 +87,7 @@ async def test_a_pipe_is_read_when_named_and_skipped_when_found(tmp_path, capsys
     (tmp_path / "f").write_text("x")
     writer = threading.Thread(target=fifo.write_text, args=["through the pipe"])
     writer.start()
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert await upload(fs, fifo) == (1, 0)
         writer.join()
         assert await read_path(fs, b"/fifo") == b"through the pipe"
@@ -104,7 +104,7 @@ async def test_a_link_is_followed_when_named_and_copied_when_found(tmp_path):
     (tmp_path / "d" / "inner").symlink_to("f")
     (tmp_path / "link").symlink_to("d/f")
     (tmp_path / "tree").symlink_to("d")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert await upload(fs, tmp_path / "link") == (1, 0)
         assert (await resolve(fs, b"/link", follow=False)).is_file
         assert await upload(fs, tmp_path / "tree", recursive=True) == (2, 0)
@@ -132,7 +132,7 @@ async def test_a_copy_keeps_times_and_on_request_the_owner(tmp_path, monkeypatch
     if not preserve:
         monkeypatch.setattr("os.geteuid", lambda: 1000)
         monkeypatch.setattr("os.getegid", lambda: 1001)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert await upload(fs, d, recursive=True, preserve=preserve) == (2, 0)
         found = [await resolve(fs, p, follow=False) for p in (b"/d/f", b"/d/link", b"/d")]
         assert [attr.mtime for attr in found] == [10**18 + 1, 10**18 + 2, 10**18 + 3]
@@ -154,7 +154,7 @@ def test_only_root_can_change_the_owner(tmp_path, monkeypatch):
 
 async def test_a_file_that_changes_is_copied_with_a_warning(tmp_path, monkeypatch, capsys):
     (source := tmp_path / "f").write_bytes(b"old")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         write = fs.write
 
         async def change_and_write(*args):

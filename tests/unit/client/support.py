@@ -14,7 +14,7 @@ VOLUME = b"v" * 16
 PARAMS = {"salt": b"s" * 16, "n": 3, "w": 2, "class": "strict", "name": "test"}
 
 
-def new_home(**params):
+def new_leader(**params):
     leader = FakeLeader()
     leader.create(VOLUME, {**PARAMS, **params})
     return leader

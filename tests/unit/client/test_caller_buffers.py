@@ -16,7 +16,7 @@ from dfs.client.volume import Volume
 from dfs.errors import InvalidArgument
 from tests.unit.client.fake_kv import world
 from tests.unit.client.history.support import past
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 SIZE = 64
 # Each function exposes the same 64 bytes of writable memory as another kind of buffer.
@@ -55,7 +55,7 @@ async def writer(fs, entry_point):
 @pytest.mark.parametrize("entry_point", ["wb", "ab", "FileSystem.write", "FileSystem.append"])
 async def test_a_buffer_can_be_reused_after_a_write(entry_point, kind):
     memory = bytearray(SIZE)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         async with writer(fs, entry_point) as write:
             for letter in b"xyz":
                 memory[:] = bytes([letter]) * SIZE
@@ -71,14 +71,14 @@ async def test_a_source_may_return_the_same_buffer_from_every_read():
         def read(self, _size):
             return memoryview(self.memory)[: self.readinto(self.memory)]
 
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await put_file(fs, b"put", Source(b"abcdef"))
         await Volume(fs, None).copy_in(Source(b"abcdef"), "copied")
         assert await read_path(fs, b"put") == await read_path(fs, b"copied") == b"abcdef"
 
 
 async def test_attribute_values_and_link_targets_are_copied():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
         for i in range(10):  # the later rounds run under the write lease

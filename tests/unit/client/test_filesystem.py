@@ -10,7 +10,7 @@ from dfs.client.posix.namespace import COOKIES, Namespace
 from dfs.errors import FsError
 from dfs.volume import items
 from dfs.volume.items import DIR, REG
-from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, names, new_leader, read_file, write_file
 
 
 async def fails(code, call):
@@ -21,7 +21,7 @@ async def fails(code, call):
 
 @pytest.mark.parametrize("bits", [63, 4])
 async def test_a_listing_returns_each_unchanged_name_once_despite_concurrent_changes(bits):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, hash_bits=bits) as fs:
         for n in range(60):
             await fs.mknod(1, b"keep%d" % n, 0o100644)
@@ -49,7 +49,7 @@ async def test_a_listing_returns_each_unchanged_name_once_despite_concurrent_cha
 
 @pytest.mark.parametrize("bits", [63, 4])
 async def test_names_are_those_of_the_listing_and_need_no_inodes(bits):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, hash_bits=bits) as fs:
         kinds = {}
         for n in range(60):
@@ -72,7 +72,7 @@ async def test_names_are_those_of_the_listing_and_need_no_inodes(bits):
 
 async def leader_with_1000_files():
     """A fake leader whose volume has a thousand files in its root, all of them checkpointed."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, trio.open_nursery() as nursery:
         for n in range(1000):
             nursery.start_soon(fs.mknod, 1, b"f%d" % n, 0o100644)
@@ -103,7 +103,7 @@ async def test_listing_a_cold_directory_fetches_in_few_rounds():
 
 
 async def test_times_owner_and_modes():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         d = await fs.mkdir(1, b"d", 0o2775, Caller(5, 6))
         sub = await fs.mkdir(d.ino, b"sub", 0o755, Caller(7, 8))
@@ -127,7 +127,7 @@ async def test_times_owner_and_modes():
 
 
 async def test_extended_attributes():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fails(errno.ENODATA, fs.getxattr(ino, b"user.a"))
@@ -146,7 +146,7 @@ async def test_extended_attributes():
 
 
 async def test_create_that_finds_the_name_taken():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"content")
         await fails(errno.EEXIST, fs.create(1, b"f", 0o644))
@@ -162,7 +162,7 @@ async def test_create_that_finds_the_name_taken():
 
 
 async def test_invalid_names_are_refused():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         await fails(errno.ENAMETOOLONG, fs.mkdir(1, b"x" * 256, 0o755))
         await fails(errno.EINVAL, fs.mkdir(1, b"a/b", 0o755))
@@ -174,7 +174,7 @@ async def test_invalid_names_are_refused():
 
 
 async def test_a_read_only_file_system_refuses_every_change():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.files.writeback.flush_all()
@@ -188,7 +188,7 @@ async def test_a_read_only_file_system_refuses_every_change():
 
 
 async def test_of_two_exclusive_creators_one_wins():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             won = []
@@ -208,7 +208,7 @@ async def test_of_two_exclusive_creators_one_wins():
 
 
 async def test_two_clients_moving_directories_into_each_other_make_no_loop():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(10):
             x, y = b"x%d" % n, b"y%d" % n
@@ -232,7 +232,7 @@ async def test_two_clients_moving_directories_into_each_other_make_no_loop():
 
 @pytest.mark.full
 async def test_directories_are_renamed_and_moved_at_any_depth():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         chain = [1]
         for _ in range(4200):  # deeper than any path, so it is reached step by step
@@ -248,7 +248,7 @@ async def test_directories_are_renamed_and_moved_at_any_depth():
 
 
 async def test_removing_a_directory_races_with_creating_in_it():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             d = await a.mkdir(1, b"d%d" % n, 0o755)
@@ -272,7 +272,7 @@ async def test_removing_a_directory_races_with_creating_in_it():
 
 
 async def test_two_clients_unlinking_two_names_of_a_file_free_it():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for _ in range(10):
             ino = await write_file(a, 1, b"f", b"x")
@@ -288,7 +288,7 @@ async def test_two_clients_unlinking_two_names_of_a_file_free_it():
 
 
 async def test_creating_in_one_directory_from_two_clients_does_not_conflict():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         async with trio.open_nursery() as nursery:
             for n in range(50):
@@ -301,7 +301,7 @@ async def test_creating_in_one_directory_from_two_clients_does_not_conflict():
 
 
 async def test_a_name_that_another_client_made_is_found_at_once():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             made = await a.mkdir(1, b"d%d" % n, 0o755)
@@ -319,7 +319,7 @@ def test_the_cache_of_name_hashes_is_bounded():
 
 
 async def test_a_removal_returns_the_attributes_of_the_removed_file():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 10)
         await fs.link(ino, 1, b"g")
@@ -337,7 +337,7 @@ async def test_a_removal_returns_the_attributes_of_the_removed_file():
 
 async def test_a_lookup_shows_the_mode_that_another_client_has_just_set():
     """Its name is pushed here before its mode is: a copied program could not be run."""
-    leader = new_home()
+    leader = new_leader()
     leader.latency = 0.01
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         for n in range(10):

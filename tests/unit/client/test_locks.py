@@ -12,7 +12,7 @@ from dfs.client.session.lock_client import LockMode
 from dfs.errors import FsError
 from dfs.volume.lock_requests import DONE, FREE, QUEUED, TAKE, WAIT, make_request
 from dfs.volume.locks import EXCLUSIVE, LockTarget, RangeLock
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file
 
 
 async def opened(fs, name=b"file"):
@@ -27,7 +27,7 @@ async def refused(number, work):
 
 
 async def test_an_exclusive_client_locks_without_requests():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1))
@@ -39,7 +39,7 @@ async def test_an_exclusive_client_locks_without_requests():
 
 async def test_locks_are_local_if_the_leader_does_not_support_them():
     """This is the behaviour of releases without cluster-wide locks."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1, start=0, end=9))
         await refused(errno.EAGAIN, fs.lock(two, LockClaim(2), wait=False))
@@ -76,7 +76,7 @@ async def test_a_local_waiter_is_served_by_an_unlock_recorded_earlier():
 
 async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored():
     """The leader forgets the grant, because the resent state does not include it."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         handle, locks = await opened(fs), fs.session.locks
         router, resending, heard = fs.session._state.router, trio.Event(), trio.Event()
         asked = router.ask
@@ -109,7 +109,7 @@ async def test_a_grant_that_arrives_while_the_locks_are_being_resent_is_ignored(
 
 async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
     """Otherwise another local program would get the same lock."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         one, two, locks = await opened(fs), await opened(fs, b"other"), fs.session.locks
         router = fs.session._state.router
         asked = router.ask
@@ -134,7 +134,7 @@ async def test_the_lock_table_is_not_local_while_a_grant_is_undelivered():
 
 
 async def test_writes_are_committed_before_the_lock_is_released():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         handle = await opened(fs)
         file = fs.handles.file(handle).file
         for give_up in (
@@ -150,7 +150,7 @@ async def test_writes_are_committed_before_the_lock_is_released():
 
 
 async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs)
         await fs.lock(handle, LockClaim(1, start=0, end=9))
@@ -167,7 +167,7 @@ async def test_writes_that_fail_to_commit_at_unlock_are_not_committed_later():
 
 
 async def test_files_that_were_locked_when_the_session_was_lost_are_refused_until_unlocked():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         handle, other = await opened(fs), await opened(fs, b"other")
         await fs.lock(handle, LockClaim(1))
@@ -202,7 +202,7 @@ async def test_files_that_were_locked_when_the_session_was_lost_are_refused_unti
 
 
 async def test_truncated_data_does_not_return_when_the_lock_is_lost():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         handle = await opened(fs)
         await fs.lock(handle, LockClaim(1))
@@ -222,7 +222,7 @@ async def test_truncated_data_does_not_return_when_the_lock_is_lost():
 
 
 async def test_a_local_downgrade_admits_waiters_and_too_many_locks_are_refused(monkeypatch):
-    async with filesystem(new_home(), mode="rwx") as fs:
+    async with filesystem(new_leader(), mode="rwx") as fs:
         one, two = await opened(fs), await opened(fs)
         await fs.lock(one, LockClaim(1))
         with trio.fail_after(5):

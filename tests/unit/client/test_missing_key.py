@@ -7,11 +7,11 @@ import pytest
 from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
 from dfs.volume import items
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
 
 async def test_files_of_an_encrypted_volume_are_not_opened_for_writing_without_the_key():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, ROOT_INO, b"old", b"content")
         secret = items.encode_secret(bytes(16), 15, bytes(60))

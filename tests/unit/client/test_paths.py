@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.client import paths
 from dfs.client.treeremoval import remove_tree
 from dfs.errors import FsError
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 
 async def fails(code, call):
@@ -20,7 +20,7 @@ async def fails(code, call):
 
 
 async def test_paths_are_resolved():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         d = await paths.make_directories(fs, b"/a/b/c")
         assert (await paths.make_directories(fs, b"a/b/c")).ino == d.ino
         await paths.write_path(fs, b"/a/b/c/f", b"hello")
@@ -43,7 +43,7 @@ async def test_paths_are_resolved():
 
 
 async def test_walking_counting_and_removing():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await paths.make_directories(fs, b"/t/x/y")
         for n in range(5):
             await paths.write_path(fs, b"/t/x/f%d" % n, bytes(n))
@@ -62,7 +62,7 @@ async def test_walking_counting_and_removing():
 @pytest.mark.full
 async def test_removing_goes_deeper_than_the_recursion_limit():
     """Each entry that cannot be removed is reported once, and its parents are kept."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         at, depth = ROOT_INO, sys.getrecursionlimit() + 50
         for _ in range(depth):
             at = (await fs.mkdir(at, b"d", 0o755)).ino
@@ -71,7 +71,7 @@ async def test_removing_goes_deeper_than_the_recursion_limit():
 
 
 async def test_removing_continues_after_an_error(monkeypatch):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for path in (b"/t/a/1", b"/t/b/stays", b"/t/b/gone", b"/t/c/3"):
             await paths.make_directories(fs, path)
         real, reported = fs.rmdir, []
@@ -93,7 +93,7 @@ async def test_removing_continues_after_an_error(monkeypatch):
 
 
 async def test_streaming_in_and_out():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         data = bytes(range(256)) * 20_000
         assert await paths.put_file(fs, b"/f", io.BytesIO(data)) == len(data)
         out = io.BytesIO()

@@ -33,14 +33,14 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.support.clusters.fakecluster import FakeCluster
 
 
-def new_home():
+def new_leader():
     leader = FakeLeader()
     leader.create(SYSTEM_VOLUME, {"salt": bytes(16), "name": "system"})
     return leader
 
 
 async def test_a_volume_is_created_listed_opened_and_deleted():
-    leader = new_home()
+    leader = new_leader()
     cluster = leader.client()
     async with open_registry(cluster) as registry:
         made = await registry.create("home", {"compress": False})
@@ -64,7 +64,7 @@ async def test_a_volume_is_created_listed_opened_and_deleted():
 
 
 async def test_an_interrupted_creation_resumes():
-    leader = new_home()
+    leader = new_leader()
     cluster = leader.client()
     real = leader.handle
 
@@ -90,7 +90,7 @@ async def test_an_interrupted_creation_resumes():
 
 @pytest.mark.parametrize("quotas", [(1, 1), (1, 2)])
 async def test_only_one_of_two_concurrent_creations_succeeds(quotas):
-    leader = new_home()
+    leader = new_leader()
     made, refused = [], []
 
     async def create(seed, quota):
@@ -109,7 +109,7 @@ async def test_only_one_of_two_concurrent_creations_succeeds(quotas):
 
 
 async def test_a_volume_in_use_is_deleted_by_force_only():
-    leader = new_home()
+    leader = new_leader()
     cluster = leader.client()
     async with open_registry(cluster) as registry:
         made = await registry.create("v")
@@ -125,7 +125,7 @@ async def test_a_volume_in_use_is_deleted_by_force_only():
 
 
 async def test_only_one_of_two_concurrent_deletions_succeeds():
-    leader = new_home()
+    leader = new_leader()
     outcomes = []
 
     async def delete(seed):
@@ -144,7 +144,7 @@ async def test_only_one_of_two_concurrent_deletions_succeeds():
 
 
 async def test_an_interrupted_deletion_resumes():
-    leader = new_home()
+    leader = new_leader()
     async with open_registry(leader.client()) as registry:
         made = await registry.create("v")
         await leader.handle("vol.delete", (made.volume_id, False, ""))
@@ -153,7 +153,7 @@ async def test_an_interrupted_deletion_resumes():
 
 
 async def test_older_replicas_still_protect_a_volume_with_a_writer_from_deletion():
-    leader = new_home()
+    leader = new_leader()
     cluster = leader.client()
     leader._delete = None  # as if it did not know the method
     async with open_registry(cluster) as registry:
@@ -167,7 +167,7 @@ async def test_older_replicas_still_protect_a_volume_with_a_writer_from_deletion
 
 @pytest.mark.parametrize("force", [False, True])
 async def test_a_volume_whose_replicas_are_gone_is_deleted_only_by_force(force):
-    leader = new_home()
+    leader = new_leader()
     cluster = leader.client()
     real = leader.handle
 
@@ -207,7 +207,7 @@ async def test_a_restricted_user_lists_only_the_granted_volumes():
 
 @pytest.mark.parametrize("name", ["", "-a", "a/b", "a b", "x" * 64, "ä"])
 async def test_invalid_volume_names_are_refused(name):
-    async with open_registry(new_home().client()) as registry:
+    async with open_registry(new_leader().client()) as registry:
         with pytest.raises(InvalidArgument):
             await registry.create(name)
 

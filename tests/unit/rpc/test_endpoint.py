@@ -74,7 +74,7 @@ async def test_a_client_disconnect_is_not_logged(caplog):
             await client.call(address, "ping", timeout=5)
             others.cancel_scope.cancel()
         with trio.fail_after(5):
-            while not server.statistics()["closed"]:  # noqa: ASYNC110 - nobody is told
+            while not server.statistics()["closed"]:  # noqa: ASYNC110 - no event is set
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
     assert not caplog.records

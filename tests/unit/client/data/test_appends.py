@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dfs.errors import FsError
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
 
 def lines(who, count, size=1):
@@ -27,7 +27,7 @@ def judge(content, wanted, *, excused=()):
 @pytest.mark.parametrize("size", [1, 700, 3000])
 @pytest.mark.parametrize("sync", [True, False])
 async def test_concurrent_appends_lose_nothing_and_all_finish(size, sync):
-    leader = new_home()
+    leader = new_leader()
     wanted = [lines(who, 40, size) for who in range(4)]
     async with filesystem(leader, seed=9) as fs:
         ino = await write_file(fs, 1, b"log", b"")
@@ -52,7 +52,7 @@ async def test_concurrent_appends_lose_nothing_and_all_finish(size, sync):
 
 
 async def test_an_append_lands_after_the_earlier_appends_of_other_clients():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"0")
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
@@ -81,7 +81,7 @@ async def test_an_append_lands_after_the_earlier_appends_of_other_clients():
 
 async def test_an_append_split_into_two_requests_stays_contiguous():
     """The kernel splits a write at a page boundary, and a commit may happen between the parts."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"")
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
@@ -110,7 +110,7 @@ async def test_an_append_split_into_two_requests_stays_contiguous():
 
 
 async def test_large_appends_are_whole():
-    leader = new_home()
+    leader = new_leader()
     parts = [bytes([65 + n]) * 3_000_001 for n in range(4)]
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"log", b"")
@@ -133,7 +133,7 @@ async def test_large_appends_are_whole():
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_lost_answer_doubles_nothing(seed):
     """Sessions end during commits. The line of a writer that gets EIO appears at most once."""
-    leader, rnd = new_home(), random.Random(seed)
+    leader, rnd = new_leader(), random.Random(seed)
     wanted, excused = [lines(who, 60) for who in range(2)], set()
     async with filesystem(leader, seed=9) as fs:
         ino = await write_file(fs, 1, b"log", b"")
@@ -168,7 +168,7 @@ async def test_a_lost_answer_doubles_nothing(seed):
 
 
 async def test_an_unknown_outcome_is_reported_to_every_appender():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=9) as fs, filesystem(leader, deadline=3.0) as own:
         ino = await write_file(fs, 1, b"log", b"")
         handles = [await own.open(ino, writable=True) for _ in range(4)]

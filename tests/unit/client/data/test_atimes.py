@@ -6,11 +6,11 @@ import pytest
 
 from dfs.client.data.atimes import DAY, AccessTimes
 from dfs.errors import FsError
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 
 
 async def test_atime_is_updated_when_older_than_a_change_or_a_day():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
         now = fs.session.cluster.clock.time_ns()
@@ -29,7 +29,7 @@ async def test_atime_is_updated_when_older_than_a_change_or_a_day():
 
 
 async def test_atime_is_visible_at_once_and_committed_later():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
         gone = await write_file(fs, 1, b"g", b"x")
@@ -53,7 +53,7 @@ async def test_atime_is_visible_at_once_and_committed_later():
 
 
 async def test_an_atime_that_was_set_meanwhile_is_kept():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         times = AccessTimes(fs.session)
         ino = await write_file(fs, 1, b"f", b"x")
         times.record_access(await fs.getattr(ino))

@@ -15,7 +15,7 @@ from dfs.client.data.contents import (
 )
 from dfs.volume import extents, items
 from tests.support.plugins.pinned import violates
-from tests.unit.client.support import filesystem, new_home, read_file
+from tests.unit.client.support import filesystem, new_leader, read_file
 
 PAGE = 4096
 
@@ -27,7 +27,7 @@ async def test_small_appends_are_not_written_again_and_again(monkeypatch, share,
     monkeypatch.setattr(
         compaction, "SESSION_IDLE_TIMEOUT", 0.3
     )  # often, although the writes never pause
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         data = random.Random(1).randbytes(700 * PAGE)
         attr, fh = await fs.create(1, b"log", 0o644)
@@ -54,7 +54,7 @@ async def test_a_compaction_that_joins_everything_is_detected(monkeypatch):
 
 @pytest.mark.full
 async def test_the_extents_of_a_range_are_found_among_many():
-    leader = new_home()
+    leader = new_leader()
     rng = random.Random(2)
     async with filesystem(leader) as fs:
         attr = await fs.mknod(1, b"a", 0o100644)
@@ -91,7 +91,7 @@ async def test_the_extents_of_a_range_are_found_among_many():
 
 @pytest.mark.full
 async def test_compaction_only_briefly_delays_a_writer_that_syncs_constantly():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
         while not fs.session.commits_locally:
@@ -127,7 +127,7 @@ async def test_files_that_are_written_together_are_compacted_one_after_the_other
         return await rewrite(self, ino, *args)
 
     monkeypatch.setattr(compaction.Compactor, "_rewrite", watched)
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         made = [await fs.create(1, b"%d" % n, 0o644) for n in range(4)]
         data = random.Random(5).randbytes(1000 * PAGE)
@@ -163,7 +163,7 @@ async def write_scattered(fs, seconds, low, high):
 
 @pytest.mark.full
 async def test_scattered_writes_are_compacted_after_they_end():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 2 * items.MAX_EXTENT
         attr, fh, content, at = await write_scattered(fs, compaction.FILE_IDLE_TIMEOUT - 2, 0, size)
         assert at is None
@@ -176,7 +176,7 @@ async def test_scattered_writes_are_compacted_after_they_end():
 
 @pytest.mark.full
 async def test_a_continuously_written_file_is_compacted_meanwhile():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 2 * items.MAX_EXTENT
         attr, fh, content, at = await write_scattered(fs, compaction.FILE_IDLE_TIMEOUT + 4, 0, size)
         assert at is not None
@@ -219,7 +219,7 @@ async def test_mutants_of_the_compaction_timing_are_detected(monkeypatch, mutant
 
 @pytest.mark.full
 async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 12 * items.MAX_EXTENT
         attr, fh, content, at = await write_scattered(fs, 3, size - items.MAX_EXTENT, size)
         for page in range(0, items.MAX_EXTENT, 2 * PAGE):
@@ -236,7 +236,7 @@ async def test_a_range_that_becomes_crowded_while_another_waits_is_compacted_too
 async def test_compaction_only_briefly_delays_other_changes(monkeypatch):
     """Files are made all the while, without a sync: a window is compacted every few seconds."""
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 8 * items.MAX_EXTENT
         attr, fh, content, _ = await write_scattered(fs, 3, 0, size)
         began, joined = trio.current_time() + compaction.FILE_IDLE, []
@@ -253,7 +253,7 @@ async def test_compaction_only_briefly_delays_other_changes(monkeypatch):
 
 async def test_windows_with_many_extents_are_named():
     rng, size = random.Random(5), items.MAX_EXTENT
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         attr = await fs.mknod(1, b"a", 0o100644)
         placed = [extents.inline(0, b"z")]
         for _ in range(600):

@@ -15,7 +15,7 @@ from tests.support.plugins.pinned import violates
 from tests.unit.client.support import (
     VOLUME,
     filesystem,
-    new_home,
+    new_leader,
     read_file,
     revoke_and_change,
     write_file,
@@ -30,7 +30,7 @@ async def extents_of(fs, ino):
 
 
 async def test_a_small_file_is_inline_and_costs_two_commits():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         before = leader.calls["vol.commit"]
         ino = await write_file(fs, 1, b"a", b"x" * 4096)
@@ -43,7 +43,7 @@ async def test_a_small_file_is_inline_and_costs_two_commits():
 
 
 async def test_small_appends_do_not_pile_up_as_items():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"log", 0o644)
         for n in range(200):
@@ -56,7 +56,7 @@ async def test_small_appends_do_not_pile_up_as_items():
 
 
 async def test_whole_windows_are_uploaded_before_a_sync():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         for n in range(13):
@@ -71,7 +71,7 @@ async def test_whole_windows_are_uploaded_before_a_sync():
 
 
 async def test_a_commit_never_names_a_chunk_that_is_not_durable():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         seen = []
         real = leader.handle
@@ -93,7 +93,7 @@ async def test_a_commit_never_names_a_chunk_that_is_not_durable():
 
 
 async def test_scattered_writes_share_chunks_and_read_back():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         rng = random.Random(1)
         whole = bytearray(rng.randbytes(6 * MIB))
@@ -114,7 +114,7 @@ async def test_scattered_writes_share_chunks_and_read_back():
 
 
 async def test_writes_during_a_commit_are_kept():
-    leader = new_home()
+    leader = new_leader()
     leader.chunks.delay = 0.05
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -134,7 +134,7 @@ async def test_writes_during_a_commit_are_kept():
 @pytest.mark.parametrize("over", [(0, 100_000), (0, 200_000), (10, 99_980)])
 async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_form(over):
     """A file that changes faster than its chunks are stored is durable after fsync nevertheless."""
-    leader = new_home()
+    leader = new_leader()
     leader.chunks.delay = 0.05
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -151,7 +151,7 @@ async def test_data_overwritten_during_its_commit_is_committed_in_its_earlier_fo
 
 
 async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
-    leader = new_home()
+    leader = new_leader()
     leader.chunks.delay = 0.05
     data = b"abcd" * 2000
     async with filesystem(leader) as fs:
@@ -166,7 +166,7 @@ async def test_equal_bytes_written_again_elsewhere_survive_a_commit():
 
 
 async def test_dirty_data_is_committed_after_a_second():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
@@ -176,7 +176,7 @@ async def test_dirty_data_is_committed_after_a_second():
 
 
 async def test_a_write_back_error_is_reported_once_and_the_data_is_kept():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         leader.chunks.broken = True
@@ -194,7 +194,7 @@ async def test_a_write_back_error_is_reported_once_and_the_data_is_kept():
 
 
 async def test_a_full_cluster_is_enospc_at_close():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         leader.chunks.full = True
@@ -208,7 +208,7 @@ async def test_a_full_cluster_is_enospc_at_close():
 
 
 async def test_holes_read_as_zeros_and_truncation_discards_data():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"end", at=9 * MIB)
         assert (await fs.getattr(ino)).size == 9 * MIB + 3
@@ -226,7 +226,7 @@ async def test_holes_read_as_zeros_and_truncation_discards_data():
 
 
 async def test_a_deleted_open_file_is_readable_until_its_last_close():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         one, two = await fs.open(ino, writable=True), await fs.open(ino)
@@ -243,7 +243,7 @@ async def test_a_deleted_open_file_is_readable_until_its_last_close():
 
 
 async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, flush=False) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         await fs.open(ino)
@@ -256,7 +256,7 @@ async def test_orphans_of_a_dead_client_are_purged_by_the_next_only_writer():
 
 
 async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", random.Random(1).randbytes(20 * MIB))
     leader.chunks.delay = 0.010
@@ -272,7 +272,7 @@ async def test_a_sequential_reader_reads_ahead_and_fetches_everything_once():
 
 
 async def test_readers_of_one_chunk_share_a_fetch():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"z" * MIB)
         fh = await fs.open(ino)
@@ -284,7 +284,7 @@ async def test_readers_of_one_chunk_share_a_fetch():
 
 
 async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", bytes(64 * MIB))
     async with filesystem(leader, seed=1, cache_bytes=8 * MIB) as fs:
@@ -307,7 +307,7 @@ async def test_a_scattered_reader_does_not_fetch_whole_megabytes():
 
 
 async def test_close_to_open_between_two_clients():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"0" * 100_000)
         for n in range(1, 10):
@@ -321,7 +321,7 @@ async def test_close_to_open_between_two_clients():
 
 
 async def test_a_lost_session_fails_dirty_files_once_and_keeps_their_data():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"hello")
@@ -343,7 +343,7 @@ async def remove_at_once(fs, name):
 
 
 async def test_a_file_that_an_older_program_removed_is_stale():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"0")
         fh = await a.open(ino, writable=True)
@@ -359,7 +359,7 @@ async def test_a_file_that_an_older_program_removed_is_stale():
 
 
 async def test_a_writer_that_is_faster_than_the_cluster_waits():
-    leader = new_home()
+    leader = new_leader()
     leader.chunks.delay = 0.5
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -372,7 +372,7 @@ async def test_a_writer_that_is_faster_than_the_cluster_waits():
 
 
 async def test_a_fragmented_file_is_compacted_without_changing_its_content():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         rng = random.Random(2)
         whole = bytearray(rng.randbytes(6 * MIB))
@@ -397,7 +397,7 @@ async def test_a_fragmented_file_is_compacted_without_changing_its_content():
 async def test_compaction_never_undoes_concurrent_writes(monkeypatch):
     monkeypatch.setattr(compaction, "SESSION_IDLE_TIMEOUT", 0.01)  # it does not wait
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"a", bytes(MIB))
         one, two = await a.open(ino, writable=True), await b.open(ino, writable=True)
@@ -430,7 +430,7 @@ async def test_a_compaction_that_does_not_recheck_is_detected(monkeypatch):
 
 async def test_two_first_contents_of_a_file_conflict():
     """The first write to a file reads no extents, and relies on being the first."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.release(fh)
@@ -461,7 +461,7 @@ async def meanwhile(first, *others, after=0.02):
 
 async def test_a_file_is_never_seen_half_truncated():
     """The committed and the uncommitted data are truncated together."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
@@ -485,7 +485,7 @@ async def test_a_file_is_never_seen_half_truncated():
 
 
 async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
@@ -505,7 +505,7 @@ async def test_a_write_beyond_a_running_truncation_is_ordered_after_it():
 @pytest.mark.parametrize(("append", "size"), [(False, 3), (False, 9), (True, 3)])
 async def test_data_below_a_truncation_is_committed_with_it(append, size):
     """Zeros in its place would match neither the old nor the new content."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         attr, handle = await fs.create(1, b"f", 0o644)
         await (fs.append(handle, b"abcdef") if append else fs.write(handle, 0, b"abcdef"))
@@ -516,7 +516,7 @@ async def test_data_below_a_truncation_is_committed_with_it(append, size):
 
 
 async def test_a_failed_truncation_keeps_the_written_data():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
         fh = await fs.open(ino, writable=True)
@@ -546,7 +546,7 @@ async def test_a_mutant_that_loses_data_in_a_failed_truncation_is_detected(monke
 
 async def test_fsync_beside_a_truncation_waits_for_it():
     """What was written before is durable then, or durably cut."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fh = await fs.open(ino, writable=True)
@@ -565,7 +565,7 @@ async def test_fsync_beside_a_truncation_waits_for_it():
 
 
 async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 20_000)
         fs.rpc.delay = 0.1
@@ -588,7 +588,7 @@ async def test_an_open_during_a_truncation_does_not_see_the_removed_data_later()
 
 
 async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"a" * 100)
@@ -601,7 +601,7 @@ async def test_earlier_writes_do_not_set_back_the_time_of_a_truncation():
 
 async def test_data_discarded_during_its_upload_is_not_committed():
     """The session was lost with the write lease: others may have changed the file since."""
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 50_000)
@@ -633,7 +633,7 @@ async def test_data_discarded_during_its_upload_is_not_committed():
 
 @pytest.mark.parametrize("how", ["close", "chmod", "utimes"])
 async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(how):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         other = await fs.open(attr.ino, writable=True)
@@ -654,7 +654,7 @@ async def test_close_and_chmod_do_not_consume_the_error_that_fsync_must_report(h
 
 
 async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"x" * 10_000)
         fh = await fs.open(ino)
@@ -666,7 +666,7 @@ async def test_a_file_that_is_closed_while_its_last_name_is_removed_is_purged():
 
 
 async def test_an_unmount_commits_all_files_though_one_cannot_be():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         stale = await write_file(a, 1, b"gone", b"0")
         fh = await a.open(stale, writable=True)
@@ -688,7 +688,7 @@ async def test_an_unmount_commits_all_files_though_one_cannot_be():
 
 
 async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
-    leader = new_home()
+    leader = new_leader()
     leader.chunks.delay = 0.5
     async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
@@ -702,7 +702,7 @@ async def test_a_file_that_is_written_over_and_over_does_not_fill_the_memory():
 async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(monkeypatch):
     for module in ("dirty", "writeback"):
         monkeypatch.setattr(f"dfs.client.data.{module}.MAX_DIRTY", 100_000)
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         stale = await write_file(a, 1, b"gone", b"0")
         one = await a.open(stale, writable=True)
@@ -722,7 +722,7 @@ async def test_an_error_of_one_file_is_not_reported_to_the_writer_of_another(mon
 
 
 async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         real = fs._chunks.put_prepared
@@ -754,7 +754,7 @@ async def test_a_client_that_ends_commits_no_chunk_that_was_not_stored():
 
 @pytest.mark.parametrize("many", [True, False])
 async def test_many_pieces_are_committed_early(many):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await trio.sleep(2 * writeback.MAX_AGE)
         for n in range(writeback.MAX_SEGMENTS + 1 if many else writeback.MAX_SEGMENTS // 2):
@@ -768,7 +768,7 @@ async def test_many_pieces_are_committed_early(many):
 
 @pytest.mark.full
 async def test_many_pieces_that_cannot_be_stored_are_not_tried_again_at_once():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         leader.chunks.full = True
@@ -793,7 +793,7 @@ LAST = items.MAX_OFFSET
 
 
 async def test_offsets_at_the_limits():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         for at, length, code in [
@@ -835,7 +835,7 @@ async def test_offsets_at_the_limits():
 
 
 async def test_an_open_that_cannot_truncate_leaves_nothing_open():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, deadline=2.0) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * 100)
         real = fs.files.truncator.truncate
@@ -857,7 +857,7 @@ async def test_an_open_that_cannot_truncate_leaves_nothing_open():
 async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(monkeypatch):
     monkeypatch.setattr(extents, "MAX_PATCHED", 0)
     monkeypatch.setattr(contents, "FRAGMENTED", 2)
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * MIB)
         for _ in range(3):
@@ -877,7 +877,7 @@ async def test_a_file_may_be_closed_and_opened_while_it_waits_for_compaction(mon
 
 @pytest.mark.parametrize("length", [100_000, 3 * MIB])
 async def test_a_failed_fetch_does_not_shorten_a_read(length):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"a", b"a" * length)
         fh = await fs.open(ino)

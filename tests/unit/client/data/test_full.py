@@ -19,7 +19,7 @@ from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError
 from tests.support.plugins.pinned import violates
 from tests.unit.client.session.lease_holders import delegating, hold, holder
-from tests.unit.client.support import VOLUME, filesystem, names, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, names, new_leader, read_file, write_file
 
 SOON = 1.5  # seconds
 
@@ -76,7 +76,7 @@ async def test_fsync_under_the_delegation_reports_enospc_and_the_next_one_succee
 
 @pytest.mark.parametrize("size", [100, 100_000])
 async def test_fsync_without_the_delegation_reports_enospc_and_the_next_one_succeeds(size):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         sid = fs.session.sid
         ino, fh = await dirty(fs, b"f", b"x" * size)
@@ -97,7 +97,7 @@ async def test_fsync_without_the_delegation_reports_enospc_and_the_next_one_succ
 
 async def test_a_change_accepted_before_the_disks_filled_takes_effect_once():
     """The request's outcome is unknown: its answer was lost."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, deadline=20.0) as fs:
         ino, fh = await dirty(fs, b"f", b"old" * 10)
         fs.rpc.lose_answer = 1.0
@@ -117,7 +117,7 @@ async def test_a_change_accepted_before_the_disks_filled_takes_effect_once():
 
 async def test_an_unsent_operation_is_definitely_refused():
     """The operation in flight is not refused: it waits, keeps its session and has one outcome."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, deadline=10.0) as fs:
         sid = fs.session.sid
         leader.full = {1, 2}
@@ -165,7 +165,7 @@ async def test_too_many_pending_changes_are_refused_without_waiting():
 
 @pytest.mark.parametrize("delegate", [True, False])
 async def test_an_unmount_waits_for_free_space(delegate):
-    leader = delegating() if delegate else new_home()
+    leader = delegating() if delegate else new_leader()
     opened = holder(leader) if delegate else filesystem(leader)
     async with opened as fs:
         await write_file(fs, ROOT_INO, b"before", b"1")
@@ -197,7 +197,7 @@ async def test_an_unmount_gives_up_when_no_space_is_freed():
 
 
 async def test_neither_one_full_disk_nor_unresponsive_replicas_cause_enospc():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, deadline=5.0, flush=False) as fs:
         leader.full = {2}
         assert await stalled_by_disks(fs.session.cluster, VOLUME) == ""
@@ -232,7 +232,7 @@ async def test_disks_are_not_probed_while_commits_succeed():
 
 @pytest.mark.parametrize("mode", ["rw", "ro", "rwx"])
 async def test_opening_a_session_on_full_disks_fails_without_waiting(mode):
-    leader = new_home()
+    leader = new_leader()
     leader.full = {1, 2}
     session = Session(leader.client(), VOLUME, mode=mode)
     result = await outcome(session.run)
@@ -241,7 +241,7 @@ async def test_opening_a_session_on_full_disks_fails_without_waiting(mode):
 
 
 async def test_a_lost_session_is_opened_again_when_there_is_free_space():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         await write_file(fs, ROOT_INO, b"f", b"x")
         leader.full = {1, 2, 3}

@@ -16,7 +16,7 @@ from dfs.client.session import write_lease
 from dfs.metadata.leader import requests
 from dfs.volume import commitsize, extents, items
 from dfs.volume.commitsize import TooLarge
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
 BYTES, EFFECTS = 256 << 10, 1000
 PIECE = 4000  # bytes that are stored inline with and without the write lease
@@ -37,7 +37,7 @@ def low_limits(monkeypatch):
 @contextlib.asynccontextmanager
 async def volume(delegated):
     """(file system, expected contents by inode); a second client compares them at the end."""
-    leader, expected = new_home(), {}
+    leader, expected = new_leader(), {}
     leader.delegates = delegated
     async with filesystem(leader, delegate=delegated) as fs:
         for number in range(20):

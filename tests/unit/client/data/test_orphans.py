@@ -11,7 +11,7 @@ from tests.unit.client.support import (
     VOLUME,
     filesystem,
     names,
-    new_home,
+    new_leader,
     read_file,
     write_file,
 )
@@ -31,7 +31,7 @@ async def read(fs, handle):
 @pytest.mark.parametrize("how", ["unlink", "replace"])
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, mode):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1, mode=mode) as b:
         ino = await write_file(a, 1, b"f", b"old")
         one, two = await b.open(ino), await b.open(ino, writable=mode == "rw")
@@ -58,7 +58,7 @@ async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, 
 
 @pytest.mark.full
 async def test_unused_orphans_are_purged_soon_and_in_batches():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(300):
             await write_file(a, 1, b"%d" % n, b"x")
@@ -75,7 +75,7 @@ async def test_unused_orphans_are_purged_soon_and_in_batches():
 @pytest.mark.full
 async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypatch):
     monkeypatch.setattr(orphans, "MAX_TRACKED", 30)
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         handles = []
         for n in range(200):
@@ -94,7 +94,7 @@ async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypat
 
 
 async def test_short_sessions_do_not_postpone_the_scan_forever():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1, mode="ro") as b:
         handle = await b.open(await write_file(a, 1, b"f", b"x"))
         await a.unlink(1, b"f")
@@ -108,7 +108,7 @@ async def test_short_sessions_do_not_postpone_the_scan_forever():
 
 
 async def test_a_lone_client_purges_without_extra_requests():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.unlink(1, b"f")
@@ -121,7 +121,7 @@ async def test_a_lone_client_purges_without_extra_requests():
 
 async def test_a_client_that_joins_during_a_removal_can_keep_the_file_open():
     """The removing client prepared the removal while it believed that it was alone."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a:
         ino = await write_file(a, 1, b"f", b"x")
         a.rpc.delay = 1.0
@@ -137,7 +137,7 @@ async def test_a_client_that_joins_during_a_removal_can_keep_the_file_open():
 
 
 async def test_a_file_without_a_name_is_not_opened_again():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x")
         handle = await a.open(ino)
@@ -152,7 +152,7 @@ async def test_a_file_without_a_name_is_not_opened_again():
 
 
 async def test_a_dead_client_does_not_keep_orphans_for_long():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a:
         ino = await write_file(a, 1, b"f", b"x")
         async with filesystem(leader, seed=1, flush=False) as b:
@@ -170,7 +170,7 @@ async def test_a_dead_client_does_not_keep_orphans_for_long():
 
 
 async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
-    leader = new_home(quota_bytes=100_000, quota_inodes=10)
+    leader = new_leader(quota_bytes=100_000, quota_inodes=10)
     async with filesystem(leader) as a, filesystem(leader, seed=1):
         for size, names in ((90_000, [b"f"]), (1, [b"%d" % n for n in range(9)])):
             for _ in range(3):
@@ -196,7 +196,7 @@ async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
 
 @pytest.mark.full
 async def test_removal_works_with_replicas_of_an_older_version():
-    leader = new_home()
+    leader = new_leader()
     leader.older = True
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x")
@@ -213,7 +213,7 @@ async def test_removal_works_with_replicas_of_an_older_version():
 
 
 async def test_after_a_lost_session_purged_files_are_reported_and_the_others_stay_open():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         gone, kept = [await write_file(a, 1, name, b"x") for name in (b"gone", b"kept")]
         handles = [await b.open(gone), await b.open(kept)]
@@ -235,7 +235,7 @@ async def test_after_a_lost_session_purged_files_are_reported_and_the_others_sta
 
 
 async def test_a_new_file_stays_open_if_another_client_removes_it_at_once():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         for n in range(20):
             name = b"%d" % n
@@ -260,7 +260,7 @@ async def test_a_new_file_stays_open_if_another_client_removes_it_at_once():
 
 
 async def test_a_removed_file_is_readable_by_all_clients_that_have_it_open():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         ino = await write_file(a, 1, b"f", b"x" * 10_000)
         one, two = await a.open(ino, writable=True), await b.open(ino)
@@ -280,7 +280,7 @@ async def test_a_removed_file_is_readable_by_all_clients_that_have_it_open():
 
 
 async def test_an_unnamed_file_is_purged_at_close_unless_it_was_linked():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
         before = await inodes(b)
         attr, kept = await a.create_unnamed(1, 0o640)

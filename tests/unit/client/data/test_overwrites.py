@@ -11,7 +11,7 @@ from dfs.testing.client.fake_chunks import FakeChunks
 from dfs.volume import extents
 from dfs.volume.items import MAX_EXTENT
 from tests.support.plugins.pinned import violates
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 
 PAGE = 8192
 
@@ -48,7 +48,7 @@ class Image:
 
 
 async def test_a_window_is_rewritten_only_after_many_overwrites():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         image = await Image().create(fs, 1)
         await image.overwrite(syncs=30, writes=25, pause=5)
@@ -67,7 +67,7 @@ async def test_an_eager_compaction_is_detected(monkeypatch):
 
 
 async def test_inline_overwrites_leave_the_metadata_without_a_rewrite_of_their_window():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         image = await Image().create(fs, 1)
         await image.overwrite(syncs=190, writes=1, pause=1, page=4096)
@@ -85,7 +85,7 @@ async def test_a_rewrite_is_not_wasted_if_its_window_changes_meanwhile(monkeypat
             await image.overwrite(syncs=1, writes=3, pause=0)
         return await put(self, chunk, **options)
 
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         image = await Image().create(fs, 1)
         monkeypatch.setattr(FakeChunks, "put_prepared", put_during_writes)
         await image.overwrite(syncs=2, writes=150, pause=10)
@@ -94,7 +94,7 @@ async def test_a_rewrite_is_not_wasted_if_its_window_changes_meanwhile(monkeypat
 
 
 async def test_a_read_fetches_only_the_blocks_of_the_overwrites_that_it_meets():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         image = await Image().create(fs, 4)
         await image.overwrite(syncs=5, writes=100, pause=0)

@@ -11,7 +11,7 @@ from dfs.client.data.quota import Quota
 from dfs.errors import FsError
 from dfs.volume import items
 from tests.support.plugins.pinned import violates
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
 KIB = 1 << 10
 
@@ -32,7 +32,7 @@ async def set_quota(fs, size, inodes):
 
 @pytest.mark.parametrize("delegates", [False, True])
 async def test_a_write_over_the_quota_is_refused_at_once_and_accepted_data_is_kept(delegates):
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     leader.delegates = delegates
     async with filesystem(leader, delegate=delegates) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
@@ -49,7 +49,7 @@ async def test_a_write_over_the_quota_is_refused_at_once_and_accepted_data_is_ke
 
 
 async def test_data_of_other_files_counts_against_the_quota():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs:
         one, two = [(await fs.create(1, name, 0o644))[1] for name in (b"a", b"b")]
         await fs.write(one, 0, b"x" * 70_000)
@@ -65,7 +65,7 @@ async def test_data_of_other_files_counts_against_the_quota():
 
 
 async def test_deleting_and_truncating_release_quota():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs:
         await write_file(fs, 1, b"a", b"x" * 60_000)
         ino = await write_file(fs, 1, b"b", b"x" * 40_000)
@@ -82,7 +82,7 @@ async def test_deleting_and_truncating_release_quota():
 
 
 async def test_discarded_dirty_data_releases_its_quota():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 90_000)
@@ -102,7 +102,7 @@ async def test_discarded_dirty_data_releases_its_quota():
 
 
 async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 60_000)
@@ -116,7 +116,7 @@ async def test_a_truncation_of_a_dirty_file_counts_its_bytes_once():
 
 
 async def test_holes_count_by_their_size():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         with over_quota():
@@ -127,7 +127,7 @@ async def test_holes_count_by_their_size():
 
 
 async def test_inodes_are_counted_too_the_root_among_them():
-    leader = new_home(quota_inodes=3)
+    leader = new_leader(quota_inodes=3)
     async with filesystem(leader) as fs:
         await fs.mkdir(1, b"a", 0o755)
         await fs.symlink(1, b"b", b"target")
@@ -141,7 +141,7 @@ async def test_inodes_are_counted_too_the_root_among_them():
 
 
 async def test_a_new_quota_reaches_every_client_and_overrides_the_first():
-    leader = new_home(quota_bytes=10_000)
+    leader = new_leader(quota_bytes=10_000)
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         await write_file(fs, 1, b"a", b"x" * 10_000)
         await set_quota(other, 20_000, 0)
@@ -163,7 +163,7 @@ async def test_a_new_quota_reaches_every_client_and_overrides_the_first():
 
 
 async def test_the_quota_is_read_from_a_checkpoint():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         await set_quota(fs, 10_000, 0)
         leader.checkpoint(VOLUME)
@@ -175,7 +175,7 @@ async def test_the_quota_is_read_from_a_checkpoint():
 
 
 async def test_several_clients_exceed_the_quota_only_by_their_buffers_and_lose_nothing():
-    leader = new_home(quota_bytes=100_000)
+    leader = new_leader(quota_bytes=100_000)
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         written = []
         for each, name in ((fs, b"a"), (other, b"b")):
@@ -196,7 +196,7 @@ async def test_a_volume_without_a_quota_reads_its_limits_once(monkeypatch):
     looks = []
     limits = Quota.limits
     monkeypatch.setattr(Quota, "limits", lambda self, get: looks.append(1) or limits(self, get))
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for i in range(5):
             await write_file(fs, 1, b"%d" % i, b"x" * 10 * KIB)
         assert len(looks) == 1
@@ -218,7 +218,7 @@ async def test_a_quota_without_reservations_is_detected(monkeypatch):
 
 
 async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         attr, fh = await fs.create(1, b"a", 0o644)
         await fs.write(fh, 0, b"x" * 10 * KIB)
         fs.refuse("", "3 disks are full")
@@ -252,7 +252,7 @@ async def test_a_full_cluster_refuses_new_writes_and_commits_accepted_ones():
 
 
 async def test_writes_wait_while_the_collector_frees_space():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         _, fh = await fs.create(1, b"a", 0o644)
         fs.refuse("", "3 disks are full", coming=True)
         with trio.move_on_after(10) as limit:
@@ -272,7 +272,7 @@ async def test_writes_wait_while_the_collector_frees_space():
 
 
 async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_free_space():
-    leader = new_home()
+    leader = new_leader()
     looks = []
     async with filesystem(leader) as fs:
         fs.quota.use_cluster_watch(SimpleNamespace(look=lambda: looks.append(1)))
@@ -292,7 +292,7 @@ async def test_a_chunk_that_met_a_full_disk_is_sent_again_once_there_is_free_spa
 
 async def test_lack_of_space_for_a_chunk_is_reported_although_some_servers_have_space():
     """A server is full, one is down, and the collector says that it makes room."""
-    leader = new_home()
+    leader = new_leader()
     watch = SimpleNamespace(look=lambda: None)
     async with filesystem(leader, flush=False) as fs:
         fs.quota.use_cluster_watch(watch)
@@ -308,7 +308,7 @@ async def test_lack_of_space_for_a_chunk_is_reported_although_some_servers_have_
 
 
 async def test_fsync_returns_enospc_when_the_metadata_replicas_are_full():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True, deadline=3.0) as fs:
         for i in range(4):

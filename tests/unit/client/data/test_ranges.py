@@ -8,7 +8,7 @@ import pytest
 
 from dfs.client.data import contents
 from dfs.errors import FsError
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
 KIB, MIB = 1 << 10, 1 << 20
 
@@ -25,7 +25,7 @@ async def pieces(fs, fh):
 
 
 async def test_holes_are_found():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 3 * MIB)
         fh = await fs.open(ino, writable=True)
         await fs.clear(fh, MIB, 2 * MIB)
@@ -46,7 +46,7 @@ async def test_holes_are_found():
 
 
 async def test_a_copy_costs_no_chunks_and_outlives_its_source():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         data = random.Random(1).randbytes(9 * MIB + 5)
         ino = await write_file(fs, 1, b"f", data)
@@ -63,7 +63,7 @@ async def test_a_copy_costs_no_chunks_and_outlives_its_source():
 
 
 async def test_invalid_range_operations_are_refused():
-    async with filesystem(new_home(quota_bytes=MIB)) as fs:
+    async with filesystem(new_leader(quota_bytes=MIB)) as fs:
         ino = await write_file(fs, 1, b"f", b"x" * 1000)
         reader, writer = await fs.open(ino), await fs.open(ino, writable=True)
 
@@ -95,7 +95,7 @@ def put(content, at, data):
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, delegate):
     rng = random.Random(seed)
-    async with filesystem(new_home(), delegate=delegate) as fs:
+    async with filesystem(new_leader(), delegate=delegate) as fs:
         inos = [await write_file(fs, 1, b"%d" % n, b"") for n in range(2)]
         handles = [await fs.open(ino, writable=True) for ino in inos]
         contents = [bytearray(), bytearray()]
@@ -147,7 +147,7 @@ async def test_any_sequence_of_operations_matches_a_byte_array_model(seed, deleg
 async def test_the_block_count_excludes_holes(monkeypatch, counted):
     monkeypatch.setattr(contents, "MAX_COUNTED", counted)
     rnd = random.Random(5)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         _, fh = await fs.create(1, b"f", 0o644)
         attr, to = await fs.create(1, b"g", 0o644)
         ino = attr.ino

@@ -6,7 +6,7 @@ import pytest
 
 from dfs.client.data import contents, reader
 from dfs.volume import extents
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 MIB = 1 << 20
 
@@ -38,7 +38,7 @@ def count_lookups(fs, monkeypatch):
 @pytest.mark.full
 @pytest.mark.parametrize("step", [3 * MIB + 777, MIB])
 async def test_scattered_reads_of_a_file_of_few_extents_stop_looking_them_up(monkeypatch, step):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 192 * MIB
         handle, content = await make(fs, range(0, size, step), size)
         rng = random.Random(1)
@@ -59,7 +59,7 @@ async def test_scattered_reads_of_a_file_of_few_extents_stop_looking_them_up(mon
 
 async def test_only_some_extents_of_a_fragmented_file_are_cached(monkeypatch):
     monkeypatch.setattr(reader, "MAX_CACHED", 8)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 96 * MIB
         handle, content = await make(fs, range(0, size, MIB), size)
         counted = count_lookups(fs, monkeypatch)
@@ -73,7 +73,7 @@ async def test_only_some_extents_of_a_fragmented_file_are_cached(monkeypatch):
 
 
 async def test_reading_in_order_finds_everything(monkeypatch):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         size = 80 * MIB + 123
         handle, content = await make(fs, range(0, size, MIB // 2 + 99), size)
         await fs.read(handle, 50 * MIB, 10)  # wide by now
@@ -88,7 +88,7 @@ async def test_reading_in_order_finds_everything(monkeypatch):
 @pytest.mark.full
 async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatch):
     """4096 extents, all within reach of any lookup: a read must not pay for the others."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         monkeypatch.setattr(contents, "FRAGMENTED", 1 << 30)  # no compaction
         size = 16 * MIB
         _, handle = await fs.create(1, b"f", 0o644)
@@ -124,7 +124,7 @@ async def test_a_scattered_read_of_a_crowded_file_decodes_few_extents(monkeypatc
 
 
 async def test_alternating_reads_and_writes_look_up_only_the_ranges_read(monkeypatch):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         monkeypatch.setattr(contents, "FRAGMENTED", 1 << 30)  # no compaction
         handle, content = await make(fs, range(0, 100 * 8192, 8192), MIB)
         decode, decoded = extents.decode, []

@@ -18,7 +18,7 @@ from dfs.errors import FsError, NoQuorum
 from dfs.testing.client.fake_volume import chunks_named
 from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
-from tests.unit.client.support import VOLUME, filesystem, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_leader
 
 WINDOW = 4 << 20
 
@@ -70,7 +70,7 @@ class Harness:
 @contextlib.asynccontextmanager
 async def on_chunkservers(*, client_class=ChunkClient, skew=0.0):
     """A `Harness`; wall clocks follow the virtual one, the client's is `skew` seconds ahead."""
-    rng, clock, leader = random.Random(1), SimClock(), new_home()
+    rng, clock, leader = random.Random(1), SimClock(), new_leader()
     wrong = SkewedClock(skew)
     cluster = leader.client(clock=wrong)
     async with SimNetwork(rng, clock) as network, trio.open_nursery() as nursery:
@@ -253,7 +253,7 @@ async def test_the_fake_leader_detects_a_commit_that_understates_the_age_of_its_
     monkeypatch.setattr(commits.FileCommitter, "_store_chunks", lying)
     found = pytest.RaisesExc(AssertionError, match="its commit says")
     with pytest.RaisesGroup(found, flatten_subgroups=True):
-        async with filesystem(new_home()) as fs:
+        async with filesystem(new_leader()) as fs:
             fh = await make(fs, b"a")
             await fs.write(fh, 0, bytes(100_000))
             await fs.fsync(fh)

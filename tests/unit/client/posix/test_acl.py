@@ -7,7 +7,7 @@ import pytest
 from dfs.client.posix import acl
 from dfs.client.posix.acl import ACCESS, DEFAULT, GROUP_OBJ, MASK, OTHER, USER, USER_OBJ
 from dfs.errors import FsError
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 PLAIN = [(USER_OBJ, 6, 0), (GROUP_OBJ, 4, 0), (OTHER, 4, 0)]
 NAMED = [(USER_OBJ, 7, 0), (USER, 6, 4001), (GROUP_OBJ, 5, 0), (MASK, 6, 0), (OTHER, 1, 0)]
@@ -47,7 +47,7 @@ def test_chmod_sets_permissions_and_creation_only_restricts_them():
 
 
 async def test_acls_are_created_and_removed_with_their_files():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         d = (await fs.mkdir(1, b"d", 0o755)).ino
         await fs.setxattr(d, DEFAULT, acl.encode(NAMED))
         sub = await fs.mkdir(d, b"sub", 0o777)

@@ -4,7 +4,7 @@ import pytest
 
 from dfs.base.ids import ROOT_INO
 from dfs.client.posix.privileges import CAPABILITY
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 CHANGES = {
     "write": lambda fs, _ino, fh: fs.write(fh, 0, b"new"),
@@ -19,7 +19,7 @@ CHANGES = {
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("change", CHANGES)
 async def test_a_change_removes_the_privileges_that_were_set_before_it(change, delegate):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
     async with filesystem(leader, delegate=delegate) as fs:
         attr, fh = await fs.create(ROOT_INO, b"program", 0o755)

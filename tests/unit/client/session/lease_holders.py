@@ -8,12 +8,12 @@ from dfs.base.ids import ROOT_INO
 from dfs.errors import FsError
 from tests.unit.client.support import (
     filesystem,
-    new_home,
+    new_leader,
 )
 
 
 def delegating(**params):
-    leader = new_home(**params)
+    leader = new_leader(**params)
     leader.delegates = True
     return leader
 

@@ -14,7 +14,7 @@ from tests.unit.client.support import (
     VOLUME,
     filesystem,
     names,
-    new_home,
+    new_leader,
     read_file,
     revoke_and_change,
     write_file,
@@ -33,7 +33,7 @@ async def hold(fs, name=b"warm%d"):
 
 
 def delegating():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     return leader
 
@@ -276,7 +276,7 @@ async def test_lost_changes_are_reported_on_every_affected_handle():
 
 
 async def test_files_that_an_unresponsive_session_may_have_open_are_not_purged():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1) as fs, filesystem(leader, seed=2) as silent:
         ino = await write_file(silent, ROOT_INO, b"f", b"content")
         handle = await silent.open(ino)

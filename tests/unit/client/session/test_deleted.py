@@ -8,7 +8,7 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.session.volume_deletion import mark_volume_deleted
 from dfs.errors import FsError
-from tests.unit.client.support import VOLUME, filesystem, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_leader
 
 SOON = 2.0  # seconds; a session asks for news twice a second
 
@@ -25,7 +25,7 @@ async def code(call, *args):
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_nothing_is_acknowledged_any_more(mode, delegate):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
     async with filesystem(leader, mode=mode, delegate=delegate, flush=False) as fs:
         for n in range(10):  # a client that can get the write lease has it now

@@ -9,7 +9,7 @@ from dfs.base.ids import COUNTER_BITS, ROOT_INO
 from dfs.client.session.router import ALIVE_MARGIN
 from dfs.client.session.session import DEADLINE, Session
 from dfs.errors import FsError, InUse, leaves
-from tests.unit.client.support import VOLUME, filesystem, names, new_home
+from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 
 
 async def refusal(leader, mode):
@@ -23,7 +23,7 @@ async def refusal(leader, mode):
 
 
 async def test_an_exclusive_session_writes_and_holds_the_write_lease():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, seed=1, delegate=True, mode="rwx") as fs:
         with trio.fail_after(30):
@@ -39,7 +39,7 @@ async def test_an_exclusive_session_writes_and_holds_the_write_lease():
 
 @pytest.mark.parametrize(("there", "asked"), [("rwx", "rw"), ("rwx", "rwx"), ("rw", "rwx")])
 async def test_a_client_excluded_by_a_live_session_is_refused_promptly(there, asked):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode=there):
         start = trio.current_time()
         assert "has the volume" in await refusal(leader, asked)
@@ -47,7 +47,7 @@ async def test_a_client_excluded_by_a_live_session_is_refused_promptly(there, as
 
 
 async def test_readers_are_admitted():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode="rwx") as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
         async with filesystem(leader, seed=2, mode="ro") as reader:
@@ -56,7 +56,7 @@ async def test_readers_are_admitted():
 
 @pytest.mark.parametrize("ago", [None, 3.0])
 async def test_a_session_that_may_be_dead_is_waited_for(ago):
-    leader = new_home()
+    leader = new_leader()
     dead = Session(leader.client(seed=1), VOLUME, mode="rwx")
     async with trio.open_nursery() as nursery:
         await nursery.start(dead.run)
@@ -76,7 +76,7 @@ async def test_a_session_that_may_be_dead_is_waited_for(ago):
 
 
 async def test_waiting_for_a_dead_session_times_out():
-    leader = new_home()
+    leader = new_leader()
     leader.heard_ago = None
     async with filesystem(leader, seed=1, mode="rwx"):
         start = trio.current_time()
@@ -85,7 +85,7 @@ async def test_waiting_for_a_dead_session_times_out():
 
 
 async def test_a_lost_exclusive_session_is_not_replaced():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
         await fs.mkdir(ROOT_INO, b"d", 0o755)
         reported = []
@@ -103,7 +103,7 @@ async def test_a_lost_exclusive_session_is_not_replaced():
 
 
 async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode="rwx", flush=False) as fs:
 
         async def cut(_received):
@@ -121,7 +121,7 @@ async def test_a_waiter_for_updates_is_woken_when_the_session_ends(monkeypatch):
 
 
 async def test_a_session_that_has_used_its_inode_numbers_gets_more():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode="rwx") as fs:
         fs.session._state.inodes_allocated = (1 << COUNTER_BITS) - 1
         created = await fs.mkdir(ROOT_INO, b"d", 0o755)

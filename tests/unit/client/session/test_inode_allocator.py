@@ -8,7 +8,7 @@ import trio
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Busy, FsError
-from tests.unit.client.support import VOLUME, filesystem, names, new_home
+from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 
 RANGE = 7  # inode numbers with one prefix
 
@@ -32,7 +32,7 @@ async def refuse(*_):
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_closed_files_survive_many_changes_of_the_prefix(mode):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, seed=1, delegate=True, mode=mode) as fs:
         inos = {await create(fs, b"%d" % n) for n in range(50)}
@@ -45,7 +45,7 @@ async def test_closed_files_survive_many_changes_of_the_prefix(mode):
 
 
 async def test_concurrent_creations_take_no_numbers_of_the_next_session():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1) as first, filesystem(leader, seed=2) as second:
         await create(second, b"kept")
         async with trio.open_nursery() as nursery:
@@ -57,7 +57,7 @@ async def test_concurrent_creations_take_no_numbers_of_the_next_session():
 
 
 async def test_a_transaction_that_runs_out_of_numbers_runs_again():
-    async with filesystem(new_home(), seed=1) as fs:
+    async with filesystem(new_leader(), seed=1) as fs:
         mint = fs.session.mint_ino
         inos = [mint() for _ in range(RANGE - 1)]
         inos += await fs.session.transact(lambda _: [mint(), mint()])
@@ -65,7 +65,7 @@ async def test_a_transaction_that_runs_out_of_numbers_runs_again():
 
 
 async def test_creation_fails_cleanly_while_the_leader_grants_no_numbers(monkeypatch):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, mode="rwx") as fs:
         with monkeypatch.context() as patch:
             patch.setattr(leader, "_open", refuse)
@@ -79,7 +79,7 @@ async def test_creation_fails_cleanly_while_the_leader_grants_no_numbers(monkeyp
 
 
 async def test_a_lost_session_drops_its_spare_prefix():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1) as fs:
         for n in range(RANGE - 1):
             await create(fs, b"old%d" % n)
@@ -92,7 +92,7 @@ async def test_a_lost_session_drops_its_spare_prefix():
 
 
 async def test_a_reservation_closes_its_session_after_failed_attempts(monkeypatch):
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1) as fs:
         with monkeypatch.context() as patch:
             patch.setattr(leader, "_close", refuse)

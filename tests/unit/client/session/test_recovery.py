@@ -7,7 +7,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.client.session.session import Session
 from dfs.errors import UnknownMethod
 from dfs.testing.client.fake_cluster import FakeLeader
-from tests.unit.client.support import VOLUME, filesystem, names, new_home
+from tests.unit.client.support import VOLUME, filesystem, names, new_leader
 
 
 class Successor(SessionRecovery):
@@ -30,7 +30,7 @@ async def dead(leader, mode):
 
 
 async def test_a_successor_opens_at_once_and_names_the_dead_session_only_once():
-    leader = new_home()
+    leader = new_leader()
     successor = Successor(await dead(leader, "rwx"))
     start = trio.current_time()
     async with filesystem(leader, seed=2, mode="rw", succession=successor) as fs:
@@ -49,7 +49,7 @@ async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):
         raise UnknownMethod("vol.succeed")
 
     monkeypatch.setattr(FakeLeader, "_succeed", unknown)
-    leader = new_home()
+    leader = new_leader()
     leader.heard_ago = None
     successor = Successor(await dead(leader, "rwx"))
     start = trio.current_time()
@@ -68,7 +68,7 @@ async def test_a_leader_of_an_older_version_is_asked_as_before(monkeypatch):
 
 async def test_only_the_results_of_the_newest_ended_sessions_are_kept(monkeypatch):
     monkeypatch.setattr("dfs.client.session.watcher.MAX_LAST_COMMITS", 2)
-    leader, successor = new_home(), Successor()
+    leader, successor = new_leader(), Successor()
     async with filesystem(leader, mode="rw", succession=successor) as fs:
         for _ in range(4):
             successor.predecessors = (successor.asked[-1],)

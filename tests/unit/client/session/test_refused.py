@@ -7,7 +7,7 @@ import trio
 
 from dfs.base.ids import ROOT_INO
 from dfs.errors import Forbidden, FsError
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 SOON = 3.0  # seconds
 
@@ -15,7 +15,7 @@ SOON = 3.0  # seconds
 @pytest.mark.parametrize("mode", ["rw", "ro"])
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_a_refused_client_fails_fast_and_continues_once_it_is_readmitted(mode, delegate):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
     real, asked = leader.handle, []
 

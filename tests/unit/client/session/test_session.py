@@ -14,7 +14,7 @@ from dfs.errors import FsError, NotFound
 from dfs.volume import items
 from tests.support.plugins.pinned import violates
 from tests.unit.client.session.size_counter import increment, size_of
-from tests.unit.client.support import VOLUME, filesystem, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_leader
 
 
 def set_item(n, value=b"v"):
@@ -48,7 +48,7 @@ async def gather(*calls):
 
 
 async def test_transactions_that_are_ready_together_share_a_request():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as s:
         await gather(*(lambda n=n: s.transact(set_item(n)) for n in range(100)))
         stats = s.statistics()
@@ -58,7 +58,7 @@ async def test_transactions_that_are_ready_together_share_a_request():
 
 
 async def test_conflicting_transactions_of_one_session_run_again_without_a_round_trip():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as s:
         got = await gather(*(lambda: s.transact(increment(7)) for _ in range(20)))
         assert sorted(got) == list(range(1, 21))
@@ -67,7 +67,7 @@ async def test_conflicting_transactions_of_one_session_run_again_without_a_round
 
 
 async def test_two_sessions_never_lose_an_update():
-    leader = new_home()
+    leader = new_leader()
     async with two_sessions(leader) as (a, b):
         calls = [lambda s=s: s.transact(increment(7)) for s in (a, b) for _ in range(25)]
         await gather(*calls)
@@ -77,7 +77,7 @@ async def test_two_sessions_never_lose_an_update():
 
 
 async def test_lost_replies_are_retried_and_nothing_is_applied_twice():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(seed=3), VOLUME) as s:
         s.cluster.rpc.lose_answer = s.cluster.rpc.lose_request = 0.3
         for n in range(1, 30):
@@ -86,7 +86,7 @@ async def test_lost_replies_are_retried_and_nothing_is_applied_twice():
 
 
 async def test_another_replica_is_asked_when_one_is_down():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as s:
         s.cluster.rpc.down = {1}
         assert await s.transact(increment(7)) == 1
@@ -95,7 +95,7 @@ async def test_another_replica_is_asked_when_one_is_down():
 
 
 async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
-    leader = new_home()
+    leader = new_leader()
 
     def exclusive(txn):
         if txn.get(items.inode_key(7)) is not None:
@@ -117,7 +117,7 @@ async def test_an_error_is_only_raised_when_the_leader_confirms_what_was_read():
 
 
 async def test_a_stale_view_serves_no_reads_and_fails_with_eio():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME, deadline=5.0) as s:
         await s.transact(increment(7))
         s.cluster.rpc.down = {1, 2, 3}
@@ -135,7 +135,7 @@ async def test_a_stale_view_serves_no_reads_and_fails_with_eio():
 
 
 async def test_at_the_deadline_a_commit_fails_once_and_a_new_session_takes_over():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME, deadline=4.0) as s:
         fenced = []
         s.on_fenced(lambda *_: fenced.append(s.sid))
@@ -159,7 +159,7 @@ async def test_each_refresh_waits_for_one_deadline_from_its_own_start():
             await s.refresh()
         assert 20 <= trio.current_time() - began < 23
 
-    async with open_session(new_home().client(), VOLUME, deadline=20.0) as s:
+    async with open_session(new_leader().client(), VOLUME, deadline=20.0) as s:
         s.cluster.rpc.down = {1, 2, 3}
         async with trio.open_nursery() as nursery:
             for after in (0, 1, 10, 19, 25):
@@ -167,7 +167,7 @@ async def test_each_refresh_waits_for_one_deadline_from_its_own_start():
 
 
 async def test_a_fenced_session_is_replaced_and_operations_go_on():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as s:
         changes = []
         s.on_change(changes.append)
@@ -182,7 +182,7 @@ async def test_a_fenced_session_is_replaced_and_operations_go_on():
 
 @pytest.mark.full
 async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_waiters():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(seed=1), VOLUME) as a:
         await gather(*(lambda n=n: a.transact(set_item(n)) for n in range(2000)))
         leader.checkpoint(VOLUME)
@@ -193,7 +193,7 @@ async def test_tree_nodes_are_fetched_when_missing_and_once_for_all_waiters():
 
 
 async def test_a_watcher_behind_the_tail_is_reset():
-    leader = new_home()
+    leader = new_leader()
     async with two_sessions(leader) as (a, b):
         b.cluster.rpc.down = {1, 2, 3}
         await trio.sleep(1.0)
@@ -209,7 +209,7 @@ async def test_a_watcher_behind_the_tail_is_reset():
 
 
 async def test_refresh_sees_what_was_committed_before_it():
-    leader = new_home()
+    leader = new_leader()
     async with two_sessions(leader) as (a, b):
         for n in range(1, 20):
             await a.transact(increment(7))
@@ -218,7 +218,7 @@ async def test_refresh_sees_what_was_committed_before_it():
 
 
 async def test_a_read_only_session_refuses_to_write():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME, mode="ro") as s:
         with pytest.raises(FsError) as caught:
             await s.transact(increment(7))
@@ -226,14 +226,14 @@ async def test_a_read_only_session_refuses_to_write():
 
 
 async def test_a_volume_without_a_journal_is_an_error_of_its_own():
-    leader = new_home()
+    leader = new_leader()
     with pytest.raises(NotFound):
         async with open_session(leader.client(), b"x" * 16):
             pass
 
 
 async def test_the_journal_shows_whether_a_session_is_the_only_writer():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(seed=1), VOLUME) as a:
         assert a.last
         async with open_session(leader.client(seed=2), VOLUME) as b:
@@ -251,7 +251,7 @@ async def test_the_journal_shows_whether_a_session_is_the_only_writer():
 
 
 async def test_a_cancelled_operation_leaves_the_queue():
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as s:
         s.cluster.rpc.delay = 1.0
         async with trio.open_nursery() as nursery:
@@ -280,7 +280,7 @@ async def test_a_client_that_sends_no_read_set_is_detected(monkeypatch):
 
 
 async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_of_it():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         for n in range(30):
             await fs.mkdir(1, b"d%d" % n, 0o755)
@@ -297,7 +297,7 @@ async def test_a_session_opened_with_part_of_a_long_tail_answers_only_from_all_o
 
 
 async def test_a_slow_refresh_leaves_a_readable_view():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, flush=False) as fs:
         handle, slow = leader.handle, trio.current_time() + 2 * FRESH_SECONDS
 

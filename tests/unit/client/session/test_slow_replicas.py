@@ -9,12 +9,12 @@ from dfs.client.session.freshness import FRESH_SECONDS
 from dfs.client.session.session import open_session
 from dfs.errors import FsError
 from tests.unit.client.session.size_counter import increment, size_of
-from tests.unit.client.support import VOLUME, filesystem, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_leader
 
 
 @pytest.mark.parametrize("delay", [2.0, 5.0])
 async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
-    leader = new_home()
+    leader = new_leader()
     async with open_session(leader.client(), VOLUME) as session:
         session.cluster.rpc.delay = delay
         await trio.sleep(5)
@@ -26,7 +26,7 @@ async def test_answers_that_take_longer_than_a_view_is_fresh_are_used(delay):
 
 
 async def test_a_slow_read_has_all_that_was_committed_before_it_began():
-    leader = new_home()
+    leader = new_leader()
     async with (
         open_session(leader.client(seed=1), VOLUME) as slow,
         open_session(leader.client(seed=2), VOLUME) as quick,
@@ -44,7 +44,7 @@ async def test_a_slow_read_has_all_that_was_committed_before_it_began():
 
 
 async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
-    leader = new_home()
+    leader = new_leader()
 
     async def watches(seconds):
         before = leader.calls.get("vol.watch", 0)
@@ -64,7 +64,7 @@ async def test_an_idle_session_spares_a_slow_leader_until_it_is_quick_again():
 
 
 async def test_a_slow_holder_continues_after_it_has_returned_the_lease():
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs:
         session = fs.session

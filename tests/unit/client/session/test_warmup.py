@@ -13,7 +13,7 @@ from dfs.errors import Corrupt, FsError
 from dfs.volume import effects as fx
 from dfs.volume import items
 from dfs.volume.nodecache import NodeCache
-from tests.unit.client.support import VOLUME, new_home
+from tests.unit.client.support import VOLUME, new_leader
 
 COUNT = 400
 
@@ -54,7 +54,7 @@ async def opened(leader, *, warm=True, seed=1, budget=64 << 20):
 
 async def filled(count=COUNT):
     """A fake leader whose volume is all in the tree."""
-    leader = new_home()
+    leader = new_leader()
     async with opened(leader, warm=False) as session:
         await session.transact(fill(1000, count))
     leader.checkpoint(VOLUME)

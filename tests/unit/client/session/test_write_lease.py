@@ -17,7 +17,7 @@ from tests.unit.client.support import (
     VOLUME,
     filesystem,
     names,
-    new_home,
+    new_leader,
     read_file,
     revoke_and_change,
     write_file,
@@ -250,7 +250,7 @@ async def test_lost_messages_change_nothing():
 
 
 async def test_a_grant_whose_reply_was_lost_is_returned():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=1, delegate=True) as fs:
         for i in range(5):
             await fs.mkdir(ROOT_INO, b"d%d" % i, 0o755)

@@ -23,7 +23,7 @@ from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.errors import FsError, InvalidArgument
 from tests.support.workloads.randomtrees import differences, mutate, paths
-from tests.unit.client.support import filesystem, names, new_home
+from tests.unit.client.support import filesystem, names, new_leader
 
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="changes owners")
 SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(2, 6))]
@@ -90,7 +90,7 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
     random = Random(seed)
     source, fetched, last = tmp_path / "source", tmp_path / "fetched", tmp_path / "last"
     hops = [(source, b"/one"), (b"/one", b"/two"), (b"/two", fetched), (fetched, last)]
-    async with filesystem(new_home(), delegate=bool(seed % 2)) as fs:
+    async with filesystem(new_leader(), delegate=bool(seed % 2)) as fs:
 
         async def state():
             await fs.session.sync()
@@ -116,7 +116,7 @@ async def test_random_trees_in_every_direction(tmp_path, seed):
 
 @as_root
 async def test_an_unreadable_source_deletes_nothing():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         with as_nobody() as leader:
             source = make(leader / "source", "d/f", "old", "turns/f")
             await sync(fs, source, b"/")
@@ -138,7 +138,7 @@ async def test_a_read_error_in_a_volume_keeps_the_old_copy(tmp_path, monkeypatch
     async def read(*_):
         raise FsError("the chunk is lost", errno.EIO)
 
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await write_path(fs, b"/f", b"newer")
         monkeypatch.setattr(fs, "read", read)
         make(tmp_path, "extra", "f")
@@ -150,7 +150,7 @@ async def test_a_read_error_in_a_volume_keeps_the_old_copy(tmp_path, monkeypatch
 
 @as_root
 async def test_a_user_updates_read_only_directories_of_another_owner():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         d = await make_directories(fs, b"/d", 0o555)
         await write_path(fs, b"/d/old", b"x", 0o4444)
         with as_nobody() as leader:
@@ -169,7 +169,7 @@ async def test_links_in_the_target_are_replaced_and_never_followed(tmp_path):
     (top / "target").mkdir()
     for name, to in ("d", "../outside"), ("f", "../outside/mine"), ("extra", "../outside"):
         (top / "target" / name).symlink_to(to)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await sync(fs, top, b"/")
         await sync(fs, source, b"/target", delete=True)
         await sync(fs, source, top / "target", delete=True)
@@ -234,7 +234,7 @@ def test_a_pattern_that_cannot_match_is_refused(pattern):
 async def test_overlapping_operands_are_refused(tmp_path):
     make(tmp_path, "a/b/f", "a/g")
     (tmp_path / "link").symlink_to("a/b")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await sync(fs, tmp_path, b"/")
         for one, other in ("a", "a"), ("a", "link/new"), ("link", "a"), ("a/g", "a"), ("a", ""):
             errors = [(f"v:/{other}", errno.EINVAL)]
@@ -246,7 +246,7 @@ async def test_overlapping_operands_are_refused(tmp_path):
 async def test_reserved_and_temporary_names(tmp_path):
     source = make(tmp_path / "source", ".snapshots/1", "d/.snapshots", "d/.dfs-s3")
     temporary = b".dfs-sync-0123456789abcdef"
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await make_directories(fs, b"/.dfs-s3")
         await write_path(fs, b"/.dfs-s3/part", b"")
         await write_path(fs, temporary, b"")
@@ -265,7 +265,7 @@ async def test_holes_are_kept_and_checksum_looks_into_them(tmp_path):
     with source.open("wb") as file:
         os.pwrite(file.fileno(), b"data", 1 << 27)
         file.truncate(1 << 28)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for hop in (source, b"/a"), (b"/a", b"/b"), (b"/b", back):
             await sync(fs, *hop)
         assert back.stat().st_size == 1 << 28
@@ -280,7 +280,7 @@ async def test_holes_are_kept_and_checksum_looks_into_them(tmp_path):
 async def test_the_bandwidth_limit_is_shared_and_cancelling_leaves_nothing(tmp_path):
     for name in "abcd":
         (tmp_path / name).write_bytes(b"x" * 100_000)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         with trio.move_on_after(5):
             await sync(fs, tmp_path / "a", b"/", bandwidth=10_000)
         assert await names(fs, ROOT_INO) == []
@@ -291,7 +291,7 @@ async def test_the_bandwidth_limit_is_shared_and_cancelling_leaves_nothing(tmp_p
 
 @pytest.mark.parametrize("stall", ["before", "after"])
 async def test_a_slow_creation_is_waited_for(tmp_path, monkeypatch, stall):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         transact = fs.session.transact
 
         async def slow(op, **options):
@@ -324,7 +324,7 @@ async def test_a_local_file_that_changes_is_not_copied(tmp_path, size):
 
 @pytest.mark.parametrize("method", ["read", "copy"])
 async def test_a_file_that_changes_in_a_volume_is_not_copied(tmp_path, monkeypatch, method):
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         await write_path(fs, b"/f", b"aa")
         real = getattr(fs, method)
 
@@ -347,7 +347,7 @@ async def test_special_files_are_copied_but_are_no_target(tmp_path, kind):
         os.mknod(source / "node", kind | 0o640, os.makedev(240, 300))
     except PermissionError:
         pytest.skip("creating devices needs CAP_MKNOD")
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         for hop in (source, b"/a"), (b"/a", b"/b"), (b"/b", back):
             await sync(fs, *hop)
             assert (await sync(fs, *hop, checksum=True)).changes == []

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dfs.fuse.binding import FUSEError
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CALLER = SimpleNamespace(pid=7, uid=0, gid=0, umask=0)
@@ -34,7 +34,7 @@ async def used(fs):
 
 
 async def test_a_request_that_overtakes_the_forget_finds_the_space_free():
-    async with mounted(new_home(quota_bytes=1000)) as (fs, operations, ino):
+    async with mounted(new_leader(quota_bytes=1000)) as (fs, operations, ino):
         _, handle = await fs.create(1, b"g", 0o644)
         await operations.unlink(1, b"f", CALLER)
         async with trio.open_nursery() as nursery:
@@ -45,7 +45,7 @@ async def test_a_request_that_overtakes_the_forget_finds_the_space_free():
 
 @pytest.mark.parametrize("prunes", [True, False])
 async def test_a_remotely_removed_file_lingers_only_if_the_kernel_can_be_asked_to_drop_it(prunes):
-    leader = new_home()
+    leader = new_leader()
     async with (
         mounted(leader, prunes=prunes) as (fs, operations, ino),
         filesystem(leader, seed=1) as other,
@@ -61,7 +61,7 @@ async def test_a_remotely_removed_file_lingers_only_if_the_kernel_can_be_asked_t
 
 
 async def test_lingering_files_are_purged_at_unmount():
-    async with mounted(new_home()) as (fs, operations, _):
+    async with mounted(new_leader()) as (fs, operations, _):
         await operations.unlink(1, b"f", CALLER)
         assert await used(fs) == 1000
         await operations.cache.lingering.release_all()
@@ -69,7 +69,7 @@ async def test_lingering_files_are_purged_at_unmount():
 
 
 async def test_an_open_by_an_outdated_name_does_not_truncate_the_file_that_had_it():
-    leader = new_home()
+    leader = new_leader()
     async with mounted(leader) as (fs, operations, ino), filesystem(leader, seed=1) as other:
         await other.rename(1, b"f", 1, b"rotated")
         with pytest.raises(FUSEError) as caught:

@@ -13,7 +13,7 @@ import trio
 
 from dfs.fuse.cache import pins, stale_sizes
 from dfs.volume import items
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -56,7 +56,7 @@ async def replace(ops, data):
 
 @pytest.mark.parametrize("delegate", [False, True])
 async def test_a_retried_open_gets_its_file_even_if_it_is_replaced_again(delegate):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
     async with mount(leader, delegate=delegate) as ops:
         await make(ops, b"f", b"first")
@@ -81,7 +81,7 @@ async def test_a_retried_open_gets_its_file_even_if_it_is_replaced_again(delegat
 
 
 async def test_nothing_is_pinned_while_no_open_fails():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         await look_up(ops, b"f")
@@ -96,7 +96,7 @@ async def test_nothing_is_pinned_while_no_open_fails():
 
 
 async def test_a_pin_survives_a_pause_of_the_process_until_the_open():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         ops.cache.pins.open_failed()
@@ -114,7 +114,7 @@ async def test_a_pin_survives_a_pause_of_the_process_until_the_open():
 
 async def test_removed_pinned_files_are_purged_and_pins_are_bounded(monkeypatch):
     monkeypatch.setattr(pins, "MAX_PINS", 3)
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops:
         ops.cache.pins.open_failed()
         for i in range(10):
@@ -134,7 +134,7 @@ async def test_removed_pinned_files_are_purged_and_pins_are_bounded(monkeypatch)
 
 @pytest.mark.parametrize("held", [False, True])
 async def test_an_open_during_a_removal_waits_for_the_outcome(held):
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops:
         fs = ops._fs
         await make(ops, b"f", b"first")
@@ -162,7 +162,7 @@ async def test_an_open_during_a_removal_waits_for_the_outcome(held):
 
 
 async def test_a_retried_open_gets_its_file_even_if_another_mount_removes_it():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, mount(leader, seed=1) as other:
         for last in (False, True):
             await make(ops, b"f", b"first")
@@ -185,7 +185,7 @@ async def test_a_retried_open_gets_its_file_even_if_another_mount_removes_it():
 
 
 async def test_an_open_retried_for_a_new_size_succeeds_even_if_the_file_is_replaced():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, mount(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         first = await look_up(ops, b"f")
@@ -207,7 +207,7 @@ async def test_an_open_retried_for_a_new_size_succeeds_even_if_the_file_is_repla
     [("opendir", ()), ("readlink", ()), ("getxattr", (b"system.posix_acl_access",))],
 )
 async def test_no_step_of_an_open_leads_to_a_second_estale(step, args):
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, mount(leader, seed=1) as other:
         ops.xattrs = True
         old = (await ops.mkdir(1, b"f", 0o755, Root)).st_ino
@@ -232,7 +232,7 @@ class Alice(Root):
 @pytest.mark.parametrize("caller", [Root, Alice])
 async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(caller):
     """The kernel looks a second time, and not a third."""
-    leader = new_home()
+    leader = new_leader()
     flags = os.O_CREAT | os.O_RDWR
 
     async def create(ops, more=0):
@@ -260,7 +260,7 @@ async def test_a_create_succeeds_while_other_clients_create_and_remove_the_name(
 
 
 async def test_a_create_of_a_file_that_another_client_wrote_gets_estale_once():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, mount(leader, seed=1) as other:
         assert not await look_up(ops, b"f")
         await make(other, b"f", b"first")
@@ -275,7 +275,7 @@ async def test_a_create_of_a_file_that_another_client_wrote_gets_estale_once():
 
 async def test_after_a_restart_a_trusted_thread_opens_without_estale():
     """Otherwise an exclusive create would fail with EEXIST."""
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops:
         await make(ops, b"f", b"first")
         ops.cache.inherit()
@@ -289,7 +289,7 @@ async def test_after_a_restart_a_trusted_thread_opens_without_estale():
 
 async def test_an_open_succeeds_after_estale_during_its_path_walk():
     """The kernel looks a path up again once: a second ESTALE is what the program gets."""
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, filesystem(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         removed = (await other.mkdir(1, b"d", 0o755)).ino
@@ -308,7 +308,7 @@ async def test_an_open_succeeds_after_estale_during_its_path_walk():
 
 
 async def test_an_open_after_an_unrelated_estale_sees_remote_changes():
-    leader = new_home()
+    leader = new_leader()
     async with mount(leader) as ops, filesystem(leader, seed=1) as other:
         await make(ops, b"f", b"first")
         ino = await look_up(ops, b"f")

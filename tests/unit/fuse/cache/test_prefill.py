@@ -7,7 +7,7 @@ import pyfuse3
 import pytest
 
 from dfs.fuse.cache.prefill import LIMIT
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -38,7 +38,7 @@ async def read_only(operations, ino, flags=os.O_RDONLY):
 
 
 async def test_a_small_file_is_pushed_once_and_again_when_the_kernel_has_forgotten_it():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         ino = await write_file(fs, 1, b"f", b"abc" * 1000)
         kernel = Kernel()
         operations = mounted(fs, kernel)
@@ -52,7 +52,7 @@ async def test_a_small_file_is_pushed_once_and_again_when_the_kernel_has_forgott
 
 
 async def test_data_written_by_another_client_is_pushed():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"old")
         kernel = Kernel()
@@ -70,7 +70,7 @@ async def test_data_written_by_another_client_is_pushed():
 
 
 async def test_dirty_empty_large_and_chunked_files_are_not_pushed():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         kernel = Kernel()
         operations = mounted(fs, kernel)
         open_here = await write_file(fs, 1, b"a", b"abc")
@@ -96,7 +96,7 @@ async def test_dirty_empty_large_and_chunked_files_are_not_pushed():
 
 
 async def test_a_kernel_that_refuses_a_push_is_not_asked_again():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         inos = [await write_file(fs, 1, b"f%d" % i, b"abc") for i in range(3)]
         for code, times in ((errno.ENOENT, 3), (errno.ENOMEM, 3), (errno.ENOSYS, 1)):
             kernel = Kernel(code)

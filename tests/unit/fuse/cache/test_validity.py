@@ -12,7 +12,7 @@ from dfs.base.ids import HISTORY_INO, ROOT_INO
 from dfs.client.session.write_lease import LEASE_SECONDS
 from dfs.fuse.cache import validity
 from dfs.fuse.cache.validity import SHORT, CacheValidity, ListingCache
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 pytestmark = pytest.mark.realtime
@@ -26,7 +26,7 @@ def entries(*names):
 @contextlib.asynccontextmanager
 async def delegated(expire, expires=True):
     """A leased volume, its leader, and a running `CacheValidity`."""
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = True
     async with filesystem(leader, delegate=True) as fs, trio.open_nursery() as nursery:
         for n in range(5):
@@ -126,7 +126,7 @@ async def test_names_that_cannot_be_tracked_get_the_short_timeout(monkeypatch):
 
 
 async def test_the_kernel_caches_no_name_without_a_lease():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         assert CacheValidity(fs.session, None).for_entry(ROOT_INO, b"f1", 7) == 0
 
 
@@ -159,7 +159,7 @@ async def test_the_block_count_is_fetched_again_after_a_commit():
 
 
 async def test_an_exclusive_mount_gets_no_invalidations():
-    async with filesystem(new_home(), mode="rwx") as fs:
+    async with filesystem(new_leader(), mode="rwx") as fs:
         known = CacheValidity(fs.session, None)
         assert known.for_entry(ROOT_INO, b"f1", 7) > LEASE_SECONDS - 2
         assert CacheValidity(fs.session, None, brief=True).for_entry(ROOT_INO, b"f1", 7) == SHORT

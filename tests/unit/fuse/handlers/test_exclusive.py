@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from dfs.base.ids import ROOT_INO
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.fuse.program import parse
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CONTEXT = SimpleNamespace(uid=0, gid=0)
@@ -17,13 +17,13 @@ CONTEXT = SimpleNamespace(uid=0, gid=0)
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_only_an_exclusive_mount_has_the_writeback_cache(mode):
-    async with filesystem(new_home(), mode=mode) as fs:
+    async with filesystem(new_leader(), mode=mode) as fs:
         assert handlers(fs, RecordingInvalidator()).enable_writeback_cache == (mode == "rwx")
 
 
 @pytest.mark.parametrize("mode", ["rw", "rwx"])
 async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_pages(mode):
-    async with filesystem(new_home(), mode=mode) as fs:
+    async with filesystem(new_leader(), mode=mode) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"content")
         operations = handlers(fs, RecordingInvalidator())
         info = await operations.open(ino, os.O_WRONLY, CONTEXT)
@@ -33,7 +33,7 @@ async def test_the_kernel_may_read_through_a_handle_for_writing_if_it_keeps_page
 
 
 async def test_an_exclusive_mount_invalidates_nothing():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, mode="rwx") as fs:
         invalidator = RecordingInvalidator()
         operations = handlers(fs, invalidator)
@@ -46,7 +46,7 @@ async def test_an_exclusive_mount_invalidates_nothing():
 
 @pytest.mark.parametrize("kernel", [False, True])
 async def test_a_write_leaves_times_to_the_kernel_that_has_them(kernel):
-    async with filesystem(new_home(), mode="rwx", kernel_times=kernel) as fs:
+    async with filesystem(new_leader(), mode="rwx", kernel_times=kernel) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"content")
         before = await fs.setattr(ino, mtime=1_000_000_000, ctime=2_000_000_000)
         fh = await fs.open(ino, writable=True)

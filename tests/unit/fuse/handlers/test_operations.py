@@ -29,7 +29,7 @@ from dfs.fuse.mount import MountOptions
 from dfs.fuse.mountpoint import check_mountpoint
 from dfs.fuse.program import ReadyNotifier, main
 from dfs.system.fuse_support import check_system
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -77,7 +77,7 @@ def test_every_handler_is_wrapped(kind):
 
 
 async def test_changes_of_others_are_invalidated_and_our_own_are_not():
-    leader = new_home()
+    leader = new_leader()
     invalidator = RecordingInvalidator()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, invalidator)
@@ -105,7 +105,7 @@ async def test_a_rename_of_a_changed_name_makes_the_kernel_repeat_its_lookup(fla
 
     Names that the kernel moves anyway are invalidated.
     """
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         kernel, ctx = RecordingInvalidator(), SimpleNamespace(uid=0, gid=0, pid=0)
         operations = handlers(fs, kernel)
@@ -126,7 +126,7 @@ async def test_a_rename_of_a_changed_name_makes_the_kernel_repeat_its_lookup(fla
 
 
 async def test_a_name_that_is_absent_is_inode_0_and_not_cached():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         operations = handlers(fs, RecordingInvalidator())
         ino = await write_file(fs, 1, b"f", b"x")
@@ -142,7 +142,7 @@ async def test_a_name_that_is_absent_is_inode_0_and_not_cached():
 
 async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
     """The handle is there already: failing would leave it open for ever."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         operations = handlers(fs, RecordingInvalidator(), atimes=AccessTimes(fs.session))
         ino = await write_file(fs, 1, b"f", b"x")
@@ -159,7 +159,7 @@ async def test_an_open_file_does_not_need_its_access_time(monkeypatch):
 
 @pytest.mark.realtime
 async def test_an_open_waits_until_the_kernel_dropped_what_changed():
-    leader = new_home()
+    leader = new_leader()
     order = []
 
     def slow(ino):
@@ -212,7 +212,7 @@ def test_the_queue_of_invalidations_coalesces_and_is_bounded():
 
 
 async def test_xattrs_are_served_only_on_request():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         ino = await write_file(fs, 1, b"f", b"")
         off, on = (
@@ -228,7 +228,7 @@ async def test_xattrs_are_served_only_on_request():
 
 
 async def test_the_caller_owns_the_files_that_it_creates():
-    leader = new_home()
+    leader = new_leader()
 
     class Ctx:
         uid, gid = 12, 34
@@ -285,7 +285,7 @@ def test_a_startup_failure_is_reported_to_the_parent(tmp_path, capsys):
 
 async def test_a_file_that_another_client_made_first_is_not_opened_without_a_lookup():
     """The kernel found no file and so checked no permissions. It must repeat both steps."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, RecordingInvalidator())
         ino = await write_file(other, 1, b"f", b"theirs")
@@ -305,7 +305,7 @@ async def test_a_file_that_another_client_made_first_is_not_opened_without_a_loo
 @pytest.mark.parametrize("replaced", [True, False])
 async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_again(replaced):
     """ESTALE: the kernel will find the other directory of that name; ENOENT if there is none."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, RecordingInvalidator())
         above = (await other.mkdir(1, b"above", 0o755)).ino
@@ -342,7 +342,7 @@ async def test_names_in_a_directory_that_another_client_replaced_are_looked_up_a
 
 @pytest.mark.parametrize(("change", "left"), [(wire.SET_MODE, 1), (wire.SET_UID, 0)])
 async def test_on_a_mount_of_one_group_chown_removes_capabilities_and_chmod_does_not(change, left):
-    async with filesystem(new_home(), clear_privileges=False) as fs:
+    async with filesystem(new_leader(), clear_privileges=False) as fs:
         operations = handlers(fs, RecordingInvalidator(), GroupedOperations, group=0)
         ino = await write_file(fs, 1, b"f", b"x")
         await fs.setxattr(ino, b"security.capability", b"all")
@@ -361,7 +361,7 @@ async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
             self.size = size
             await trio.sleep_forever()
 
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         invalidator, caller = Busy(), SimpleNamespace(pid=7, uid=0)
         operations = handlers(fs, invalidator)
         ino = await write_file(fs, 1, b"f", b"abc")
@@ -373,14 +373,14 @@ async def test_an_open_does_not_wait_for_ever_for_a_page_that_is_being_read():
 
 
 async def test_a_link_count_that_the_kernel_cannot_hold_is_shown_as_one():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         attr = await fs.mkdir(1, b"d", 0o755)
         attr.nlink = 1 << 32
         assert handlers(fs, RecordingInvalidator())._attributes(attr).st_nlink == 1
 
 
 async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_directory():
-    leader, kernel = new_home(), RecordingInvalidator()
+    leader, kernel = new_leader(), RecordingInvalidator()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, kernel)
         ino = (await other.mkdir(1, b"d", 0o755)).ino
@@ -392,7 +392,7 @@ async def test_no_invalidation_overtakes_the_new_permissions_of_an_uncached_dire
 
 
 async def test_a_walk_is_repeated_once_if_its_directory_was_replaced_and_emptied():
-    leader, ctx = new_home(), SimpleNamespace(uid=0, gid=0, pid=7)
+    leader, ctx = new_leader(), SimpleNamespace(uid=0, gid=0, pid=7)
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         operations = handlers(fs, RecordingInvalidator())
         old = (await other.mkdir(1, b"d", 0o755)).ino

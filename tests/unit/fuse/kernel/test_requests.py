@@ -11,7 +11,7 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.binding import FUSEError
 from dfs.fuse.kernel.requests import RequestDecoder
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 CALLER = SimpleNamespace(pid=1, uid=0, gid=0, umask=0)
@@ -28,7 +28,7 @@ async def errno_of(requests, kind, body, ino):
 
 async def test_a_request_on_an_open_file_that_is_gone_gets_eio():
     """A request by path gets ESTALE instead, because the kernel can repeat the lookup."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         locks = MountLocks(fs, SimpleNamespace(is_clear=lambda _ino: True))
         operations = handlers(fs, RecordingInvalidator(), locks=locks)
@@ -93,7 +93,7 @@ async def test_a_request_is_read_before_anything_waits():
 )
 async def test_the_flags_of_setxattr_are_validated_by_the_commit(flag, refusal):
     """Another client creates or removes the attribute while this request is under way."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         requests = RequestDecoder(handlers(fs, RecordingInvalidator(), xattrs=True))
         ino = await write_file(fs, 1, b"f", b"x")

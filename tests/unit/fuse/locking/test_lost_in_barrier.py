@@ -8,11 +8,11 @@ import pytest
 
 from dfs.errors import FsError
 from dfs.fuse.locking.mount_locks import MountLocks
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 
 
 async def test_a_lock_that_is_lost_in_the_barrier_is_not_reported_as_taken():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
 
         async def cross(_ino, _pid):
             if fs.session.generation == 1:

@@ -15,7 +15,7 @@ from dfs.fuse.cache.stale_sizes import StaleSizes
 from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import KernelLock, MountLocks
 from dfs.volume import items
-from tests.unit.client.support import filesystem, new_home, write_file
+from tests.unit.client.support import filesystem, new_leader, write_file
 
 
 class Kernel:
@@ -41,7 +41,7 @@ class Kernel:
 @contextlib.asynccontextmanager
 async def changed_file():
     """(fs, take, kernel, inode) of an open file that the kernel has an old size of."""
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         ino = await write_file(fs, ROOT_INO, b"f", b"12345")
         closed = await write_file(fs, ROOT_INO, b"closed", b"1")
         kernel, sizes, inodes = Kernel(), StaleSizes(), InodeTable()
@@ -82,7 +82,7 @@ async def test_a_lock_is_given_back_if_the_kernel_does_not_catch_up():
 
 
 async def test_a_close_concerns_the_locks_of_its_own_file_only():
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         handles = [
             (await fs.create(ROOT_INO, name, 0o644, exclusive=False))[1]
             for name in (b"database", b"database", b"journal")

@@ -5,14 +5,14 @@ from random import Random
 import trio
 
 from dfs.fuse.cache.inodes import KEY_SIZE, InodeTable
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 
 MIB = 1 << 20
 
 
 async def test_a_stream_fits_into_small_allowances():
     data = Random(1).randbytes(12 * MIB)
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         dirty, cache = fs.files.dirty, fs.files.cache
         dirty.allowance.limit = cache.allowance.limit = 3 * MIB
         _, handle = await fs.create(1, b"stream", 0o644)
@@ -43,7 +43,7 @@ def test_the_inode_table_shrinks_to_the_inodes_in_use():
 
 
 async def test_a_resting_session_polls_rarely_and_still_sees_changes_at_once():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs:
         fs.session.set_resting(True)
         for _ in range(60):

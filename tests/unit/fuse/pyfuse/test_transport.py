@@ -5,7 +5,7 @@ import os
 import trio
 
 from dfs.fuse.pyfuse.transport import LibfuseTransport, devices
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -26,7 +26,7 @@ async def test_the_transport_is_idle_when_no_request_is_queued_or_running():
 
     transport, finish, replies = LibfuseTransport(), trio.Event(), []
     transport.device, kernel = os.pipe()
-    async with filesystem(new_home()) as fs, trio.open_nursery() as nursery:
+    async with filesystem(new_leader()) as fs, trio.open_nursery() as nursery:
         operations = handlers(fs, RecordingInvalidator())
         operations.fsync, operations.after_reply = finish.wait, lambda: replies.append(1)
         proxy = transport._counted(operations)

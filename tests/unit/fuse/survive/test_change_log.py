@@ -9,7 +9,7 @@ from dfs.client.session.recovery import SessionRecovery
 from dfs.errors import FsError
 from dfs.fuse.survive.change_log import LoggedChanges
 from dfs.fuse.survive.handoff_log import HandoffLog
-from tests.unit.client.support import VOLUME, filesystem, new_home, read_file, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
 
 class Successor(SessionRecovery):
@@ -41,7 +41,7 @@ async def test_committed_writes_are_not_replayed_over_later_writes_of_other_clie
     handoff, arrived
 ):
     """This holds even if the process died before it learned of the commit."""
-    leader, nonces = new_home(), []
+    leader, nonces = new_leader(), []
     async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"first")
         options = {"flush": False, "deadline": 3.0}
@@ -65,7 +65,7 @@ async def test_committed_writes_are_not_replayed_over_later_writes_of_other_clie
 
 
 async def test_a_committed_append_is_not_replayed_by_the_second_successor(handoff):
-    leader, nonces = new_home(), []
+    leader, nonces = new_leader(), []
     async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         successor = Successor(nonces)
@@ -87,7 +87,7 @@ async def test_a_committed_append_is_not_replayed_by_the_second_successor(handof
 @pytest.mark.parametrize(("waits", "content"), [(True, b"content"), (False, bytes(7))])
 async def test_a_file_that_got_its_name_just_before_the_kill_is_not_purged(handoff, waits, content):
     """The journal still has it as an orphan.  Without `purge_after`, its data is lost."""
-    leader, nonces = new_home(), []
+    leader, nonces = new_leader(), []
     leader.delegates = True
     successor = Successor(nonces)
     async with filesystem(leader, seed=1, succession=successor, delegate=True, flush=False) as fs:
@@ -118,7 +118,7 @@ async def test_appends_committed_during_a_replay_are_not_replayed_again(
     handoff, pieces, monkeypatch
 ):
     """The replay is slow, and the process dies after `pieces` appends."""
-    leader, nonces, lines = new_home(), [], [b"one ", b"two ", b"three"]
+    leader, nonces, lines = new_leader(), [], [b"one ", b"two ", b"three"]
     async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         successor = Successor(nonces)
@@ -154,7 +154,7 @@ async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
 
     The process died as soon as that operation was logged.
     """
-    leader, nonces, line = new_home(), [], b"x" * size
+    leader, nonces, line = new_leader(), [], b"x" * size
     leader.delegates, leader.delegate_wait = True, 0.0
     successor = Successor(nonces)
     async with filesystem(leader, seed=1, succession=successor, flush=False, delegate=True) as fs:
@@ -184,7 +184,7 @@ async def test_an_append_contained_in_a_logged_operation_is_not_repeated(
 
 
 async def test_a_commit_in_flight_at_a_session_loss_does_not_overwrite_later_writes():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=9) as other, filesystem(leader, seed=1, deadline=3.0) as fs:
         ino = await write_file(other, 1, b"f", b"first")
         handle = await fs.open(ino, writable=True)

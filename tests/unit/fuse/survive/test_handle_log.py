@@ -16,7 +16,7 @@ from dfs.fuse.survive.handoff_log import HandoffLog
 from dfs.fuse.survive.inode_log import InodeRecords
 from dfs.fuse.survive.lock_log import LoggedLocks
 from dfs.fuse.survive.record_kinds import RecordKind
-from tests.unit.client.support import VOLUME, filesystem, new_home
+from tests.unit.client.support import VOLUME, filesystem, new_leader
 
 OWNER, PID = 7, 1234
 LOCK = KernelLock(0, 9, fcntl.F_WRLCK, PID)
@@ -63,7 +63,7 @@ def test_inode_numbers_of_64_bits_have_records_of_their_own(file):
 
 
 async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process(file):
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 0) as (fs, handles, _):
         ino, handle = await create(fs, handles)
         fs.files.errors.record_loss(False, {ino})
@@ -75,7 +75,7 @@ async def test_a_loss_that_was_not_reported_is_reported_once_by_the_next_process
 
 
 async def test_a_lock_keeps_its_process_id(file):
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 0) as (fs, handles, locks):
         ino, handle = await create(fs, handles)
         await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
@@ -84,7 +84,7 @@ async def test_a_lock_keeps_its_process_id(file):
 
 
 async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(file):
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 0) as (fs, handles, locks):
         ino, handle = await create(fs, handles)
         await locks.set(ino, handle, OWNER, LOCK, flock=False, wait=False)
@@ -101,7 +101,7 @@ async def test_a_lock_that_was_lost_does_not_come_back_with_the_next_process(fil
 
 @pytest.mark.parametrize("old_release", [False, True])
 async def test_a_handle_number_is_not_reused_after_a_trillion_opens(file, old_release):
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 0) as (fs, handles, _):
         fs.handles.resume({}, 1 << 40, handles)
         ino, handle = await create(fs, handles)
@@ -114,7 +114,7 @@ async def test_a_handle_number_is_not_reused_after_a_trillion_opens(file, old_re
 
 
 async def test_handles_survive_more_than_65536_restarts(file):
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 1 << 16) as (fs, handles, _):
         ino, handle = await create(fs, handles)
     async with process(leader, file, (1 << 16) + 1) as (fs, _, _):

@@ -12,7 +12,7 @@ from dfs.fuse import protocol as wire
 from dfs.fuse.kernel import replies
 from dfs.fuse.protocol import Opcode
 from dfs.fuse.survive.replay import RequestOutcome, replay_request
-from tests.unit.client.support import filesystem, new_home
+from tests.unit.client.support import filesystem, new_leader
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 PARENT, MINE, OTHER = 1, 7, 8
@@ -117,7 +117,7 @@ async def test_a_replay_does_not_remove_a_name_that_now_belongs_to_another_file(
 
 
 async def test_a_replayed_create_gets_its_file_although_another_client_removed_it():
-    leader, caller = new_home(), SimpleNamespace(pid=0, uid=0, gid=0)
+    leader, caller = new_leader(), SimpleNamespace(pid=0, uid=0, gid=0)
     head = wire.RequestHeader(0, Opcode.CREATE, 2, PARENT, 0, 0, 0, 0)
     body = memoryview(wire.CREATE_IN.pack(os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o644, 0, 0) + b"f\0")
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:

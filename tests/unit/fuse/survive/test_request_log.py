@@ -20,7 +20,7 @@ from dfs.fuse.survive.inode_log import LoggedInodes
 from dfs.fuse.survive.record_kinds import RecordKind
 from dfs.fuse.survive.request_log import LoggedRequestBuffer, TracedChanges
 from dfs.fuse.survive.session_log import LoggedSessions
-from tests.unit.client.support import filesystem, new_home, read_file, write_file
+from tests.unit.client.support import filesystem, new_leader, read_file, write_file
 from tests.unit.fuse.handlers.fake_kernel import RecordingInvalidator, handlers
 
 
@@ -98,7 +98,7 @@ async def test_a_task_keeps_its_request_when_it_answers_another_one(file):
 
 async def test_a_thread_that_got_estale_does_not_get_it_again_after_a_restart(file):
     """The kernel repeats a lookup only once, so the program would see a second ESTALE."""
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader) as fs, filesystem(leader, seed=1) as other:
         ino = await write_file(fs, 1, b"f", b"x")
         caller = SimpleNamespace(pid=7, uid=0)
@@ -181,7 +181,7 @@ async def test_an_unanswered_success_is_recognized_although_the_name_was_reused(
     file, arrived, delegate
 ):
     """Otherwise the creator of a lock file would get an error, and the lock would have no owner."""
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
     made = []
 
@@ -229,7 +229,7 @@ REMOVALS = {
 @pytest.mark.parametrize("arrived", [True, False])
 async def test_only_one_of_two_racing_removals_of_a_name_succeeds(file, arrived, opcode):
     """Otherwise two programs that claim a job by a rename would both do it."""
-    leader = new_home()
+    leader = new_leader()
     body, remove = REMOVALS[opcode]
     async with process(leader, file, 1) as (requests, operations):
         await operations.mkdir(1, b"a", 0o755, CALLER)
@@ -261,7 +261,7 @@ async def test_only_one_of_two_racing_removals_of_a_name_succeeds(file, arrived,
 @pytest.mark.parametrize("handled", [True, False])
 async def test_a_removal_without_a_known_inode_succeeds_only_if_it_was_first(file, handled, opcode):
     """The process dies before it calls the handler, or has never looked the name up."""
-    leader = new_home()
+    leader = new_leader()
     body, remove = REMOVALS[opcode]
     async with process(leader, file, 1) as (requests, operations):
         await operations._fs.mkdir(1, b"a", 0o755)
@@ -285,7 +285,7 @@ async def test_a_removal_without_a_known_inode_succeeds_only_if_it_was_first(fil
 @pytest.mark.parametrize("delegate", [False, True])
 @pytest.mark.parametrize("ours", [True, False])
 async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(file, ours, delegate):
-    leader = new_home()
+    leader = new_leader()
     leader.delegates = delegate
 
     async def create(operations):
@@ -313,7 +313,7 @@ async def test_a_replayed_xattr_create_fails_only_if_another_client_was_first(fi
 
 async def test_a_retried_open_gets_its_file_after_a_restart(file):
     """The kernel tries once more only: if the file is gone by then, programs get ESTALE."""
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 1) as (_, operations):
         await write_file(operations._fs, 1, b"f", b"content")
         operations.cache.pins.open_failed()  # an open by a program
@@ -358,7 +358,7 @@ async def test_an_interrupted_append_succeeds_once_beside_another_client(file, m
         if (kind, moment) == (RecordKind.WRITE, "after the copy"):
             raise Killed
 
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, seed=9) as other:
         ino = await write_file(other, 1, b"f", b"")
         for seed in range(kills):
@@ -386,7 +386,7 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
         put(handoff, kind, *record)
 
     monkeypatch.setattr(HandoffLog, "put", put)
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 1) as (requests, operations):
         ino = await write_file(operations._fs, 1, b"f", b"")
         handler = await appender(operations, ino)
@@ -403,7 +403,7 @@ async def test_an_append_without_a_copy_is_not_replayed(file, earlier, monkeypat
 
 async def test_an_exchange_of_names_from_an_earlier_process_is_replayed_once(file):
     """The process has not looked these names up, because the kernel still had them."""
-    leader = new_home()
+    leader = new_leader()
     async with process(leader, file, 1) as (requests, operations):
         for name in (b"a", b"b"):
             await operations._fs.mkdir(1, name, 0o755)

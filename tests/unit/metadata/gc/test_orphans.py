@@ -5,13 +5,13 @@ from types import SimpleNamespace
 import trio
 
 from dfs.metadata.gc.orphans import left_in, purge
-from tests.unit.client.support import VOLUME, filesystem, new_home, write_file
+from tests.unit.client.support import VOLUME, filesystem, new_leader, write_file
 
 INFO = SimpleNamespace(volume_id=VOLUME)
 
 
 async def test_orphans_that_readers_have_open_are_kept():
-    leader = new_home()
+    leader = new_leader()
     async with filesystem(leader, flush=False) as fs:
         inos = [await write_file(fs, 1, name, b"x") for name in (b"a", b"b")]
         async with filesystem(leader, seed=1, mode="ro") as reader:

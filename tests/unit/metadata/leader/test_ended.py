@@ -29,7 +29,7 @@ async def test_each_replica_learns_of_the_deletion_from_its_journal():
         replica = c.nodes[replicas_of(c)[0]].node.homes.find(VOLUME)
         assert not any([await ended(c, at) for at in replicas_of(c)])
         await replica.current_term().execute(Delete(99, "who died then", force=True))
-        assert not any([await ended(c, at) for at in replicas_of(c)]), "somebody has it open"
+        assert not any([await ended(c, at) for at in replicas_of(c)]), "a session has it open"
         await a.ask("delete", True, "an operator")
         await trio.sleep(1)
         assert all([await ended(c, at) for at in replicas_of(c)])

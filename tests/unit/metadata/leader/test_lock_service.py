@@ -176,7 +176,7 @@ async def test_a_new_leader_grants_nothing_until_all_sessions_have_reported():
             nursery.start_soon(old.live)
             with trio.move_on_after(5):
                 await b.one(TAKE, start=0, end=5)
-                pytest.fail("a lock was granted that somebody may have")
+                pytest.fail("a lock was granted that another session may hold")
             assert (await a.watch())[2]
             await a.send(a.asked(HAVE), whole=True)
             b.no += 1
@@ -223,7 +223,7 @@ async def test_a_lock_report_to_another_leader_is_ignored():
         await b.send(whole=True)
         with trio.move_on_after(3):
             await b.one(TAKE)
-            pytest.fail("a lock was granted that somebody has")
+            pytest.fail("a lock was granted that another session holds")
 
 
 @pytest.mark.parametrize("taken_over", [False, True])

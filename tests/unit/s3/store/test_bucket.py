@@ -20,7 +20,7 @@ from dfs.s3.store import emptiness, records, sharing
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.objects import ALWAYS, Condition
 from dfs.volume import items
-from tests.unit.client.support import PARAMS, filesystem, make_root, new_home
+from tests.unit.client.support import PARAMS, filesystem, make_root, new_leader
 from tests.unit.s3.store.support import (
     BytesBody,
     content,
@@ -49,7 +49,7 @@ async def overwrite(fs, path, data):
 
 @pytest.mark.parametrize("size", [0, 1, 4096, 4097, (5 << 20) + 1])
 async def test_an_object_is_a_file_with_its_md5_and_headers(size):
-    leader, data = new_home(), Random(size).randbytes(size)
+    leader, data = new_leader(), Random(size).randbytes(size)
     async with open_bucket(leader) as bucket, open_bucket(leader, 2, mode="ro") as reader:
         info = await put(bucket, b"a/b/c", data, color="red")
         assert leader.chunks.durable == set(leader.chunks.stored)
@@ -67,7 +67,7 @@ async def test_a_failed_or_cancelled_put_leaves_only_the_old_object(data):
     async def fail():
         raise S3Error("BadDigest", "wrong")
 
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await put(bucket, b"k", b"old")
         for key in (b"k", b"new/k"):
             with refused("BadDigest"):
@@ -81,7 +81,7 @@ async def test_a_failed_or_cancelled_put_leaves_only_the_old_object(data):
 
 @SMALL_AND_LARGE
 async def test_conditions_apply_at_the_end_of_the_body(data):
-    leader = new_home()
+    leader = new_leader()
     async with open_bucket(leader) as bucket, open_bucket(leader, 2) as rival:
         with refused("NoSuchKey"):
             await put(bucket, b"k", data, Condition("*"))
@@ -101,7 +101,7 @@ async def test_conditions_apply_at_the_end_of_the_body(data):
 
 
 async def test_a_reader_keeps_its_version_or_gets_an_error():
-    leader = new_home()
+    leader = new_leader()
     async with open_bucket(leader) as bucket, open_bucket(leader, 2) as other:
         for writer in (bucket, other):
             await put(bucket, b"k", DATA)
@@ -135,7 +135,7 @@ async def test_a_reader_keeps_its_version_or_gets_an_error():
     ids=lambda key: repr(key[:10]),
 )
 async def test_keys_that_are_not_paths_name_nothing(key):
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         with refused("KeyTooLongError" if len(key) > 255 else "InvalidArgument"):
             await put(bucket, key)
         with refused("NoSuchKey"):
@@ -145,7 +145,7 @@ async def test_keys_that_are_not_paths_name_nothing(key):
 
 
 async def test_links_are_not_followed_and_files_and_directories_exclude_each_other():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await put(bucket, b"d/f", b"x")
         await bucket.fs.symlink(ROOT_INO, b"to-d", b"d")
         await bucket.fs.symlink(ROOT_INO, b"to-f", b"d/f")
@@ -163,7 +163,7 @@ async def test_links_are_not_followed_and_files_and_directories_exclude_each_oth
 
 
 async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
-    leader, keys = new_home(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
+    leader, keys = new_leader(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
     async with open_bucket(leader) as bucket, open_bucket(leader, 2) as other:
         for key in keys:
             await put(bucket, key)
@@ -176,7 +176,7 @@ async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
 
 @pytest.mark.parametrize("change", [None, {"uid": 7}, {"gid": 7}, {"mode": 0o770}], ids=str)
 async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(change):
-    leader = new_home()
+    leader = new_leader()
     async with open_bucket(leader) as bucket, filesystem(leader) as mount:
         if change is None:
             await mount.mkdir(ROOT_INO, b"inbox", 0o755)
@@ -192,7 +192,7 @@ async def test_a_directory_that_a_mount_created_or_took_over_outlives_its_keys(c
 
 
 async def test_the_etag_follows_the_content():
-    leader = new_home()
+    leader = new_leader()
     async with open_bucket(leader) as bucket, filesystem(leader) as mount:
         first = await put(bucket, b"old", b"aaa", color="red")
         await mount.rename(ROOT_INO, b"old", ROOT_INO, b"k")
@@ -211,7 +211,7 @@ async def test_the_etag_follows_the_content():
 
 async def test_a_record_on_other_content_keeps_only_its_headers():
     """Another site, a restore and `cp -a` all copy the record and count `dataver` anew."""
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         fs, first = bucket.fs, await put(bucket, b"k", b"aaa", color="red")
         await write_path(fs, b"copy", b"bbb")
         old, new = await resolve(fs, b"k"), await resolve(fs, b"copy")
@@ -224,7 +224,7 @@ async def test_a_record_on_other_content_keeps_only_its_headers():
 
 
 async def test_malformed_records_are_ignored():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         etag = (await put(bucket, b"k", b"x")).etag
         attr = await resolve(bucket.fs, b"k")
         good = records.ObjectRecord(etag, {"a": "b"}, {})
@@ -247,7 +247,7 @@ async def test_the_stored_formats_are_stable():
     record = records.ObjectRecord("0" * 32 + "-2", {"a": "b"}, {"crc32": "AA=="}, ((3, 2),), "id")
     begun = records.UploadInfo(b"k", "id", 5, {"a": "b"}, "crc32", "COMPOSITE")
     attr = Attr(ROOT_INO, items.Inode(items.REG, 0o644, size=6, mtime=7, dataver=8))
-    async with filesystem(new_home()) as fs:
+    async with filesystem(new_leader()) as fs:
         txn = fs.session.view.begin()
         records.write_object(txn, attr, record, 0)
         records.write_upload(txn, ROOT_INO, begun)
@@ -274,7 +274,7 @@ async def test_the_stored_formats_are_stable():
 @pytest.mark.parametrize("target", ["same", "clone", "unrelated"])
 async def test_a_copy_moves_data_only_between_unrelated_volumes(target, monkeypatch):
     monkeypatch.setattr(sharing, "STEP", 2)
-    leader, volume = new_home(), b"o" * 16
+    leader, volume = new_leader(), b"o" * 16
     leader.create(volume, PARAMS | ({"salt": b"another salt ..."} if target == "unrelated" else {}))
     async with (
         open_bucket(leader) as source,
@@ -301,7 +301,7 @@ async def test_a_copy_moves_data_only_between_unrelated_volumes(target, monkeypa
 
 @SMALL_AND_LARGE
 async def test_puts_and_copies_obey_the_quota(data):
-    async with open_bucket(new_home(quota_bytes=len(data) + 2)) as bucket:
+    async with open_bucket(new_leader(quota_bytes=len(data) + 2)) as bucket:
         await put(bucket, b"k", data)
         async with bucket.open(b"k") as opened:
             for write in (put(bucket, b"d/new", data), bucket.copy(opened, b"d/new")):
@@ -312,7 +312,7 @@ async def test_puts_and_copies_obey_the_quota(data):
 
 
 async def test_the_metadata_of_an_encrypted_volume_has_no_content_or_digest():
-    leader, body = new_home(), BytesBody(b"secret")
+    leader, body = new_leader(), BytesBody(b"secret")
     async with filesystem(leader) as fs:
         secret = items.encode_secret(bytes(16), 15, bytes(60))
         await fs.session.transact(lambda txn: txn.put(items.SECRET_KEY, secret))
@@ -329,14 +329,14 @@ async def test_the_metadata_of_an_encrypted_volume_has_no_content_or_digest():
 
 
 async def test_a_session_with_write_leases_is_refused():
-    async with filesystem(new_home(), delegate=True) as fs:
+    async with filesystem(new_leader(), delegate=True) as fs:
         with pytest.raises(ValueError, match="delegate=False"):
             Bucket(fs)
 
 
 async def test_only_files_and_directories_stored_as_keys_count_as_content(monkeypatch):
     monkeypatch.setattr(emptiness, "PAGE", 2)
-    leader, names = new_home(), [b"%d" % n for n in range(5)]
+    leader, names = new_leader(), [b"%d" % n for n in range(5)]
     async with open_bucket(leader) as bucket, open_bucket(leader, 2, mode="ro") as reader:
         top = await bucket.fs.mkdir(ROOT_INO, b"top", 0o755)
         for name in names:
@@ -350,7 +350,7 @@ async def test_only_files_and_directories_stored_as_keys_count_as_content(monkey
 
 
 async def test_a_body_over_the_quota_is_refused_unread_and_with_its_size():
-    async with open_bucket(new_home(quota_bytes=10_000)) as bucket:
+    async with open_bucket(new_leader(quota_bytes=10_000)) as bucket:
         await put(bucket, b"k", b"four")
         body = BytesBody(DATA)
         with pytest.raises(FsError, match=r"4 B in use, so there is no room for 19\.5 KiB more"):
@@ -363,7 +363,7 @@ async def test_a_body_over_the_quota_is_refused_unread_and_with_its_size():
 async def test_a_body_needs_no_declared_length(data):
     body = BytesBody(data)
     body.length = None
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await bucket.put(b"k", body, {})
         assert await get(bucket, b"k") == data
 
@@ -386,7 +386,7 @@ async def test_without_a_quorum_concurrent_requests_wait_for_one_timeout(operati
         with trio.fail_after(bucket.fs.session.deadline + 2), pytest.raises((FsError, S3Error)):
             await operation(bucket)
 
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await put(bucket, b"k", DATA)
         bucket.fs.session.cluster.rpc.down = {1, 2, 3}
         async with trio.open_nursery() as nursery:

@@ -10,7 +10,7 @@ from dfs.s3.store import name_index
 from dfs.s3.store.objects import ALWAYS
 from dfs.s3.store.tree import ObjectTree
 from tests.support.plugins.tiers import tiered
-from tests.unit.client.support import VOLUME, new_home
+from tests.unit.client.support import VOLUME, new_leader
 from tests.unit.s3.store.support import listed, open_bucket, put, refused
 
 DELIMITERS = [b"", b"", b"/", b"/", b"-", b"a", b"/a", b"a/", "é".encode()]
@@ -30,7 +30,7 @@ def expected(keys, prefix, delimiter, after):
 
 @pytest.mark.parametrize("seed", tiered(range(200), default=0, full=6))
 async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
-    random, leader, keys = Random(seed), new_home(), set()
+    random, leader, keys = Random(seed), new_leader(), set()
     for name, small in {"SMALL": 2, "RUN": 3, "BUDGET": 300, "MAX_CHANGES": 2}.items():
         if name == "SMALL" or random.random() < 0.5:
             monkeypatch.setattr(name_index, name, small)
@@ -64,7 +64,7 @@ async def test_random_listings_equal_a_sorted_list(seed, monkeypatch):
 
 
 async def test_an_empty_directory_is_listed_and_a_name_that_is_no_key_is_not():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await bucket.fs.mkdir(ROOT_INO, b"empty", 0o755)
         await write_path(bucket.fs, b"latin-\xe4", b"")
         assert await listed(bucket) == [b"empty/"]
@@ -88,7 +88,7 @@ async def test_deleting_page_by_page_takes_linear_work(restart, monkeypatch):
         work.append(None)
         return child(*args, **options)
 
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         for n in range(count):
             await put(bucket, b"d/%d" % n)
         monkeypatch.setattr(name_index, "_scan", counted_scan)

@@ -10,7 +10,7 @@ from dfs.base.ids import ROOT_INO
 from dfs.s3.store import multipart, name_index, records
 from dfs.s3.store.multipart import ChosenPart
 from dfs.s3.store.objects import ALWAYS, Condition
-from tests.unit.client.support import new_home
+from tests.unit.client.support import new_leader
 from tests.unit.s3.store.support import (
     BytesBody,
     get,
@@ -33,7 +33,7 @@ def small_limits(monkeypatch):
 
 
 async def test_another_gateway_completes_without_moving_data_or_needing_quota():
-    leader = new_home(quota_bytes=len(WHOLE))
+    leader = new_leader(quota_bytes=len(WHOLE))
     async with open_bucket(leader) as first:
         begun = await upload(first, b"d/k", *PARTS)
     await first.fs.session.close()
@@ -52,7 +52,7 @@ async def test_another_gateway_completes_without_moving_data_or_needing_quota():
 
 
 async def test_a_refused_completion_keeps_the_upload():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await put(bucket, b"k")
         key, upload_id, (one, two, three) = await upload(bucket, b"k", b"short", PARTS[0], b"")
         for code, chosen in [
@@ -80,7 +80,7 @@ async def test_a_refused_completion_keeps_the_upload():
 
 
 async def test_copied_parts_replace_uploaded_ones():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         await put(bucket, b"source", WHOLE)
         key, upload_id, _ = await upload(bucket, b"k", b"replaced")
         async with bucket.open(b"source") as source:
@@ -97,7 +97,7 @@ async def test_copied_parts_replace_uploaded_ones():
 
 
 async def test_parts_have_no_key_and_an_abort_also_ends_those_in_flight():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         key, upload_id, _ = await upload(bucket, b"k", *PARTS)
         for prefix in (b"", b".dfs", b".dfs-s3/", b"./.dfs-s3/"):
             assert await listed(bucket, prefix) == await listed(bucket, prefix, b"/") == []
@@ -110,7 +110,7 @@ async def test_parts_have_no_key_and_an_abort_also_ends_those_in_flight():
 
 
 async def test_uploads_are_listed_by_key_and_start():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         c, a1, _, a2, _ = [await bucket.uploads.create(k, {}) for k in b"c a b/1 a b/2".split()]
         found, after = [], (b"", "")
         while after:
@@ -125,7 +125,7 @@ async def test_paging_through_changing_uploads_takes_linear_work(delimiter, monk
     reads, read_upload = [], records.read_upload
     monkeypatch.setattr(name_index, "SMALL", 4)
     monkeypatch.setattr(records, "read_upload", lambda *a: reads.append(1) or read_upload(*a))
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         begun = [await bucket.uploads.create(b"k%03d" % n, {}) for n in range(150)]
         found, after = [], (b"", "")
         while after:
@@ -139,7 +139,7 @@ async def test_paging_through_changing_uploads_takes_linear_work(delimiter, monk
 
 async def test_random_listings_of_uploads_equal_a_sorted_list(monkeypatch):
     monkeypatch.setattr(name_index, "SMALL", 3)
-    random, leader, live = Random(1), new_home(), []
+    random, leader, live = Random(1), new_leader(), []
     async with open_bucket(leader) as a, open_bucket(leader, 2) as b:
         for _ in range(100):
             writer, reader = random.choices([a.uploads, b.uploads], k=2)
@@ -164,7 +164,7 @@ async def test_random_listings_of_uploads_equal_a_sorted_list(monkeypatch):
 
 
 async def test_an_upload_expires_a_week_after_its_last_part():
-    async with open_bucket(new_home()) as bucket:
+    async with open_bucket(new_leader()) as bucket:
         fs, ids = bucket.fs, [(await upload(bucket, b"k", *PARTS))[1] for _ in range(2)]
         staging = await fs.lookup(ROOT_INO, b".dfs-s3")
         for upload_id in ids:
