@@ -66,5 +66,6 @@ class ResultCallback:
     def set(self, value: Any) -> None:
         """Like `resolve`, but only the first value counts."""
         if not self._done:
-            self._done = True
-            self.resolve(value)
+            self._done, then = True, self.resolve
+            del self.resolve  # it refers to the request, and that cycle would keep both in memory
+            then(value)

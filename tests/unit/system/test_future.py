@@ -1,5 +1,7 @@
 """Which of two results a receiver gets."""
 
+import weakref
+
 from dfs.errors import Busy
 from dfs.system.future import ResultCallback, ResultWaiter
 
@@ -12,3 +14,10 @@ async def test_set_keeps_the_first_result_and_resolve_replaces_it():
     assert (await waiter.wait(), calls) == (False, [False])
     waiter.resolve(True)
     assert await waiter.wait()
+
+
+def test_callback_releases_its_function_after_the_result():
+    callback = ResultCallback(lambda _: None)
+    function = weakref.ref(callback.resolve)
+    callback.set(1)
+    assert function() is None
