@@ -6,6 +6,7 @@ A daemon writes its private files with `RealDisk` instead, which the simulator c
 import errno
 import os
 import shutil
+import stat
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import partial
@@ -64,7 +65,7 @@ def replacing(
         yield file
         with errors_named(path):
             with suppress(FileNotFoundError if shared else OSError):
-                _copy_permissions(path, staged)
+                _copy_permissions(path, file.fileno(), shared=shared)
             os.fsync(file.fileno())
             # The verification of a backup must read the disk, not the page cache.
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
@@ -76,8 +77,11 @@ def replacing(
             staged.unlink(missing_ok=True)
 
 
-def _copy_permissions(source: Path, target: Path) -> None:
-    old, new = source.stat(), target.stat()
+def _copy_permissions(source: Path, target: int, *, shared: bool) -> None:
+    """`target` is a descriptor, because another user may have replaced its name with a link."""
+    old, new = source.stat(), os.fstat(target)
+    if not shared and old.st_uid != new.st_uid and source.parent.stat().st_mode & stat.S_ISVTX:
+        return  # in a directory such as /tmp, anybody can create the name to obtain the data
     if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
         os.chown(target, old.st_uid, old.st_gid)
     try:
@@ -85,5 +89,5 @@ def _copy_permissions(source: Path, target: Path) -> None:
     except OSError as e:
         if e.errno not in (errno.ENODATA, errno.ENOTSUP):
             raise
-    shutil.copystat(source, target)
+    shutil.copystat(source, target)  # type: ignore[arg-type]  # its calls all take descriptors
     os.utime(target)

@@ -38,3 +38,22 @@ def test_file_whose_owner_cannot_be_kept_becomes_private_unless_it_is_shared(pat
     with replacing(path, "staged") as file:
         file.write(b"new")
     assert (path.read_bytes(), path.stat().st_mode & 0o777) == (b"new", 0o600)
+
+
+def test_permissions_do_not_follow_a_link_that_took_the_temporary_name(path):
+    os.chown(path, 1234, 1234)
+    other = path.with_name("other")
+    other.touch(0o600)
+    with replacing(path, "staged"):
+        path.with_name("staged").unlink()
+        path.with_name("staged").symlink_to(other)
+    assert (other.stat().st_uid, other.stat().st_mode & 0o777) == (os.geteuid(), 0o600)
+
+
+@pytest.mark.parametrize(("directory", "owner", "mode"), [(0o755, 1234, 0o640), (0o1777, 0, 0o600)])
+def test_another_owner_is_kept_except_in_a_sticky_directory(path, directory, owner, mode):
+    os.chown(path, 1234, 1234)
+    path.parent.chmod(directory)
+    with replacing(path, "staged") as file:
+        file.write(b"new")
+    assert (path.stat().st_uid, path.stat().st_mode & 0o777) == (owner, mode)
