@@ -15,6 +15,7 @@ from dfs.client.session.session import DEADLINE, Session
 from dfs.cluster import joint_quorum
 from dfs.cluster.map import CHUNK, ClusterMap
 from dfs.errors import ConfigError, FsError
+from dfs.system.future import ResultCallback, ResultWaiter
 from dfs.volume import items
 
 
@@ -61,6 +62,28 @@ class Homes(VolumeRouter):
     def no_quorum(self, deadline: float) -> str:  # type: ignore[override]  # as it was released
         """The message of the error that `VolumeRouter.no_quorum` returns."""
         return str(super().no_quorum(deadline))
+
+
+class AnswerWaiter(ResultWaiter):
+    """A `ResultWaiter` that shows its result."""
+
+    outcome: Any = None
+
+    def set(self, outcome: Any) -> None:
+        """Deliver the outcome. Only the first call counts."""
+        super().set(outcome)
+        self.outcome = self._value
+
+
+class AnswerCallback(ResultCallback):
+    """`ResultCallback` with the former names of its arguments."""
+
+    def __init__(self, fn: Callable[[Any], None]) -> None:
+        super().__init__(fn)
+
+    def set(self, outcome: Any) -> None:
+        """Deliver the outcome. Only the first call counts."""
+        super().set(outcome)
 
 
 def exceeded(what: str, limit: int, used: int) -> FsError:

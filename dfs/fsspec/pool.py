@@ -44,11 +44,12 @@ class VolumeChoice(NamedTuple):
     require_encryption: bool
 
 
-class VolumeLoan(NamedTuple):
+class VolumeLoan:
     """Keeps a volume open until `release` is called in the background thread."""
 
-    volume: Volume
-    release: Callable[[], None]
+    def __init__(self, volume: Volume, entry: Callable[[], None]) -> None:
+        """`entry` is the pool's handle for this loan; calling it ends the loan."""
+        self.volume, self.release = volume, entry
 
 
 class VolumePool(IdlePool[Volume]):
@@ -78,6 +79,10 @@ class VolumePool(IdlePool[Volume]):
             else:
                 return VolumeLoan(volume, release)
 
+    def close(self) -> None:  # type: ignore[override]  # COMPAT(0.3): it takes no key
+        """Commit and close every volume, including the files that the program has left open."""
+        self.retire_all(force=True)
+
     def _failure(self, key: VolumeChoice, error: Exception, *, opened: bool) -> Exception:
         if opened and not caused_by(error, VolumeDeleted):
             log.warning("volume %s was closed with an error: %s", key.volume, error)
@@ -88,7 +93,7 @@ class VolumePool(IdlePool[Volume]):
 async def _open_pool() -> AsyncIterator[VolumePool]:
     async with trio.open_nursery() as nursery:
         yield (pool := VolumePool(nursery))
-        pool.retire_all(force=True)  # also commits the files that the program has left open
+        pool.close()
 
 
 # Both by process ID, because a forked child inherits a dead thread and possibly a held lock.

@@ -14,13 +14,13 @@ from dfs.s3.auth.gate import Gatekeeper
 from dfs.s3.auth.request import RequestHead
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.failures import as_s3_error
-from dfs.s3.http import ConnectionTable
+from dfs.s3.http import ConnectionTable, S3Connection
 from dfs.s3.metrics import GatewayMetrics
 from dfs.s3.operations.call import S3Call
 from dfs.s3.operations.table import route
 from dfs.s3.request import S3Request
 from dfs.s3.volumes import GatewayVolumes
-from dfs.system.http_connection import ClientGone, HttpConnection
+from dfs.system.http_connection import ClientGone
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ class S3Gateway:
     metrics: GatewayMetrics
     region: str
 
-    async def handle(self, connection: HttpConnection, http: h11.Request) -> None:
+    async def handle(self, connection: S3Connection, http: h11.Request) -> None:
         """Answer one request. A failure after the status was sent truncates the response."""
         method, fields = http.method.decode(), list(http.headers)
         if http.target == HEALTH_PATH and method in ("GET", "HEAD"):

@@ -13,14 +13,15 @@ import trio
 
 from dfs.s3.documents import XML_TYPE, error_document
 from dfs.s3.errors import S3Error
-from dfs.system.http_connection import ClientGone, HttpConnection
+from dfs.system import http_connection
+from dfs.system.http_connection import ClientGone
 
 log = logging.getLogger(__name__)
 
 MAX_WAITING = 1024  # connections; a further one closes the one that has waited longest
 
 
-class S3Connection(HttpConnection):
+class S3Connection(http_connection.HttpConnection):
     """A connection that raises `S3Error` for a bad request."""
 
     def _refusal(self, status: int, reason: str, *, in_body: bool = False) -> Exception:
@@ -30,7 +31,7 @@ class S3Connection(HttpConnection):
         return S3Error(code, reason)
 
 
-RequestHandler = Callable[[HttpConnection, h11.Request], Awaitable[None]]
+RequestHandler = Callable[[S3Connection, h11.Request], Awaitable[None]]
 
 
 class ConnectionTable:
@@ -39,10 +40,10 @@ class ConnectionTable:
     def __init__(self, tls: ssl.SSLContext | None, max_requests: int) -> None:
         self._tls = tls
         self._max_requests = max_requests
-        self.waiting: dict[HttpConnection, None] = {}  # the oldest first
-        self.admitted: set[HttpConnection] = set()
+        self.waiting: dict[S3Connection, None] = {}  # the oldest first
+        self.admitted: set[S3Connection] = set()
 
-    def admit(self, connection: HttpConnection) -> None:
+    def admit(self, connection: S3Connection) -> None:
         """Protect a connection until its request ends. Raises `S3Error` at the limit."""
         if len(self.admitted) >= self._max_requests:
             raise S3Error(
@@ -82,7 +83,7 @@ class ConnectionTable:
         finally:
             self._forget(connection)
 
-    async def _serve_requests(self, handler: RequestHandler, connection: HttpConnection) -> None:
+    async def _serve_requests(self, handler: RequestHandler, connection: S3Connection) -> None:
         while True:
             self._forget(connection)
             if len(self.waiting) >= MAX_WAITING:
@@ -100,6 +101,6 @@ class ConnectionTable:
                 return
             await handler(connection, request)
 
-    def _forget(self, connection: HttpConnection) -> None:
+    def _forget(self, connection: S3Connection) -> None:
         self.waiting.pop(connection, None)
         self.admitted.discard(connection)

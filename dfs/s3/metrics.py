@@ -4,9 +4,8 @@ from collections import Counter, defaultdict
 
 from dfs.base.histogram import LatencyHistogram
 from dfs.daemon.metrics import MetricsPage, measure_build
-from dfs.s3.http import ConnectionTable
+from dfs.s3.http import ConnectionTable, S3Connection
 from dfs.s3.volumes import GatewayVolumes
-from dfs.system.http_connection import HttpConnection
 
 
 class GatewayMetrics:
@@ -19,7 +18,7 @@ class GatewayMetrics:
         self._latencies = defaultdict[str, LatencyHistogram](LatencyHistogram)
         self._received = self._sent = 0
 
-    def observe(self, operation: str, connection: HttpConnection, seconds: float) -> None:
+    def observe(self, operation: str, connection: S3Connection, seconds: float) -> None:
         """Count the request that has just ended on a connection."""
         self._requests[operation, connection.status] += 1
         self._latencies[operation].observe(seconds)

@@ -54,7 +54,7 @@ class PipeSink:
         """Nothing is left to do."""
 
 
-class FileSink:
+class _OpenFileSink:
     """Writes a stream to an open file, which errors call `path`."""
 
     def __init__(self, path: Path, file: FileIO, size: int = 0) -> None:
@@ -75,7 +75,23 @@ class FileSink:
         """All parts go to the same file."""
 
 
-class DirectorySink(FileSink):
+class FileSink(_OpenFileSink):
+    """Writes a stream to a temporary file, and renames the file when it is complete."""
+
+    lasting = False
+
+    def __init__(self, path: Path) -> None:
+        # Write to a link's target, not to the link.
+        path = Path(os.path.realpath(path)) if path.is_symlink() else path
+        self._replacing = replacing(path, f".dfs-send-{secrets.token_hex(8)}")
+        super().__init__(path, self._replacing.__enter__())
+
+    def close(self, *, whole: bool) -> None:
+        """Rename the file if it is `whole`; otherwise remove it."""
+        self._replacing.__exit__(None if whole else EOFError, None, None)
+
+
+class DirectorySink(_OpenFileSink):
     """Writes a stream to a directory, with one file for each part from `first` on."""
 
     def __init__(self, directory: Path, size: int, first: int) -> None:
@@ -147,17 +163,13 @@ class BackupDestination:
     @contextmanager
     def opened(self) -> Iterator[StreamSink]:
         """Open the local sink for the block.  After an error, it is closed as incomplete."""
-        sink: PipeSink | DirectorySink
+        sink: PipeSink | FileSink | DirectorySink
         if self.outlet is not None:
             sink = PipeSink(self.outlet)
         elif self.path.is_dir():
             sink = DirectorySink(self.path, self.part_size, self.there.parts + 1)
         else:
-            # Write to a link's target, not to the link.
-            path = Path(os.path.realpath(self.path)) if self.path.is_symlink() else self.path
-            with replacing(path, f".dfs-send-{secrets.token_hex(8)}") as file:
-                yield FileSink(path, file)
-            return
+            sink = FileSink(self.path)
         whole = False
         try:
             yield sink
