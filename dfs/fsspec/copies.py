@@ -4,7 +4,6 @@ import errno
 import logging
 import os
 import stat
-from pathlib import Path
 from typing import NamedTuple
 
 from fsspec import AbstractFileSystem
@@ -84,14 +83,3 @@ async def mode_for_download(volume: Volume, path: str) -> int:
     ino = (await volume.stat(path)).ino
     found = await volume.fs.session.read(lambda txn: get_permissions(txn, ino))
     return acl.mode_without(found.mode, found.acl) | stat.S_IRWXU
-
-
-def mode_for_upload(path: str) -> int:
-    """Like `mode_for_download`, for a local file."""
-    try:
-        listed = os.getxattr(path, acl.ACCESS)
-    except OSError as e:
-        if e.errno not in (errno.ENODATA, errno.ENOTSUP):
-            raise
-        listed = None
-    return acl.mode_without(Path(path).stat().st_mode & 0o777, listed) | stat.S_IRWXU

@@ -33,11 +33,11 @@ from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import real_path, resolve_parent
 from dfs.client.posix.attributes import Attr, fs_error
-from dfs.client.transfer.preserve import caller, inherit_permissions
+from dfs.client.transfer.preserve import caller, inherit_permissions, local_mode
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
-from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, mode_for_download, mode_for_upload
+from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, mode_for_download
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
@@ -490,7 +490,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
         """Upload a file. The copy is readable by no more users than the original."""
-        limit = mode_for_upload(lpath)
+        limit = local_mode(lpath) | stat.S_IRWXU
         new_directory = Path(lpath).is_dir() and not self.exists(rpath)
         super().put_file(lpath, rpath, *args, **options, mode_limit=limit)
         if new_directory and 0o055 & ~limit:

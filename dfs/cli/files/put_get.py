@@ -21,9 +21,9 @@ from dfs.client.filesystem import FileSystem
 from dfs.client.posix import acl
 from dfs.client.transfer.files import PIECE
 from dfs.client.transfer.job import SyncJob, SyncOptions
-from dfs.client.transfer.local import LocalTree
+from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.operands import resolve_if_present
-from dfs.client.transfer.preserve import inherit_permissions
+from dfs.client.transfer.preserve import inherit_permissions, local_mode
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
@@ -124,8 +124,8 @@ class PutTransfer(_Transfer):
         original = await local.resolve(source)
         if original.is_dir and not self._recursive:
             raise InvalidArgument(f"{shown_path(source)} is a directory: use -r")
-        if original.kind in (stat.S_IFDIR, stat.S_IFREG):
-            return original if os.path.exists(original.path) else None  # as /dev/stdin may be
+        if original.kind in (stat.S_IFDIR, stat.S_IFREG):  # /dev/stdin may be a deleted file
+            return original if os.path.exists(reachable(original.path)) else None
         if self._recursive:
             raise InvalidArgument(
                 f"{shown_path(source)} is a device, pipe or socket: dfs put reads from it"
@@ -134,12 +134,13 @@ class PutTransfer(_Transfer):
         return None
 
     async def _stream(self, job: SyncJob, source: bytes, slot: TreeSlot) -> None:
-        """Store a stream. It has no permissions, so it keeps those of the file that it replaces."""
+        """Store a stream. Unless it is a file, it keeps the permissions of what it replaces."""
         present, size = await job.target.find(slot), 0
         if present and not self._force:
             raise target_exists()
         with job.reading(source):
             stream, descriptor = await _open_stream(source)
+            mode = local_mode(descriptor) if descriptor and os.path.isfile(descriptor) else None
 
         async def pieces() -> AsyncGenerator[tuple[int, bytes], None]:
             nonlocal size
@@ -154,10 +155,12 @@ class PutTransfer(_Transfer):
             contextlib.aclosing(pieces()) as content,
         ):
             copy = await draft.write(0, content)
-            if not await inherit_permissions(self._fs, copy.ino, slot.directory.ino, slot.name):
+            if mode is not None or not await inherit_permissions(
+                self._fs, copy.ino, slot.directory.ino, slot.name
+            ):
                 default = (await job.target.xattrs(slot.directory)).get(acl.DEFAULT)
                 allowed = acl.mode_bits(acl.decode(default)) if default else 0o777
-                await self._fs.setattr(copy.ino, mode=0o644 & allowed)
+                await self._fs.setattr(copy.ino, mode=(0o644 if mode is None else mode) & allowed)
         if descriptor is not None:
             os.close(descriptor)  # not after an error: a thread may be about to read from it
         job.totals.bytes += size

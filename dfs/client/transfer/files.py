@@ -4,7 +4,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -16,7 +16,7 @@ from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.namespace import Caller
 from dfs.client.transfer.job import SourceError, SyncJob
-from dfs.client.transfer.preserve import SET_ID, caller, preserved
+from dfs.client.transfer.preserve import SET_ID, caller, inherited, preserved
 from dfs.client.transfer.tree import (
     MAY_BE_TORN,
     FileContent,
@@ -55,6 +55,7 @@ class FileSync:
     def __init__(self, job: SyncJob) -> None:
         self._job = job
         self._groups: dict[tuple[int, int], _LinkGroup] = {}  # by identity in the source
+        self._linked: dict[bytes, _LinkGroup] = {}  # by the path of their copy
         self._claimed: set[tuple[int, int]] = set()  # kept target files that have several names
         rate = job.options.bandwidth
         self._limit = BandwidthLimit(rate) if rate else None
@@ -117,6 +118,15 @@ class FileSync:
                 self._link(group.copy, slot, present)
             ):
                 group.copy = await self._keep_or_copy(original, slot, present, reached)
+                self._linked[slot.path] = group
+
+    @contextlib.asynccontextmanager
+    async def _draft(self, slot: TreeSlot) -> AsyncIterator[FileDraft]:
+        replace = self._job.options.existing != "refuse"
+        async with self._job.target.draft(slot, replace=replace) as draft:
+            yield draft
+        if group := self._linked.pop(slot.path, None):  # Two operands have the same name.
+            group.copy = None
 
     async def _tolerate(self, change: Awaitable[None]) -> bool:
         """Return whether the target accepts a change. Only a lenient copy survives a refusal."""
@@ -133,14 +143,29 @@ class FileSync:
 
     async def attributes_differ(self, original: TreeEntry, copy: TreeEntry) -> bool:
         """Whether `copy_attributes` would change anything."""
-        mode, owner, xattrs = self._attributes(original, copy, await self._xattrs(original))
+        wanted, found = await self._wanted(original, copy)
+        mode, owner, xattrs = self._attributes(wanted, copy, found)
         if (copy.mode, copy.owner, copy.mtime) != (mode, owner, original.mtime):
             return True
         return xattrs is not None and xattrs != await self._job.target.xattrs(copy)
 
     async def copy_attributes(self, original: TreeEntry, copy: TreeEntry) -> None:
         """Give a file or directory the attributes of the original."""
-        await self._apply(original, copy, await self._xattrs(original))
+        wanted, found = await self._wanted(original, copy)
+        await self._apply(wanted, copy, found)
+
+    async def _wanted(self, original: TreeEntry, directory: TreeEntry) -> tuple[TreeEntry, Xattrs]:
+        """Return the attributes to copy. `directory` is the copy, or the parent of a file."""
+        options, xattrs = self._job.options, await self._xattrs(original)
+        if not options.lenient or original.kind == stat.S_IFLNK:
+            return original, xattrs
+        there = await self._job.target.xattrs(directory)
+        if original.is_dir:
+            xattrs = {name: value for name, value in there.items() if name != acl.ACCESS} | xattrs
+        if options.preserve or acl.ACCESS in xattrs or acl.DEFAULT not in there:
+            return original, xattrs
+        st_mode, access = inherited(original.st_mode, there[acl.DEFAULT])
+        return original._replace(st_mode=st_mode), xattrs | access
 
     async def _apply(self, original: TreeEntry, copy: TreeEntry, found: Xattrs) -> None:
         mode, owner, xattrs = self._attributes(original, copy, found)
@@ -187,7 +212,7 @@ class FileSync:
             job.totals.unchanged += 1
             return
         if not job.options.dry_run:
-            async with job.target.draft(slot, replace=job.options.existing != "refuse") as draft:
+            async with self._draft(slot) as draft:
                 await draft.link(copy)
         job.record("link", slot.path)
 
@@ -213,11 +238,15 @@ class FileSync:
         if job.options.dry_run:
             copy = original._replace(device=-1)  # unlike any file of the target
         else:
-            xattrs = await self._xattrs(original)  # first, as the original may be removed meanwhile
-            async with job.target.draft(slot, replace=job.options.existing != "refuse") as draft:
+            with job.reading(original.path):  # It may have become private since it was listed.
+                if (newest := await job.source.refresh(original)).kind == original.kind:
+                    original = newest
+            # These come first, as the original may be removed meanwhile.
+            wanted, xattrs = await self._wanted(original, slot.directory)
+            async with self._draft(slot) as draft:
                 copy = await self._create(original, draft, reached)
                 # The mtime is from before the read, so the next run notices a concurrent write.
-                await self._apply(original, copy, xattrs)
+                await self._apply(wanted, copy, xattrs)
         if original.kind == stat.S_IFREG:
             job.totals.bytes += copy.size
         job.record("copy", slot.path)

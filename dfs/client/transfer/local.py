@@ -51,32 +51,33 @@ class LocalTree:
         return self._mounts.get(entry.device)
 
     async def resolve(self, path: bytes) -> TreeEntry:
-        return _entry(os.path.realpath(path), os.stat(path))
+        return _entry(os.path.realpath(path), os.stat(reachable(path)))
 
     async def find(self, slot: TreeSlot) -> TreeEntry | None:
         try:
-            return _entry(slot.path, os.lstat(slot.path))
+            return _entry(slot.path, os.lstat(reachable(slot.path)))
         except FileNotFoundError:
             return None
 
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
-        return _entry(entry.path, os.lstat(entry.path))
+        return _entry(entry.path, os.lstat(reachable(entry.path)))
 
     async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
         return await trio.to_thread.run_sync(_list, directory.path)
 
     async def readlink(self, entry: TreeEntry) -> bytes:
-        return os.readlink(entry.path)
+        return os.readlink(reachable(entry.path))
 
     async def xattrs(self, entry: TreeEntry) -> Xattrs:
+        path = reachable(entry.path)
         try:
-            names = map(os.fsencode, os.listxattr(entry.path, follow_symlinks=False))
+            names = map(os.fsencode, os.listxattr(path, follow_symlinks=False))
         except OSError as e:
             if e.errno != errno.ENOTSUP:
                 raise
             return {}
         return {
-            name: os.getxattr(entry.path, name, follow_symlinks=False)
+            name: os.getxattr(path, name, follow_symlinks=False)
             for name in names
             if keeps_xattr(name)
         }
@@ -226,10 +227,20 @@ async def write_at(descriptor: int, offset: int, data: Buffer) -> None:
         view, offset = view[written:], offset + written
 
 
+def reachable(path: bytes) -> bytes:
+    """Make a path relative if a directory above the current one bars the way, as after `su`."""
+    try:
+        os.lstat(path)
+    except OSError as e:  # The caller meets any other error itself.
+        if e.errno == errno.EACCES and b".." not in path.split(b"/"):
+            return os.path.relpath(path)
+    return path
+
+
 @contextlib.contextmanager
 def _opened(path: bytes, flags: int) -> Iterator[int]:
     """Open a path, and fail if a symbolic link has taken the place of one of its directories."""
-    descriptor = os.open(path, flags | os.O_NOFOLLOW)
+    descriptor = os.open(reachable(path), flags | os.O_NOFOLLOW)
     try:
         if os.readlink(b"/proc/self/fd/%d" % descriptor) != path:
             raise FsError("it was moved during the copy: run the command again", errno.ESTALE)

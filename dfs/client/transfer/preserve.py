@@ -1,5 +1,6 @@
 """The attributes that a copy keeps."""
 
+import errno
 import os
 import stat
 
@@ -29,6 +30,29 @@ def preserved(mode: int, original: Caller, fallback: Caller) -> tuple[int, Calle
         known = original.gid in (us.gid, *os.getgroups())
         owner = Caller(fallback.uid, original.gid if known else fallback.gid)
     return mode if owner == original else mode & ~SET_ID, owner
+
+
+def inherited(mode: int, default: bytes) -> tuple[int, dict[bytes, bytes]]:
+    """Return the mode and the ACL attribute of a copy in a directory with a default ACL.
+
+    Unless every user may read the original, the default ACL can only take permissions away.
+    """
+    entries = acl.apply_mode(acl.decode(default), mode, keep=True)
+    limited, access = mode & ~0o777 | acl.mode_bits(entries), acl.encode(entries)
+    if mode & 0o044 == 0o044 and any(tag == acl.MASK for tag, _, _ in entries):
+        return limited, {acl.ACCESS: access}
+    return acl.mode_without(limited, access), {}
+
+
+def local_mode(file: str | int) -> int:
+    """Return the widest mode that a copy of a local file may have if it gets no ACL."""
+    try:
+        listed = os.getxattr(file, acl.ACCESS)
+    except OSError as e:
+        if e.errno not in (errno.ENODATA, errno.ENOTSUP):
+            raise
+        listed = None
+    return acl.mode_without(os.stat(file).st_mode & 0o777, listed)
 
 
 def keeps_xattr(name: bytes) -> bool:

@@ -138,7 +138,13 @@ class TreeSync:
         with job.reading(original.path):
             originals = await job.source.list(original)
         if copy is None or not copy.is_dir:
-            copy, copies = await self._make_directory(pair), {}
+            try:
+                copy, copies = await self._make_directory(pair), {}
+            except (FsError, OSError) as e:  # Another copy may have created it meanwhile.
+                copy = await job.target.find(pair.slot) if e.errno == errno.EEXIST else None
+                if copy is None or not copy.is_dir:
+                    raise
+                return await self._enter(pair._replace(present=copy))
             self._directories.append((original, copy))
         else:
             copies = await job.target.list(copy)
@@ -156,7 +162,8 @@ class TreeSync:
         for name in sorted(originals.keys() | copies.keys()):
             wanted, present = originals.get(name), copies.get(name)
             slot, relative = TreeSlot(copy, name), os.path.join(pair.relative, name)
-            if _TEMPORARY.fullmatch(name) and not (wanted or copies[name]).is_dir:
+            temporary = not self._options.lenient and _TEMPORARY.fullmatch(name)
+            if temporary and not (wanted or copies[name]).is_dir:
                 if (
                     present
                     and not wanted

@@ -1,0 +1,147 @@
+"""`dfs put` and `dfs get` beside default ACLs, other writers and unreachable directories."""
+
+# ruff: noqa: ASYNC230, ASYNC240 - the local files are tiny
+
+import os
+from pathlib import Path
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.cli.common.location import VolumeLocation
+from dfs.cli.display.problems import ErrorReporter
+from dfs.cli.files.put_get import GetTransfer, PutTransfer
+from dfs.client.paths import resolve
+from dfs.client.posix import acl
+from tests.unit.client.support import filesystem, new_leader
+
+GROUPS = [(acl.GROUP_OBJ, 5, 0), (acl.GROUP, 7, 9), (acl.MASK, 7, 0)]
+TEAM_ONLY = acl.encode([(acl.USER_OBJ, 7, 0), *GROUPS, (acl.OTHER, 0, 0)])
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(name, text="", mode=0o644):
+    (path := Path(name)).parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(mode)
+
+
+def place(name):
+    return VolumeLocation("v", f"/{name}".encode(), directory=False)
+
+
+async def put(fs, *sources, to="", preserve=False):
+    problems = ErrorReporter()
+    run = PutTransfer(fs, fs._chunks, problems, recursive=True, force=True, preserve=preserve).run
+    await run([source.encode() for source in sources], place(to))
+    assert problems.count == 0
+
+
+async def get(fs, *sources, to):
+    problems = ErrorReporter()
+    run = GetTransfer(fs, problems, recursive=True, force=True).run
+    await run([place(source) for source in sources], to.encode())
+    assert problems.count == 0
+
+
+@pytest.mark.parametrize("side", ["volume", "local"])
+async def test_default_acl_of_target_applies_but_adds_no_readers(side):
+    async with filesystem(new_leader()) as fs:
+        write("d/public")
+        write("d/group", mode=0o640)
+        Path("d").chmod(0o755)
+        Path("out").mkdir()
+        if side == "volume":
+            await fs.setxattr(ROOT_INO, acl.DEFAULT, TEAM_ONLY)
+        else:
+            os.setxattr("out", acl.DEFAULT, TEAM_ONLY)
+        await put(fs, "d")
+        await get(fs, "d", to="out")
+        found = {
+            p.name: (p.stat().st_mode & 0o777, len(os.listxattr(p))) for p in Path("out").rglob("*")
+        }
+        assert found == {"d": (0o750, 2), "public": (0o640, 1), "group": (0o640, 0)}
+
+
+async def test_existing_directory_keeps_its_extended_attributes():
+    async with filesystem(new_leader()) as fs:
+        write("d/f")
+        ino = (await fs.mkdir(ROOT_INO, b"d", 0o755)).ino
+        await fs.setxattr(ino, acl.DEFAULT, TEAM_ONLY)
+        await fs.setxattr(ino, b"user.label", b"1")
+        await put(fs, "d", preserve=True)
+        assert sorted(await fs.listxattr(ino)) == [acl.DEFAULT, b"user.label"]
+
+
+async def test_concurrent_uploads_share_a_new_directory():
+    async with filesystem(new_leader()) as fs:
+        async with trio.open_nursery() as nursery:
+            for name in "ab":
+                write(f"{name}/d/{name}")
+                nursery.start_soon(put, fs, f"{name}/d")
+        await get(fs, "d", to="out")
+        assert sorted(p.name for p in Path("out").iterdir()) == ["a", "b"]
+
+
+async def test_file_with_a_temporary_name_of_sync_is_copied():
+    async with filesystem(new_leader()) as fs:
+        write(name := "d/.dfs-sync-0123456789abcdef", "x")
+        await put(fs, "d")
+        assert (await resolve(fs, name.encode())).size == 1
+
+
+async def test_hard_link_keeps_its_content_if_another_operand_replaces_its_first_name():
+    async with filesystem(new_leader()) as fs:
+        others = [f"c/{number}" for number in range(40)]  # They keep the copies apart in time.
+        for name in "a/x", "b/x", *others:
+            write(name, name)
+        os.link("a/x", "a/y")
+        await put(fs, "a", "b", "c")
+        await get(fs, "a/x", *others[:20], "b/x", *others[20:], "a/y", to=".")
+        assert Path("y").read_text() == "a/x"
+
+
+async def test_file_that_becomes_private_after_the_listing_stays_private(monkeypatch):
+    async with filesystem(new_leader()) as fs:
+        for name in *range(30), "last":
+            write(f"d/{name}")
+        rename = fs.rename
+
+        async def change_and_rename(*args):
+            write("d/last", "secret", 0o600)
+            return await rename(*args)
+
+        monkeypatch.setattr(fs, "rename", change_and_rename)
+        await put(fs, "d")
+        assert (await resolve(fs, b"/d/last")).mode == 0o600
+
+
+async def test_deleted_file_that_is_still_open_keeps_its_mode():
+    async with filesystem(new_leader()) as fs:
+        write("f", mode=0o600)
+        with Path("f").open() as file:
+            Path("f").unlink()
+            await put(fs, f"/dev/fd/{file.fileno()}", to="f")
+        assert (await resolve(fs, b"/f")).mode == 0o600
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+async def test_relative_paths_work_below_a_directory_of_another_user(tmp_path, monkeypatch):
+    async with filesystem(new_leader()) as fs:
+        Path("own").mkdir()
+        os.chown("own", 7, 7)
+        tmp_path.chmod(0o700)
+        monkeypatch.chdir("own")
+        os.seteuid(7)
+        try:
+            write("d/f", "secret", 0o600)
+            await put(fs, "d", "d/f")
+            await get(fs, "d", "f", to=".")
+        finally:
+            os.seteuid(0)
+        assert (Path("f").read_text(), Path("f").stat().st_mode & 0o777) == ("secret", 0o600)
