@@ -37,6 +37,8 @@ def check_scheme(_ctx: click.Context, _option: click.Parameter, text: str | None
 
 
 def check_one_redundancy(copies: int | None, erasure: Scheme | None) -> None:
-    """Raise a usage error if both `--copies` and `--erasure` are given."""
+    """Raise a usage error if `--copies` is `none`, or is given together with `--erasure`."""
+    if copies == 0:  # `none` would silently convert the data to the factor of the cluster
+        raise click.UsageError("--copies needs a number, such as 3")
     if copies and erasure:
         raise click.UsageError("--copies and --erasure cannot be used together")
