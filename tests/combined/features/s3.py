@@ -67,8 +67,11 @@ class PutObject(Put):
         return File(f"file{self.number}", 0o644, data)
 
     def update(self, model):
-        super().update(model)
         tree = model.volumes[self.volume].tree
+        replaced = tree.files.get(self.path)
+        super().update(model)
+        if replaced:
+            tree.files[self.path].mode = replaced.mode
         tree.orphan_bytes += self.size * self.multipart
         if self.path not in tree.paths():
             tree.directories.append(DIRECTORY)
