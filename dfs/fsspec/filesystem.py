@@ -24,7 +24,7 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.config import apply_config
 from fsspec.core import has_magic
 from fsspec.implementations.local import make_path_posix
-from fsspec.utils import isfilelike, other_paths, tokenize
+from fsspec.utils import isfilelike, other_paths, stringify_path, tokenize
 
 from dfs.base.buffers import byte_view
 from dfs.client.diagnosis import reached
@@ -398,6 +398,8 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         **options: Any,
     ) -> None:
         """Download files, trees or the matches of a pattern."""
+        if isinstance(lpath, os.PathLike):  # fsspec would take it for a list
+            rpath, lpath = stringify_path(rpath), os.fspath(lpath)
         options["entered"] = self._operands(rpath, lpath) if recursive else None
         if self._only_looks_like_pattern(rpath) and not isinstance(lpath, list):
             local = make_path_posix(lpath)
@@ -521,6 +523,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             loan = await thread.value.borrow(self._choose(volume, write=mode != "rb"))
             try:
                 if staged or (mode_limit & 0o044 != 0o044):
+                    await _make_parents(loan.volume, inside)
                     await _restrict(loan.volume, inside, self._split(path)[1], mode_limit)
                 return loan, await _open_file(loan.volume, inside, mode)
             except BaseException:
@@ -592,7 +595,6 @@ def _stays_link(info: Info, entered: Container[str] | None) -> bool:
 async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None:
     """Prepare a file for content that will be at `final`, and whose mode may not exceed `limit`."""
     fs = volume.fs
-    await _make_parents(volume, inside)
     try:
         old = await real_path(fs, os.fsencode(final))
     except FsError as e:
@@ -605,6 +607,10 @@ async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None
     except FsError as e:
         if e.errno != errno.EEXIST:
             raise
+        if not old and (link := await fs.lookup(*place)).is_symlink:  # It leads to nothing yet.
+            target = os.fsdecode(await fs.readlink(link.ino))
+            target = posixpath.join(posixpath.dirname(inside), target)
+            await _restrict(volume, target, target, limit)
     else:
         if old:
             await inherit_permissions(fs, attr.ino, *await resolve_parent(fs, old))

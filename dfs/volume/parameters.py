@@ -220,6 +220,8 @@ def is_valid(key: str, value: Any) -> bool:
         return False
     if key in ("compress", "class"):
         return type(value) is _INTERNAL.get(key, bool)
+    if key == "chunk_size" and type(value) is not int:
+        return False
     return value == 0 or stored_limit(value) > 0
 
 

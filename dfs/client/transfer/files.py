@@ -169,7 +169,8 @@ class FileSync:
 
     async def _apply(self, original: TreeEntry, copy: TreeEntry, found: Xattrs) -> None:
         mode, owner, xattrs = self._attributes(original, copy, found)
-        apply = partial(self._job.target.set_attributes, copy)
+        atime = original.atime if self._job.options.lenient else None
+        apply = partial(self._job.target.set_attributes, copy, atime=atime)
         if await self._tolerate(apply(mode, owner, original.mtime, xattrs)):
             return
         mode = acl.mode_without(mode, (xattrs or {}).get(acl.ACCESS))
@@ -214,6 +215,8 @@ class FileSync:
         if not job.options.dry_run:
             async with self._draft(slot) as draft:
                 await draft.link(copy)
+        if job.options.lenient and copy.kind == stat.S_IFREG:
+            job.totals.bytes += copy.size  # COMPAT(0.3): `put` and `get` count each name.
         job.record("link", slot.path)
 
     async def _keep_or_copy(

@@ -33,7 +33,8 @@ class LocalTree:
         """
         self._temporary = temporary
         self._spellings = {os.path.realpath(path): path.rstrip(b"/") for path in operands}
-        self._top = os.path.join(os.path.realpath(top), b"")
+        self._tops = [os.path.join(os.path.realpath(top), b"")]
+        self._new_links: set[tuple[int, int]] = set()  # the identities of symbolic links made here
         self._mounts = {  # the names of volumes by device number
             os.makedev(*map(int, mount.device.split(":"))): mount.source.removeprefix("dfs:")
             for mount in mounts()
@@ -52,6 +53,27 @@ class LocalTree:
 
     async def resolve(self, path: bytes) -> TreeEntry:
         return _entry(os.path.realpath(path), os.stat(reachable(path)))
+
+    def enter_link(self, link: TreeEntry) -> TreeEntry | None:
+        """Return the directory behind a link, unless this tree has made a link on the way to it."""
+        path = reachable(link.path)
+        if not os.path.isdir(path) or self._crosses_new_link(path):
+            return None
+        directory = _entry(os.path.realpath(path), os.stat(path))
+        self._tops.append(os.path.join(directory.path, b""))
+        return directory
+
+    def _crosses_new_link(self, path: bytes) -> bool:
+        above = b"/" if path.startswith(b"/") else b"."
+        for name in path.split(b"/"):
+            found = os.lstat(step := os.path.join(above, name))
+            if stat.S_ISLNK(found.st_mode) and (
+                (found.st_dev, found.st_ino) in self._new_links
+                or self._crosses_new_link(os.path.join(above, os.readlink(step)))
+            ):
+                return True
+            above = reachable(os.path.realpath(step))
+        return False
 
     async def find(self, slot: TreeSlot) -> TreeEntry | None:
         try:
@@ -98,6 +120,8 @@ class LocalTree:
             yield _Draft(temporary, slot._replace(name=os.path.basename(temporary)).path)
             if not replace and os.path.lexists(path):
                 raise target_exists()
+            if stat.S_ISLNK((made := os.lstat(temporary)).st_mode):
+                self._new_links.add((made.st_dev, made.st_ino))
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         with self._changing(slot) as path:
@@ -109,7 +133,13 @@ class LocalTree:
             (os.rmdir if entry.is_dir else os.unlink)(path)
 
     async def set_attributes(
-        self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
+        self,
+        entry: TreeEntry,
+        mode: int,
+        owner: Caller,
+        mtime: int,
+        xattrs: Xattrs | None,
+        atime: int | None = None,
     ) -> None:
         has_mode = entry.kind != stat.S_IFLNK
         with _pinned(entry.path) as path:
@@ -127,7 +157,7 @@ class LocalTree:
                         os.chmod(path, safe)
             if has_mode:
                 os.chmod(path, mode)
-            os.utime(path, ns=(os.stat(path).st_atime_ns, mtime))
+            os.utime(path, ns=(os.stat(path).st_atime_ns if atime is None else atime, mtime))
 
     @contextlib.contextmanager
     def _changing(self, slot: TreeSlot) -> Iterator[bytes]:
@@ -136,7 +166,7 @@ class LocalTree:
         unlock = (
             not directory.mode & stat.S_IWUSR
             and directory.owner.uid == os.geteuid()
-            and slot.path.startswith(self._top)
+            and slot.path.startswith(tuple(self._tops))
         )
         with _pinned(directory.path) as path:
             if unlock:

@@ -24,6 +24,7 @@ from dfs.client.transfer.tree import (
     TreeSlot,
     Xattrs,
     source_changed,
+    target_exists,
 )
 from dfs.errors import FsError
 
@@ -94,8 +95,15 @@ class VolumeTree:
             replace=replace,
             warn=log.warning,
         )
-        async with contextlib.AsyncExitStack() as stack, staged as temporary:
-            yield _Draft(self, TreeSlot(slot.directory, temporary), stack)
+        try:
+            async with contextlib.AsyncExitStack() as stack, staged as temporary:
+                yield _Draft(self, TreeSlot(slot.directory, temporary), stack)
+        except FsError as e:
+            if replace or e.errno != errno.EEXIST:
+                raise
+        else:
+            return
+        raise target_exists()
 
     async def mkdir(self, slot: TreeSlot, mode: int, owner: Caller) -> TreeEntry:
         return _entry(slot.path, await self.fs.mkdir(slot.directory.ino, slot.name, mode, owner))
@@ -104,7 +112,13 @@ class VolumeTree:
         await (self.fs.rmdir if entry.is_dir else self.fs.unlink)(slot.directory.ino, slot.name)
 
     async def set_attributes(
-        self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
+        self,
+        entry: TreeEntry,
+        mode: int,
+        owner: Caller,
+        mtime: int,
+        xattrs: Xattrs | None,
+        atime: int | None = None,
     ) -> None:
         uid, gid = (None, None) if owner == entry.owner else owner
         if xattrs is not None and xattrs != (present := await self.xattrs(entry)):
@@ -116,7 +130,7 @@ class VolumeTree:
                 await self.fs.removexattr(entry.ino, name)
             for name, value in sorted(xattrs.items() - present.items()):
                 await self.fs.setxattr(entry.ino, name, value)
-        await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, mtime=mtime)
+        await self.fs.setattr(entry.ino, mode=mode, uid=uid, gid=gid, atime=atime, mtime=mtime)
 
 
 class _Content:
@@ -218,4 +232,6 @@ class _Draft:
 
 def _entry(path: bytes, a: Attr) -> TreeEntry:
     owner = Caller(a.uid, a.gid)
-    return TreeEntry(path, 0, a.ino, a.st_mode, owner, a.size, a.mtime, a.ctime, a.nlink, a.rdev)
+    return TreeEntry(
+        path, 0, a.ino, a.st_mode, owner, a.size, a.mtime, a.ctime, a.nlink, a.rdev, a.atime
+    )

@@ -137,6 +137,8 @@ class TreeSync:
         job, (original, _, copy, _) = self._job, pair
         with job.reading(original.path):
             originals = await job.source.list(original)
+        if copy and not copy.is_dir and job.options.lenient and isinstance(job.target, LocalTree):
+            copy = job.target.enter_link(copy) or copy
         if copy is None or not copy.is_dir:
             try:
                 copy, copies = await self._make_directory(pair), {}
@@ -296,9 +298,9 @@ class TreeSync:
             copy = await self._job.target.refresh(copy)
             if (original.path, copy.path) in self._retimed:
                 await self._job.target.set_attributes(
-                    copy, copy.mode, copy.owner, original.mtime, None
+                    copy, copy.mode, copy.owner, original.mtime, None, original.atime
                 )
-            elif await self._files.attributes_differ(original, copy):
+            elif self._options.lenient or await self._files.attributes_differ(original, copy):
                 await self._files.copy_attributes(original, copy)
         await trio.lowlevel.checkpoint()
 

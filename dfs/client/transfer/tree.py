@@ -30,6 +30,7 @@ class TreeEntry(NamedTuple):
     ctime: int
     nlink: int
     rdev: int
+    atime: int | None = None  # only in a volume
 
     @property
     def identity(self) -> tuple[int, int]:
@@ -155,6 +156,12 @@ class FileTree(Protocol):
         """Remove a file or an empty directory."""
 
     async def set_attributes(
-        self, entry: TreeEntry, mode: int, owner: Caller, mtime: int, xattrs: Xattrs | None
+        self,
+        entry: TreeEntry,
+        mode: int,
+        owner: Caller,
+        mtime: int,
+        xattrs: Xattrs | None,
+        atime: int | None = None,
     ) -> None:
-        """Set the attributes, and replace the extended attributes unless they are None."""
+        """Set the attributes and replace the extended attributes. None leaves a value as it is."""

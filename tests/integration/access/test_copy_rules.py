@@ -3,6 +3,7 @@
 import io
 import itertools
 import os
+from pathlib import PurePath
 from types import SimpleNamespace
 
 import fsspec
@@ -205,3 +206,16 @@ def test_delete_refuses_target_below_which_source_is_mounted(fs, shared_cluster,
     finally:
         shared_cluster.dfs("umount", point)
     assert len(fs.find("rules/tree")) == len(FILES)
+
+
+def test_fsspec_put_through_dangling_links_stays_private(source, fs):
+    with dfs.blocking.open_volume(None, "rules") as volume:
+        volume.symlink("first", "second")
+        volume.symlink("second", "/third")
+    fs.put(str(source / "private"), "rules/first")
+    assert (fs.cat("rules/third"), fs.info("rules/third")["mode"] & 0o777) == (b"private", 0o600)
+
+
+def test_fsspec_get_accepts_path_objects(fs, tmp_path):
+    fs.get(PurePath("rules/tree"), tmp_path, recursive=True)
+    assert (tmp_path / "tree/closed/inside").read_text() == "closed/inside"

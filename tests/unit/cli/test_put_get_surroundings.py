@@ -145,3 +145,60 @@ async def test_relative_paths_work_below_a_directory_of_another_user(tmp_path, m
         finally:
             os.seteuid(0)
         assert (Path("f").read_text(), Path("f").stat().st_mode & 0o777) == ("secret", 0o600)
+
+
+@pytest.mark.parametrize("link", ["out/d", "out/d/sub"])
+async def test_get_enters_an_existing_link_to_a_directory(link):
+    async with filesystem(new_leader()) as fs:
+        write("d/sub/file", "new")
+        await put(fs, "d")
+        Path("disk").mkdir(0o700)
+        Path(link).parent.mkdir(parents=True)
+        Path(link).symlink_to(Path("disk").absolute())
+        await get(fs, "d", to="out")
+        assert Path(link).is_symlink()
+        assert Path("out/d/sub/file").read_text() == "new"
+        assert Path("disk").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("existing", [None, "new", "../d/new/sub/"])
+async def test_get_never_follows_a_link_that_it_has_made(existing):
+    async with filesystem(new_leader()) as fs:
+        for directory in "a/d", "out/d", "outside/sub":
+            Path(directory).mkdir(parents=True)
+        Path("a/d/new").symlink_to("../../outside")
+        write("b/d/old/file" if existing else "b/d/new/file")
+        if existing:
+            Path("out/d/old").symlink_to(existing)
+        for number in range(30):  # The link is made while the walk is busy with these.
+            Path(f"a/d/z{number}").mkdir()
+        await put(fs, "a", "b")
+        problems = ErrorReporter()
+        run = GetTransfer(fs, problems, recursive=True, force=True).run
+        await run([place("a/d"), place("b/d")], b"out")
+        assert Path("out/d/new").is_symlink()
+        assert (problems.count, list(Path("outside").rglob("file"))) == (1, [])
+
+
+async def test_get_keeps_access_times_and_counts_the_bytes_of_each_name():
+    async with filesystem(new_leader()) as fs:
+        write("d/file", "12345")
+        os.link("d/file", "d/other")
+        await put(fs, "d")
+        Path("out").mkdir()
+        for atime in 10**9, 2 * 10**9:  # The second run finds the directory in place.
+            for path in b"/d", b"/d/file":
+                await fs.setattr((await resolve(fs, path)).ino, atime=atime)
+            transfer = GetTransfer(fs, ErrorReporter(), recursive=True, force=True)
+            await transfer.run([place("d")], b"out")
+            assert {Path(path).stat().st_atime_ns for path in ("out/d", "out/d/file")} == {atime}
+            assert (transfer.files, transfer.size) == (2, 10)
+
+
+async def test_put_of_two_operands_with_one_name_suggests_force(capsys):
+    async with filesystem(new_leader()) as fs:
+        write("a/x")
+        write("b/x")
+        run = PutTransfer(fs, fs._chunks, ErrorReporter(), recursive=False, force=False).run
+        await run([b"a/x", b"b/x"], place(""))
+        assert "v:/x exists already: -f replaces it" in capsys.readouterr().err

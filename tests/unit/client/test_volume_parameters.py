@@ -143,3 +143,12 @@ async def test_ignored_request_for_encryption_is_reported():
         await volumes.create_prepared("vault", {"encrypt": True})
         found = await invalid_settings(ClusterMonitor(world.connect("monitor")))
         assert "not encrypted" in found["vault"]
+
+
+@pytest.mark.parametrize("size", [0.0, 0.5, 4e6, False])
+async def test_stream_with_chunk_size_that_is_no_integer_is_refused(size, monkeypatch):
+    monkeypatch.setattr("dfs.client.backup.source.sent_params", lambda _: {"chunk_size": size})
+    async with empty_cluster() as (world, volumes):
+        await volumes.create("source")
+        with pytest.raises(InvalidArgument, match="as the volume's chunk_size"):
+            await take(world, "copy", (await send(world, "source")).all())
