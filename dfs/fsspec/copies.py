@@ -4,19 +4,22 @@ import errno
 import logging
 import os
 import stat
+from pathlib import Path
 from typing import NamedTuple
 
 from fsspec import AbstractFileSystem
 
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
-from dfs.client.posix.permissions import get_permissions
+from dfs.client.posix.permissions import get_permissions, set_permissions
 from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import Action, SyncJob, SyncOptions
+from dfs.client.transfer.preserve import inherited
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import TreeSlot
 from dfs.client.volume import Volume
 from dfs.errors import FsError
+from dfs.volume.view import Txn
 
 log = logging.getLogger(__name__)
 
@@ -83,3 +86,33 @@ async def mode_for_download(volume: Volume, path: str) -> int:
     ino = (await volume.stat(path)).ino
     found = await volume.fs.session.read(lambda txn: get_permissions(txn, ino))
     return acl.mode_without(found.mode, found.acl) | stat.S_IRWXU
+
+
+def create_download(path: Path, mode: int, *, is_dir: bool) -> None:
+    """Create an empty file or directory, to whose readers a default ACL adds nobody."""
+    create, default = path.mkdir if is_dir else path.touch, None
+    try:
+        if mode & 0o044 != 0o044:
+            default = os.getxattr(path.resolve().parent, acl.DEFAULT)
+    except OSError as e:
+        if e.errno not in (errno.ENODATA, errno.ENOTSUP):
+            raise
+    create(mode & stat.S_IRWXU if default else mode, exist_ok=True)
+    if default:
+        if os.fsdecode(acl.ACCESS) in os.listxattr(path):
+            os.removexattr(path, acl.ACCESS)
+        path.chmod(inherited(mode, default)[0] | path.stat().st_mode & stat.S_ISGID)
+
+
+async def restrict_upload(volume: Volume, path: str, limit: int) -> None:
+    """Limit the mode of a new file or directory, and remove the ACL that it has inherited."""
+    attr, session = await volume.stat(path), volume.fs.session
+
+    def op(txn: Txn) -> None:
+        found = get_permissions(txn, attr.ino)
+        mode = acl.mode_without(found.mode, found.acl) & limit | attr.mode & stat.S_ISGID
+        now = session.cluster.clock.time_ns()
+        set_permissions(txn, attr.ino, found._replace(mode=mode, acl=None), now)
+
+    async with volume._committed():
+        await session.transact(op)

@@ -32,12 +32,20 @@ from dfs.client.history.restore_points import When
 from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import real_path, resolve_parent
+from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.transfer.preserve import caller, inherit_permissions, local_mode
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
-from dfs.fsspec.copies import TEMPORARY, StagedCopy, copy_entry, mode_for_download
+from dfs.fsspec.copies import (
+    TEMPORARY,
+    StagedCopy,
+    copy_entry,
+    create_download,
+    mode_for_download,
+    restrict_upload,
+)
 from dfs.fsspec.file import DfsFile
 from dfs.fsspec.pool import VolumeChoice, VolumeLoan, pool_thread
 from dfs.system.contexts import ClusterChoice, find_cluster
@@ -482,10 +490,9 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
                 )
                 return
             limit = self._call(mode_for_download, rpath) if original["name"] else 0o777
-            if original["type"] == "directory":
-                local.mkdir(limit, exist_ok=True)
-            elif not local.exists():
-                local.touch(limit & 0o666)
+            is_dir = original["type"] == "directory"
+            if not (local.is_dir() if is_dir else local.exists()):
+                create_download(local, limit if is_dir else limit & 0o666, is_dir=is_dir)
             elif local.is_file() and (mode := local.stat().st_mode) & ~limit & 0o044:
                 local.chmod(mode & limit)
         super().get_file(rpath, lpath, callback, outfile, **options)
@@ -496,7 +503,7 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
         new_directory = Path(lpath).is_dir() and not self.exists(rpath)
         super().put_file(lpath, rpath, *args, **options, mode_limit=limit)
         if new_directory and 0o055 & ~limit:
-            self.chmod(rpath, self.info(rpath)["mode"] & (limit | stat.S_ISGID))
+            self._call(lambda v, inside: restrict_upload(v, inside, limit), rpath, write=True)
 
     def _temporary(self, path: str) -> str:
         return f"{self._parent(path)}/{TEMPORARY}{secrets.token_hex(8)}"
@@ -614,6 +621,8 @@ async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None
     else:
         if old:
             await inherit_permissions(fs, attr.ino, *await resolve_parent(fs, old))
+        elif limit & 0o044 != 0o044 and acl.ACCESS in await fs.listxattr(attr.ino):
+            await restrict_upload(volume, inside, limit)
     attr = await volume.stat(inside)
     if attr.is_file and attr.mode & ~limit & 0o044:
         await fs.setattr(attr.ino, mode=attr.mode & limit)

@@ -219,3 +219,21 @@ def test_fsspec_put_through_dangling_links_stays_private(source, fs):
 def test_fsspec_get_accepts_path_objects(fs, tmp_path):
     fs.get(PurePath("rules/tree"), tmp_path, recursive=True)
     assert (tmp_path / "tree/closed/inside").read_text() == "closed/inside"
+
+
+@pytest.mark.parametrize("verb", ["put", "get"])
+def test_default_acl_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path, verb):
+    tree, team, top = tmp_path / "tree", tmp_path / "team", f"default-{verb}"
+    tree.mkdir(0o750)
+    (tree / "file").touch(0o640)
+    team.mkdir()
+    entries = acl.apply_mode(acl.decode(access_list(5, 5, 0)), 0o750, keep=False)
+    os.setxattr(team, acl.DEFAULT, acl.encode(entries))
+    command("sync", tmp_path, f"rules:/{top}")
+    if verb == "put":
+        fs.put(str(tree), f"rules/{top}/team", recursive=True)
+        command("sync", f"rules:/{top}/team", team)
+    else:
+        fs.get(f"rules/{top}/tree", str(team), recursive=True)
+    for name in "tree", "tree/file":
+        assert permitted(team / name, 4) == permitted(tmp_path / name, 4)
