@@ -9,12 +9,13 @@ from typing import NamedTuple
 
 from fsspec import AbstractFileSystem
 
+from dfs.client.paths import resolve_parent
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import fs_error
 from dfs.client.posix.permissions import get_permissions, set_permissions
 from dfs.client.transfer.files import FileSync
 from dfs.client.transfer.job import Action, SyncJob, SyncOptions
-from dfs.client.transfer.preserve import inherited
+from dfs.client.transfer.preserve import caller, inherited, local_acl, local_mode
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.tree import TreeSlot
 from dfs.client.volume import Volume
@@ -90,13 +91,8 @@ async def mode_for_download(volume: Volume, path: str) -> int:
 
 def create_download(path: Path, mode: int, *, is_dir: bool) -> None:
     """Create an empty file or directory, to whose readers a default ACL adds nobody."""
-    create, default = path.mkdir if is_dir else path.touch, None
-    try:
-        if mode & 0o044 != 0o044:
-            default = os.getxattr(path.resolve().parent, acl.DEFAULT)
-    except OSError as e:
-        if e.errno not in (errno.ENODATA, errno.ENOTSUP):
-            raise
+    create = path.mkdir if is_dir else path.touch
+    default = local_acl(path.resolve().parent, acl.DEFAULT) if mode & 0o044 != 0o044 else None
     create(mode & stat.S_IRWXU if default else mode, exist_ok=True)
     if default:
         if os.fsdecode(acl.ACCESS) in os.listxattr(path):
@@ -104,15 +100,37 @@ def create_download(path: Path, mode: int, *, is_dir: bool) -> None:
         path.chmod(inherited(mode, default)[0] | path.stat().st_mode & stat.S_ISGID)
 
 
+def restrict_download(path: Path, limit: int) -> None:
+    """Take from an existing file the readers that the mode `limit` does not have."""
+    listed = limit & 0o044 != 0o044 and local_acl(path)
+    if listed or path.stat().st_mode & ~limit & 0o044:
+        path.chmod(local_mode(str(path)) & limit)
+    if listed:
+        os.removexattr(path, acl.ACCESS)
+
+
+async def create_upload(volume: Volume, path: str, mode: int, *, is_dir: bool) -> int:
+    """Like `create_download`, in a volume. Returns the inode number, or raises EEXIST."""
+    fs, default = volume.fs, None
+    parent, name = await resolve_parent(fs, os.fsencode(path))
+    if mode & 0o044 != 0o044 and acl.DEFAULT in await fs.listxattr(parent):
+        default = await fs.getxattr(parent, acl.DEFAULT)
+    create = fs.mkdir if is_dir else fs.mknod
+    attr = await create(parent, name, mode & stat.S_IRWXU if default else mode, caller=caller())
+    if default:
+        if acl.ACCESS in await fs.listxattr(attr.ino):
+            await fs.removexattr(attr.ino, acl.ACCESS)
+        await fs.setattr(attr.ino, mode=inherited(mode, default)[0] | attr.mode & stat.S_ISGID)
+    return attr.ino
+
+
 async def restrict_upload(volume: Volume, path: str, limit: int) -> None:
-    """Limit the mode of a new file or directory, and remove the ACL that it has inherited."""
+    """Like `restrict_download`, in a volume."""
     attr, session = await volume.stat(path), volume.fs.session
 
     def op(txn: Txn) -> None:
-        found = get_permissions(txn, attr.ino)
-        mode = acl.mode_without(found.mode, found.acl) & limit | attr.mode & stat.S_ISGID
-        now = session.cluster.clock.time_ns()
-        set_permissions(txn, attr.ino, found._replace(mode=mode, acl=None), now)
+        wanted = get_permissions(txn, attr.ino).limited(limit)
+        set_permissions(txn, attr.ino, wanted, session.cluster.clock.time_ns())
 
-    async with volume._committed():
+    if attr.is_file:
         await session.transact(op)

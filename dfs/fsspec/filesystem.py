@@ -32,9 +32,8 @@ from dfs.client.history.restore_points import When
 from dfs.client.opening import TIMEOUT, list_volumes
 from dfs.client.oserrors import as_os_error
 from dfs.client.paths import real_path, resolve_parent
-from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, fs_error
-from dfs.client.transfer.preserve import caller, inherit_permissions, local_mode
+from dfs.client.transfer.preserve import inherit_permissions, local_mode
 from dfs.client.transfer.tree import source_changed
 from dfs.client.volume import File, Volume
 from dfs.errors import Forbidden, FsError, VolumeNotFound
@@ -43,7 +42,9 @@ from dfs.fsspec.copies import (
     StagedCopy,
     copy_entry,
     create_download,
+    create_upload,
     mode_for_download,
+    restrict_download,
     restrict_upload,
 )
 from dfs.fsspec.file import DfsFile
@@ -493,17 +494,24 @@ class DfsFileSystem(AbstractFileSystem, metaclass=_SelectsCluster):  # type: ign
             is_dir = original["type"] == "directory"
             if not (local.is_dir() if is_dir else local.exists()):
                 create_download(local, limit if is_dir else limit & 0o666, is_dir=is_dir)
-            elif local.is_file() and (mode := local.stat().st_mode) & ~limit & 0o044:
-                local.chmod(mode & limit)
+            elif local.is_file():
+                restrict_download(local, limit)
         super().get_file(rpath, lpath, callback, outfile, **options)
 
     def put_file(self, lpath: str, rpath: str, *args: Any, **options: Any) -> None:
         """Upload a file. The copy is readable by no more users than the original."""
         limit = local_mode(lpath) | stat.S_IRWXU
-        new_directory = Path(lpath).is_dir() and not self.exists(rpath)
+
+        async def make(volume: Volume, inside: str) -> None:
+            await _make_parents(volume, inside)
+            async with volume._committed():
+                await create_upload(volume, inside, 0o755 & limit, is_dir=True)
+
+        if 0o055 & ~limit and Path(lpath).is_dir() and not self.exists(rpath):
+            with contextlib.suppress(FileExistsError):  # Another upload may have created it.
+                self._call(make, rpath, write=True)
+                return
         super().put_file(lpath, rpath, *args, **options, mode_limit=limit)
-        if new_directory and 0o055 & ~limit:
-            self._call(lambda v, inside: restrict_upload(v, inside, limit), rpath, write=True)
 
     def _temporary(self, path: str) -> str:
         return f"{self._parent(path)}/{TEMPORARY}{secrets.token_hex(8)}"
@@ -610,7 +618,7 @@ async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None
         old = None
     place = await resolve_parent(fs, os.fsencode(inside))
     try:
-        attr = await fs.mknod(*place, 0o600 if old else 0o644 & limit, caller=caller())
+        ino = await create_upload(volume, inside, 0o600 if old else 0o644 & limit, is_dir=False)
     except FsError as e:
         if e.errno != errno.EEXIST:
             raise
@@ -620,12 +628,8 @@ async def _restrict(volume: Volume, inside: str, final: str, limit: int) -> None
             await _restrict(volume, target, target, limit)
     else:
         if old:
-            await inherit_permissions(fs, attr.ino, *await resolve_parent(fs, old))
-        elif limit & 0o044 != 0o044 and acl.ACCESS in await fs.listxattr(attr.ino):
-            await restrict_upload(volume, inside, limit)
-    attr = await volume.stat(inside)
-    if attr.is_file and attr.mode & ~limit & 0o044:
-        await fs.setattr(attr.ino, mode=attr.mode & limit)
+            await inherit_permissions(fs, ino, *await resolve_parent(fs, old), limit)
+    await restrict_upload(volume, inside, limit)
 
 
 def _raise_unless_missing(error: OSError) -> None:

@@ -23,7 +23,7 @@ from dfs.client.transfer.files import PIECE
 from dfs.client.transfer.job import SyncJob, SyncOptions
 from dfs.client.transfer.local import LocalTree, reachable
 from dfs.client.transfer.operands import resolve_if_present
-from dfs.client.transfer.preserve import inherit_permissions, local_mode
+from dfs.client.transfer.preserve import inherit_permissions, inherited, local_mode
 from dfs.client.transfer.remote import VolumeTree
 from dfs.client.transfer.sync import TreeSync
 from dfs.client.transfer.tree import FileTree, TreeEntry, TreeSlot, target_exists
@@ -159,8 +159,12 @@ class PutTransfer(_Transfer):
                 self._fs, copy.ino, slot.directory.ino, slot.name
             ):
                 default = (await job.target.xattrs(slot.directory)).get(acl.DEFAULT)
-                allowed = acl.mode_bits(acl.decode(default)) if default else 0o777
-                await self._fs.setattr(copy.ino, mode=(0o644 if mode is None else mode) & allowed)
+                mode = 0o644 if mode is None else mode
+                if default:
+                    mode, access = inherited(mode, default)
+                    if not access and acl.ACCESS in await self._fs.listxattr(copy.ino):
+                        await self._fs.removexattr(copy.ino, acl.ACCESS)
+                await self._fs.setattr(copy.ino, mode=mode)
         if descriptor is not None:
             os.close(descriptor)  # not after an error: a thread may be about to read from it
         job.totals.bytes += size

@@ -16,6 +16,12 @@ class FilePermissions(NamedTuple):
     mode: int
     acl: bytes | None
 
+    def limited(self, limit: int) -> "FilePermissions":
+        """Return these permissions without the readers that the mode `limit` does not have."""
+        if limit & 0o044 == 0o044 or not (self.acl or self.mode & ~limit & 0o044):
+            return self
+        return self._replace(mode=acl.mode_without(self.mode, self.acl) & limit, acl=None)
+
 
 def get_permissions(txn: Txn, ino: int) -> FilePermissions:
     """Return the permissions of an inode. Set-ID bits are left out, as a write clears them."""

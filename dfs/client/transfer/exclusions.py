@@ -50,6 +50,8 @@ class ExcludePatterns:
 
 def pattern_lines(content: bytes, name: str) -> list[str]:
     """Split the content of the pattern file `name`. Raises `InvalidArgument` unless it is text."""
+    if b"\0" not in content:  # COMPAT(0.3): A comment can be in any code page.
+        content = re.sub(rb"(?<![^\r\n])#[^\r\n]*", b"#", content)
     try:
         text = usertext.decode(content, name)
     except ConfigError as e:

@@ -189,7 +189,19 @@ class FileSync:
         """Create a directory with a mode that is safe until `copy_attributes` adds the ACL."""
         mode, owner = self.mode_and_owner(original, caller())
         mode = acl.mode_without(mode, (await self._xattrs(original)).get(acl.ACCESS))
-        return await self._job.target.mkdir(slot, mode, owner)
+        if mode & 0o055 != 0o055 and acl.DEFAULT in await self._job.target.xattrs(slot.directory):
+            mode &= ~0o077  # or the users of the inherited ACL could enter during the copy
+        copy = await self._job.target.mkdir(slot, mode, owner)
+        await self._drop_inherited_acl(copy, mode)
+        return copy
+
+    async def _drop_inherited_acl(self, copy: TreeEntry, mode: int) -> None:
+        """Keep a default ACL from adding readers to a new copy whose ACL is never replaced."""
+        target = self._job.target
+        if not self._job.options.xattrs and mode & 0o044 != 0o044:
+            xattrs = await target.xattrs(copy)
+            if xattrs.pop(acl.ACCESS, None):
+                await target.set_attributes(copy, copy.mode, copy.owner, copy.mtime, xattrs)
 
     def _attributes(
         self, original: TreeEntry, copy: TreeEntry, xattrs: Xattrs
@@ -248,6 +260,8 @@ class FileSync:
             wanted, xattrs = await self._wanted(original, slot.directory)
             async with self._draft(slot) as draft:
                 copy = await self._create(original, draft, reached)
+                mode = acl.mode_without(wanted.mode, xattrs.get(acl.ACCESS))
+                await self._drop_inherited_acl(copy, mode)
                 # The mtime is from before the read, so the next run notices a concurrent write.
                 await self._apply(wanted, copy, xattrs)
         if original.kind == stat.S_IFREG:

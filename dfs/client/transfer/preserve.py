@@ -44,15 +44,19 @@ def inherited(mode: int, default: bytes) -> tuple[int, dict[bytes, bytes]]:
     return acl.mode_without(limited, access), {}
 
 
-def local_mode(file: str | int) -> int:
-    """Return the widest mode that a copy of a local file may have if it gets no ACL."""
+def local_acl(file: os.PathLike[str] | str | int, name: bytes = acl.ACCESS) -> bytes | None:
+    """Return an ACL of a local file, if it has one."""
     try:
-        listed = os.getxattr(file, acl.ACCESS)
+        return os.getxattr(file, name)
     except OSError as e:
         if e.errno not in (errno.ENODATA, errno.ENOTSUP):
             raise
-        listed = None
-    return acl.mode_without(os.stat(file).st_mode & 0o777, listed)
+        return None
+
+
+def local_mode(file: str | int) -> int:
+    """Return the widest mode that a copy of a local file may have if it gets no ACL."""
+    return acl.mode_without(os.stat(file).st_mode & 0o777, local_acl(file))
 
 
 def keeps_xattr(name: bytes) -> bool:
@@ -62,16 +66,17 @@ def keeps_xattr(name: bytes) -> bool:
     return name.startswith(b"user.") or name in (acl.ACCESS, acl.DEFAULT)
 
 
-async def inherit_permissions(fs: FileSystem, ino: int, parent: int, name: bytes) -> bool:
+async def inherit_permissions(
+    fs: FileSystem, ino: int, parent: int, name: bytes, limit: int = 0o777
+) -> bool:
     """Give a new file the permissions of the file that it will replace, if there is one."""
 
     def op(txn: Txn) -> bool:
         entry = fs.namespace.find(txn, parent, name)
         if entry is None or entry[2] != REG:
             return False
-        set_permissions(
-            txn, ino, get_permissions(txn, entry[1]), fs.session.cluster.clock.time_ns()
-        )
+        wanted = get_permissions(txn, entry[1]).limited(limit)
+        set_permissions(txn, ino, wanted, fs.session.cluster.clock.time_ns())
         return True
 
     return await fs.session.transact(op)

@@ -216,9 +216,11 @@ class _Draft:
         copy = LiveCopy(source, self._fs, chunks, RestoreProgress(), unreadable=fail)
         await copy.copy_into(original.ino, *self._place)
         attr = await self._fs.lookup(*self._place)
+        # The mode comes first, because it may grant too much without the ACL.
+        attr = await self._fs.setattr(attr.ino, uid=os.geteuid(), gid=os.getegid(), mode=0o600)
         for name in await self._fs.listxattr(attr.ino):  # the caller decides which ones to keep
             await self._fs.removexattr(attr.ino, name)
-        return await self._fs.setattr(attr.ino, uid=os.geteuid(), gid=os.getegid(), mode=0o600)
+        return attr
 
     async def link(self, entry: TreeEntry) -> None:
         await self._fs.link(entry.ino, *self._place)

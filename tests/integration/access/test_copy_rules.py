@@ -1,5 +1,6 @@
 """No interface that copies or rewrites a file makes it readable by more users."""
 
+import contextlib
 import io
 import itertools
 import os
@@ -12,7 +13,7 @@ import trio
 
 import dfs.blocking
 from dfs.cli.runner import run
-from dfs.client.posix import acl
+from dfs.client.posix import acl, namespace
 from dfs.fsspec import pool
 from dfs.s3.store.bucket import Bucket
 from dfs.s3.store.multipart import ChosenPart
@@ -237,3 +238,57 @@ def test_default_acl_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path, verb):
         fs.get(f"rules/{top}/tree", str(team), recursive=True)
     for name in "tree", "tree/file":
         assert permitted(team / name, 4) == permitted(tmp_path / name, 4)
+
+
+@pytest.mark.parametrize("verb", ["put", "transaction", "get"])
+def test_acl_of_replaced_file_adds_no_readers_to_an_fsspec_transfer(fs, tmp_path, verb):
+    new, old, top = tmp_path / "new", tmp_path / "old", f"replaced-{verb}"
+    new.touch(0o640)
+    old.touch()
+    os.setxattr(old, acl.ACCESS, access_list(4, 4, 0))
+    command("sync", tmp_path, f"rules:/{top}")
+    if verb == "get":
+        fs.get(f"rules/{top}/new", str(old))
+    else:
+        with fs.transaction if verb == "transaction" else contextlib.nullcontext():
+            fs.put(str(new), f"rules/{top}/old")
+        command("sync", f"rules:/{top}", tmp_path)
+    assert permitted(old, 4) == permitted(new, 4)
+
+
+@pytest.mark.parametrize("name", ["put", "sync", "fsspec-put"])
+def test_copy_below_a_default_acl_is_private_at_its_creation(fs, tmp_path, monkeypatch, name):
+    tree, top, modes = tmp_path / "tree", f"created-{name}", []
+    tree.mkdir(0o750)
+    (tree / "file").touch(0o640)
+    os.setxattr(tmp_path, acl.DEFAULT, access_list(4, 4, 0))
+    command("sync", tmp_path, f"rules:/{top}")
+    inherit = namespace.inherit_access_list
+
+    def record(*args):
+        mode, flags = inherit(*args)
+        modes.append(mode & 0o077)
+        return mode, flags
+
+    monkeypatch.setattr(namespace, "inherit_access_list", record)
+    targets = {"place": f"rules:/{top}/copy", "url": f"rules/{top}/copy"}
+    COPIERS[name](SimpleNamespace(source=tree, fs=fs, **targets))
+    assert set(modes) == {0}
+    assert fs.info(f"rules/{top}/copy")["mode"] & 0o044 == 0o040
+
+
+@pytest.mark.parametrize("side", ["volume", "local"])
+def test_default_acl_adds_no_readers_to_a_sync_without_xattrs(fs, tmp_path, side):
+    tree, copy = tmp_path / "tree", tmp_path / "copy"
+    tree.mkdir(0o750)
+    (tree / "file").touch(0o640)
+    entries = acl.apply_mode(acl.decode(access_list(5, 5, 0)), 0o750, keep=False)
+    os.setxattr(tmp_path, acl.DEFAULT, acl.encode(entries))
+    if side == "volume":
+        command("sync", tmp_path, "rules:/bare")
+        command("sync", "--no-xattrs", tree, "rules:/bare/copy")
+        command("sync", "rules:/bare/copy", copy)
+    else:
+        command("sync", "--no-xattrs", tree, copy)
+    for name in ".", "file":
+        assert permitted(copy / name, 4) == permitted(tree / name, 4)

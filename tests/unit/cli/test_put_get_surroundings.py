@@ -202,3 +202,33 @@ async def test_put_of_two_operands_with_one_name_suggests_force(capsys):
         run = PutTransfer(fs, fs._chunks, ErrorReporter(), recursive=False, force=False).run
         await run([b"a/x", b"b/x"], place(""))
         assert "v:/x exists already: -f replaces it" in capsys.readouterr().err
+
+
+async def test_default_acl_adds_no_readers_to_a_deleted_file_that_is_still_open():
+    async with filesystem(new_leader()) as fs:
+        await fs.setxattr(ROOT_INO, acl.DEFAULT, TEAM_ONLY)
+        write("f", mode=0o640)
+        with Path("f").open() as file:
+            Path("f").unlink()
+            await put(fs, f"/dev/fd/{file.fileno()}", to="f")
+        copy = await resolve(fs, b"/f")
+        assert (copy.mode, await fs.listxattr(copy.ino)) == (0o640, [])
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+@pytest.mark.parametrize("mode", [0o700, 0o500])
+async def test_ordinary_user_gets_files_through_a_link(monkeypatch, mode):
+    async with filesystem(new_leader()) as fs:
+        write("d/f", "secret", 0o600)
+        await put(fs, "d")
+        Path("own/disk").mkdir(parents=True)
+        monkeypatch.chdir("own")
+        os.chown("disk", 7, 7)
+        Path("disk").chmod(mode)
+        Path("d").symlink_to("disk")
+        os.seteuid(7)
+        try:
+            await get(fs, "d", to=".")
+        finally:
+            os.seteuid(0)
+        assert [Path(p).stat().st_mode & 0o777 for p in ("disk", "disk/f")] == [mode, 0o600]

@@ -82,3 +82,10 @@ def test_local_operands_get_a_hint(capsys):
     for operands in ("source/a", "photos:/"), ("photos:/a", "."):
         assert run(["cp", *operands]) == 2
         assert "`dfs put` and `dfs get`" in capsys.readouterr().err
+
+
+def test_comment_in_a_code_page_is_ignored(tmp_path):
+    create("source/a", "target/kept")
+    (tmp_path / "list").write_bytes("# Verträge\rkept\r# Ü\n".encode("cp1252"))
+    assert run(["sync", "--delete", "--exclude-from=list", "source", "target"]) == 0
+    assert sorted(os.listdir("target")) == ["a", "kept"]
