@@ -61,6 +61,8 @@ class CatchUp(TransferWorker):
         self.stripe_completeness = StripeCompleteness(env.clock, peers.number, peer_status)
         self._stripe_passes: list[StripePass] = []  # the current or last one of each scheme
         self.unobtainable = 0  # missing fragments that the last pass could not copy or rebuild
+        self.visited: set[int] = set()  # servers from which some pass has fetched all it should
+        self._unfinished: set[int] = set()  # servers for which the current pass has not
 
     @property
     def fragments_waiting(self) -> int:
@@ -106,7 +108,9 @@ class CatchUp(TransferWorker):
         parts = [self._pull_replicas]
         if self._peers.map().schemes or self._stripe_passes:  # an empty pass resets the counts
             parts.append(self._pull_fragments)
+        numbers, self._unfinished = set(self._peers.numbers()), set()
         await for_each(parts, lambda part: part(problems))
+        self.visited |= numbers - self._unfinished
         if problems or self.last_error:
             self.last_error = "; ".join(problems[:3])
         self.progress = f"{self.pulled} chunks pulled in total"
@@ -127,6 +131,8 @@ class CatchUp(TransferWorker):
             await for_each(passes, StripePass.run)
         except DfsError as e:
             problems.append(str(e))
+            self._unfinished.update(self._peers.numbers())
+        self._unfinished.update(*(one.unfinished for one in passes))
         self.stripe_completeness.note_pass({n for one in passes for n in one.unresponsive})
         self.pulled += sum(one.obtained for one in passes)
         self.unobtainable = sum(one.unobtainable for one in passes)
@@ -144,10 +150,12 @@ class CatchUp(TransferWorker):
                 await self._pull_from(number, only)
             except DiskFull as e:
                 problems.append(str(e))
+                self._unfinished.update(numbers)
                 break
             except DfsError as e:
                 problems.append(f"{self._peers.map().name_of(number)}: {e}")
                 unresponsive.add(number)
+        self._unfinished |= unresponsive
         self.completeness.note_pass(unresponsive)
         self._copies = {p: n for p, n in self._copies.items() if endangered.get(p) != n}
 
@@ -177,6 +185,8 @@ class CatchUp(TransferWorker):
                 listed = [chunk for chunk in listed if peers.is_replica(chunk.chunk_id)]
             if await self._pull_missing(number, listed):
                 done.add(partition)
+            else:
+                self._unfinished.add(number)
             self._waiting -= max(0, lacking[partition])
 
         await for_each(lacking, pull_partition, LISTINGS)

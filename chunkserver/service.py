@@ -19,6 +19,7 @@ from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.metrics import measure
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.presence import ChunkPresence
+from dfs.chunkserver.readiness import ChunkReadiness
 from dfs.chunkserver.rebuild import FragmentRebuilder
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.scrub import Scrub
@@ -124,6 +125,8 @@ class ChunkNode:
         await self._queue_repairs()
         boot = await self._join_gossip() if self._gossip else None
         self._watch_health()
+        readiness = ChunkReadiness(self.peers, self.store.index, self.catch_up)
+        self.health.catching_up = readiness.obstacle
         unsubscribe = self._keeper.subscribe(self._map_changed)
         try:
             async with trio.open_nursery() as nursery:
@@ -134,6 +137,8 @@ class ChunkNode:
                 if boot is not None:
                     nursery.start_soon(boot.run)
                     nursery.start_soon(self.settings.run)
+                if self.metrics_address:  # where a probe may be waiting
+                    nursery.start_soon(readiness.run)
                 nursery.start_soon(self.short_circuit.run)
                 nursery.start_soon(self._exit_when_disk_recovers)
                 nursery.start_soon(self.cycles.ask, env.rpc, self._metadata_nodes)

@@ -51,9 +51,15 @@ class StripePass:
         self._lacking: dict[int, int] = {}  # partition that differs -> fragments, at least
         self._needed: dict[int, set[int]] = defaultdict(set)  # partition -> unresponsive servers
         self.unresponsive: set[int] = set()
+        self._interrupted: set[int] = set()
         self.waiting = 0  # an estimate of the fragments that this pass has yet to obtain
         self.obtained = 0
         self.unobtainable = 0
+
+    @property
+    def unfinished(self) -> set[int]:
+        """The servers that failed to answer a request, so that another pass may obtain more."""
+        return self.unresponsive | self._interrupted
 
     async def run(self) -> None:
         """Obtain what is missing, and settle the incoming partitions. Raises the store's errors."""
@@ -104,6 +110,7 @@ class StripePass:
             return  # the next pass does it, and what this one settles no longer counts
         self._worker.progress = f"{self._scheme}: about {self.waiting} fragments to copy or rebuild"
         stripes, silent = await self._survey(partition)
+        self._interrupted |= silent
         self._needed[partition] |= self._could_hide_stripes(partition, silent)
 
         async def fill_stripe(stripe_id: bytes) -> None:
@@ -112,6 +119,7 @@ class StripePass:
                 chunk_id = fragment_id(stripe_id, index)
                 if self._is_missing(chunk_id, stripe) and not await self._obtain(chunk_id, stripe):
                     self.unobtainable += 1
+                    self._interrupted |= stripe.unresponsive
                     self._needed[partition] |= self._could_supply(partition, stripe, silent)
 
         await for_each(stripes, fill_stripe)

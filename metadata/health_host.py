@@ -29,6 +29,7 @@ class HealthHost(JobHost):
         self._get_map = get_map
         self._is_up = is_up
         self.since: dict[str, float] = {}  # the Unix time at which each raised check began
+        self.audits = b""  # the results of `dfs.monitor.loss_audit`, for other observers
 
     async def run_once(self) -> int:
         """Run the process if this node is responsible, until that changes."""
@@ -37,7 +38,7 @@ class HealthHost(JobHost):
         try:
             await self._host(JOB, CHECK)
         finally:
-            self.since = {}
+            self.since, self.audits = {}, b""
         return 0
 
     async def _is_responsible(self) -> bool:
@@ -47,7 +48,11 @@ class HealthHost(JobHost):
         self.progress = f"health checks are logged by {current.name_of(first)}"
         return first == self._number
 
-    def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
+    def on_report(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         """Serve `health.report`."""
-        self.since, self.failures = args[0], 0
+        self.since, self.audits, self.failures = args[0], bytes(data), 0
         return (), b""
+
+    def on_audits(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        """Serve `health.audits`."""
+        return (), self.audits

@@ -30,13 +30,17 @@ async def watch(map_bytes: bytes, number: int) -> None:
     ):
         monitor = ClusterMonitor(cluster)
         report = await monitor.poll()
-        nursery.start_soon(_audit, LossAudit(cluster), lambda: report.volumes)
+        nursery.start_soon(_audit, monitor.audit, lambda: report.volumes)
         while True:
             since = {check.code: check.since or report.time for check in report.checks}
             try:
-                await cluster.rpc.call(address, "health.report", (since,), timeout=INTERVAL)
+                await cluster.rpc.call(
+                    address, "health.report", (since,), monitor.audit.encode(), timeout=INTERVAL
+                )
+                if report.volumes_known:
+                    await monitor.disks.save()
             except DfsError as e:
-                log.info("cannot report to the node: %s", e)
+                log.info("cannot share the results of the checks: %s", e)
             await trio.sleep(INTERVAL)
             report = await monitor.poll()
 

@@ -186,3 +186,27 @@ tests:
             exp_annotations:
               summary: "The chunkserver late has completed no scrub for two scrub periods."
               runbook: docs/reference/health.md#scrub_overdue
+
+  - name: One volume is damaged, and one stays degraded
+    interval: 1m
+    input_series:
+      - {series: 'dfs_volume_state{volume="a", state="damaged"}', values: 1x70}
+      - {series: 'dfs_volume_state{volume="a", state="degraded"}', values: 0x70}
+      - {series: 'dfs_volume_state{volume="b", state="damaged"}', values: 0x70}
+      - {series: 'dfs_volume_state{volume="b", state="degraded"}', values: 1x70}
+    alert_rule_test:
+      - alertname: DfsVolumeFailing
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {volume: a, state: damaged, severity: critical}
+            exp_annotations:
+              summary: "The volume a is damaged."
+              runbook: docs/monitoring.md#volume-states
+      - {alertname: DfsVolumeAtRisk, eval_time: 50m}
+      - alertname: DfsVolumeAtRisk
+        eval_time: 65m
+        exp_alerts:
+          - exp_labels: {volume: b, severity: warning}
+            exp_annotations:
+              summary: "The volume b has been degraded or unchecked for an hour."
+              runbook: docs/monitoring.md#volume-states

@@ -16,6 +16,21 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: *check
+      # These two name the volume, so that you can route them to its owner. Mutes do not affect them.
+      - alert: DfsVolumeFailing
+        expr: max by (cluster, volume, state) (dfs_volume_state{state=~"damaged|unavailable"}) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The volume {{ $labels.volume }} is {{ $labels.state }}.
+          runbook: docs/monitoring.md#volume-states
+      - alert: DfsVolumeAtRisk
+        expr: max by (cluster, volume) (dfs_volume_state{state=~"degraded|unknown"}) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The volume {{ $labels.volume }} has been degraded or unchecked for an hour.
+          runbook: docs/monitoring.md#volume-states
       - alert: DfsDashboardAbsent
         # A dashboard whose report is out of date fails the scrape, so this rule covers that too.
         expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) dfs_health_status) or absent(up{job=~"dfs-.+"})

@@ -19,6 +19,7 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster, ClusterRef, connect
 from dfs.client.diagnosis import grouped, ping_all, reached, reason
 from dfs.cluster.address import is_nowhere
+from dfs.cluster.availability import Availability
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.cluster.node import Table
 from dfs.env import Priority, Rpc
@@ -197,16 +198,9 @@ async def statuses(
 
 
 def partitions_without_quorum(cluster: ClusterMap, up: Iterable[tuple[int, str]]) -> dict[str, int]:
-    """Count, for each role, the partitions that have too few live replicas for a write."""
-    answering = set(up)
-    needed = {METADATA: cluster.n // 2 + 1, CHUNK: cluster.w}
-    lost = {}
-    for role, rows in zip(ROLES, cluster.tables, strict=True):
-        lost[role] = sum(
-            sum((number, role) in answering for number in row) < min(needed[role], len(row))
-            for row in rows
-        )
-    return lost
+    """Count, for each role, the partitions that cannot be written with only these daemons."""
+    model = Availability(cluster, frozenset(up))
+    return {METADATA: len(model.partitions_without_majority()), CHUNK: model.unwritable_chunks()}
 
 
 # ------------------------------------------------------------------------------ the first volume

@@ -9,6 +9,7 @@ import trio
 from dfs.admin.members import change_blockers, describe_transition
 from dfs.admin.nodes import partitions_without_quorum, reach, statuses
 from dfs.admin.schemes import scheme_states
+from dfs.admin.usable_space import usable_space
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
@@ -17,6 +18,7 @@ from dfs.client.opening import registry
 from dfs.client.registry import CREATED
 from dfs.client.usage import survey
 from dfs.cluster.address import is_local
+from dfs.cluster.availability import Availability
 from dfs.cluster.disks import owner_of
 from dfs.cluster.domains import avoidable_sharing
 from dfs.cluster.forks import Fork
@@ -76,7 +78,7 @@ async def name_volumes(
 
     `volumes` has the name and state of each volume id, if the caller has already read them.
     """
-    if report["partitions_without_quorum"][METADATA]:
+    if not report["registry_available"]:
         return
     seen = {entry["id"]: entry for entry in report["volumes"]}
     up = {n["number"] for n in report["nodes"] if n["roles"].get(PROGRAMS[METADATA], {}).get("up")}
@@ -111,13 +113,33 @@ async def name_volumes(
     report["volumes"] = sorted(seen.values(), key=lambda entry: entry.get("name", ""))
 
 
+def availability(cluster: ClusterMap, answers: Answers) -> Availability:
+    """The model of a cluster with these answers. A full disk works, since deletions cure it."""
+    working, journals = set(), {}
+    for (number, role), answer in answers.items():
+        if isinstance(answer, dict):
+            problems = dict(answer.get("problems", ()))
+            full = is_full(role, answer) or answer.get("journals_full")
+            failed = answer.get("disk_fault") or ("DISK_FAILED" in problems and not full)
+            if not failed and "DAEMON_STARTING" not in problems:
+                working.add((number, role))
+            if "volumes" in answer:
+                journals[number] = {bytes(volume) for volume, *_ in answer["volumes"]}
+    return Availability(cluster, frozenset(working), journals)
+
+
 def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
     """The report that `--json` prints, made from the answers by (node number, role).
 
-    `available` is whether every partition can be written in both roles.
+    `available` is whether the map and the journals have majorities, and chunks can be written.
     """
-    up = [key for key, answer in answers.items() if isinstance(answer, dict)]
-    lost = partitions_without_quorum(cluster, up)
+    model = availability(cluster, answers)
+    lost = partitions_without_quorum(cluster, model.working)
+    journals = {SYSTEM_VOLUME}.union(*model.journals.values())
+    commits = not lost[METADATA] or (
+        model.can_change_map() and all(map(model.can_commit, journals))
+    )
+    servers = {n: x for n in model.nodes(CHUNK) if isinstance(x := answers[n, CHUNK], dict)}
     nodes, errors = [], []
     volumes: dict[str, dict[str, Any]] = {}
     quarantined = 0
@@ -158,7 +180,9 @@ def summarise(cluster: ClusterMap, answers: Answers) -> dict[str, Any]:
             }
         )
     return {
-        "available": not any(lost.values()),
+        "available": commits and not lost[CHUNK],
+        "registry_available": model.can_commit(SYSTEM_VOLUME),
+        "capacity": usable_space(cluster, servers),
         "cluster_id": cluster.cluster_id.hex(),
         "map_epoch": cluster.epoch,
         "transition": describe_transition(cluster),

@@ -40,6 +40,7 @@ class Health:
         self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
         self.warnings: list[tuple[str, str]] = []  # (code, text); nor do these
         self.trends = Trends()
+        self.catching_up: HealthCheck = lambda: ""  # why a healthy daemon is not ready yet
 
     def add(self, check: HealthCheck, *, after: float = 0.0, code: str = "DAEMON_FAILING") -> None:
         """Register a cheap check that returns a description of a problem, or "".
@@ -73,6 +74,7 @@ class Health:
             "time_ns": self._clock.time_ns(),
             "unhealthy": str(self),
             "problems": (*self.problems(), *self.warnings),
+            "catching_up": self.catching_up(),
             "exit_reason": self.exit_reason,
             "awake": self.trends.awake(self._clock.monotonic()),
             **self.trends.fields(),

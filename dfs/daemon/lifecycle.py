@@ -303,7 +303,9 @@ class _Daemon:
         endpoint.add_handler("node.clients", lambda *_: ((endpoint.clients(),), b""))
         async with trio.open_nursery() as nursery:
             if self.metrics is not None:  # start it first, so that it reports a slow start-up
-                server = MetricsServer(measure, lambda: str(service.health))
+                server = MetricsServer(
+                    measure, lambda: str(service.health) or service.health.catching_up()
+                )
                 service.metrics_address = await nursery.start(server.run, *self.metrics)
                 log.info("metrics at http://%s/metrics", server.address)
             nursery.start_soon(_notify_systemd, service)

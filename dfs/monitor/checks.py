@@ -3,7 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from dfs.errors import Forbidden, UnknownMethod
+from dfs.errors import Forbidden, FsError, UnknownMethod
+from dfs.monitor.advice import advise
 from dfs.monitor.codes import CODES
 from dfs.monitor.limit_checks import check_limits
 from dfs.monitor.mutes import ALL
@@ -12,7 +13,13 @@ from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import Check, ClusterReport, DataMovement
 from dfs.monitor.volume_checks import check_volumes
 
-_EXPLAIN_FAILURES = {"NO_QUORUM", "NODE_UNRESPONSIVE", "NETWORK_PARTITION", "DAEMON_STARTING"}
+_EXPLAIN_FAILURES = {
+    "NO_QUORUM",
+    "QUORUM_PARTIAL",
+    "NODE_UNRESPONSIVE",
+    "NETWORK_PARTITION",
+    "DAEMON_STARTING",
+}
 _MOVEMENTS = {  # by the name of a daemon's backlog
     "repair": ("Repairing replicas", "chunks"),
     "catch-up": ("Fetching missing replicas", "chunks"),
@@ -37,6 +44,7 @@ def evaluate(seen: ClusterObservation) -> list[Check]:
             kind.remedy,
             _since(seen, code),
             _muted_until(seen, code, texts[code]),
+            tuple(advise(seen, code, [*texts[code]])),
         )
         for code, kind in CODES.items()
         if code in texts
@@ -56,6 +64,8 @@ def _failed_reads(seen: ClusterObservation, raised: set[str]) -> Iterator[Findin
             yield "CHECK_LIMITED", "cluster", "this credential has no operator access"
         elif isinstance(error, UnknownMethod):
             yield "CHECK_LIMITED", "cluster", "metadata daemons run an older release"
+        elif what == "volumes" and isinstance(error, FsError) and "NO_QUORUM" not in raised:
+            yield "DATA_UNAVAILABLE", "cluster", f"the registry of volumes cannot be read: {error}"
         elif raised.isdisjoint(_EXPLAIN_FAILURES):
             yield "CHECK_INCOMPLETE", what, str(error)
 

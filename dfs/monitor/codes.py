@@ -35,11 +35,11 @@ _TYPES = (
         "NO_QUORUM",
         ERROR,
         "Too few nodes answer, so operations fail",
-        "Some partitions have too few reachable replicas for a write. Operations on them wait,"
-        " and then fail with EIO. If metadata is affected, the checks of volumes and backups"
-        " cannot be updated.",
-        "Start the nodes or repair the network. If they are lost for good, see `dfs cluster"
-        " recover`.",
+        "The cluster map or the journal of a volume has no majority, or too few chunkservers work"
+        " for a write, even with stand-ins. A daemon whose disk has failed does not count."
+        " Operations wait, and then fail with EIO. If the registry of volumes is affected, the"
+        " checks of volumes and backups cannot be updated.",
+        "Start the nodes, repair the network, or replace the failed disks.",
         "disaster-recovery.md",
     ),
     CheckType(
@@ -56,10 +56,9 @@ _TYPES = (
         ERROR,
         "File data has no intact replica",
         "No chunkserver has an intact replica of a chunk, so reads of that part of a file fail"
-        " with EIO. A loss is noticed by a scrub, a failed read or `dfs fsck`. The cluster also"
-        " audits a volume after as many chunkservers have restarted or left as it has replicas."
-        " The check names the files of up to 1,000 chunks for each server, which takes a scan of"
-        " the volumes' metadata.",
+        " with EIO. A loss is noticed by a scrub, a failed read, `dfs fsck`, or the audit that"
+        " follows every restart or failure of a chunkserver. The check names damaged snapshots as"
+        " VOLUME@SNAPSHOT, and the files of up to 1,000 chunks for each volume.",
         "Restore the files from a backup, or delete them. `dfs fsck --lost` lists the damaged"
         " ranges.",
         "operations.md#checking-and-repairing-a-volume",
@@ -68,10 +67,10 @@ _TYPES = (
         "DATA_UNAVAILABLE",
         ERROR,
         "Some data is only on nodes that do not answer",
-        "At least as many chunkservers are down as a volume has replicas, or the remaining"
-        " replicas of a chunk are corrupt, or an erasure-coded chunk has fewer than K fragments"
-        " on running servers. Reads of such data fail until a server returns.",
-        "Start those chunkservers, and do not remove them from the cluster.",
+        "The running daemons have no replica, or fewer than K fragments, of some data of a file or"
+        " snapshot. Reads of that data fail until a daemon returns. Until a volume has been"
+        " audited, the check judges by where its data should be.",
+        "Start those daemons. Do not remove them from the cluster, or erase their disks.",
     ),
     CheckType(
         "DISK_FULL",
@@ -92,15 +91,22 @@ _TYPES = (
         "disks.md#replacing-a-failed-disk",
     ),
     CheckType(
+        "QUORUM_PARTIAL",
+        WARNING,
+        "Some metadata partitions have no majority",
+        "The journals of all volumes have majorities. However, requests for some keys of the"
+        " key-value store fail, and so may the creation of a volume or a change of the cluster.",
+        "Start or replace the metadata nodes that are down, and stop no others.",
+    ),
+    CheckType(
         "NODE_DOWN",
         WARNING,
         "A daemon is not running",
         "Connections to a daemon are refused, or there is no route to its machine. The details"
         " say whether and when other nodes will re-create its replicas. With three nodes and three"
         " replicas, they cannot.",
-        "Read its log, and start it with `systemctl` or `dfs cluster up`. Replace a machine that"
-        " is lost.",
-        "operations.md#replacing-a-machine",
+        "Read its log, and start it. If its disk has failed, replace that disk.",
+        "monitoring.md#following-the-advice",
     ),
     CheckType(
         "NODE_UNRESPONSIVE",
@@ -211,22 +217,31 @@ _TYPES = (
         "Wait for the repair. Replace the disk if this happens again.",
     ),
     CheckType(
+        "DATA_UNCHECKED",
+        WARNING,
+        "It is not known yet whether all data exists",
+        "A daemon has restarted, stopped or failed, or the map has changed, and these volumes have"
+        " not been audited since. `dfs health` audits for up to 10 s. The cluster's `health` worker"
+        " audits larger volumes in the background.",
+        "Wait, and erase no disk meanwhile. `dfs node workers` shows whether `health` runs.",
+        "monitoring.md#the-audit",
+    ),
+    CheckType(
         "HISTORY_DAMAGED",
         WARNING,
         "Data that no current file uses is lost",
-        "The lost chunks belong to snapshots, history or deleted files. The check ends when"
+        "The lost chunks belong to history or to deleted files. The check ends when"
         " garbage collection has removed them.",
-        "Let the history expire or run `dfs history purge`, and delete the snapshots of the"
-        " damaged files.",
+        "Let the history expire or run `dfs history purge` for the damaged files.",
         "snapshots.md",
     ),
     CheckType(
         "RECOVERING",
         WARNING,
-        "A chunkserver lacks replicas and is fetching them",
-        "A chunkserver is catching up after its start, or has been for over a minute. Until it is"
-        " done, some data has fewer replicas. It needs about 10 s after its start to find out what"
-        " it lacks.",
+        "A daemon lacks replicas and is fetching them",
+        "The audit has found that a running daemon lacks replicas or fragments, or a chunkserver"
+        " has been catching up since its start or for over a minute. Up to 32 missing copies are"
+        " normal after recent writes, provided that the data can still lose another copy.",
         "Stop no other node until this ends. `dfs node workers` shows errors.",
     ),
     CheckType(

@@ -11,7 +11,7 @@ from dfs.base.clock import SystemClock
 from dfs.client.registry import CREATED
 from dfs.cluster.address import is_local
 from dfs.daemon.metrics import MetricsPage
-from dfs.monitor.report import BackupSummary, ClusterReport, VolumeSummary
+from dfs.monitor.report import BackupSummary, ClusterReport, VolumeCondition, VolumeSummary
 
 _WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 - only compared
 
@@ -40,6 +40,9 @@ def _measure_volume(page: MetricsPage, volume: VolumeSummary) -> None:
     label = {"volume": volume.name}
     text = "Always 1; maps the volume IDs in the daemons' metrics to names"
     page.gauge("volume_info", text, 1, **label, volume_id=volume.id)
+    text = "1 for the volume's state, and 0 for the other states"
+    for state in VolumeCondition:
+        page.gauge("volume_state", text, state == volume.health.state, **label, state=state.value)
     if volume.bytes is not None:
         page.gauge("volume_bytes", "Bytes that count towards the quota", volume.bytes, **label)
     if volume.inodes is not None:

@@ -1,50 +1,194 @@
-"""Looks for chunks that were lost together with all of their disks.
+"""Keeps the result of a census for each volume, and repeats those that may be out of date.
 
-No chunkserver can notice such a loss, because none has a record of the chunk. The audit compares
-volumes with the servers' indexes, and reports what is absent. The servers then raise `DATA_LOST`.
+A result is valid only for its *basis*: the map, the chunkserver processes and the faults with which
+it was made. A restart therefore cannot hide a loss, although nothing is stored. It only makes the
+state of the volumes unknown until they have been audited again.
 """
 
 import logging
+from collections.abc import Iterator
+
+import trio
 
 from dfs.admin.status import ask_daemons
+from dfs.base.codec import pack, unpack
+from dfs.base.hashing import digest
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client import states
+from dfs.client.capacity import is_full
+from dfs.client.chunks.replica_check import check_replicas
 from dfs.client.connect import Cluster
-from dfs.client.losses import missing_ranges
-from dfs.cluster.map import CHUNK
+from dfs.client.registry import CREATED
+from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
-from dfs.monitor.observation import ClusterObservation
-from dfs.monitor.replicas import best_replicas, peek
+from dfs.monitor.census import CensusTaker, VolumeCensus
+from dfs.monitor.observation import AuditResult, ClusterObservation
+from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.report import VolumeSummary
 
 log = logging.getLogger(__name__)
 
+FORMAT = 1  # of the results that the `health` worker shares
+PARALLEL = 8  # volumes
+MAX_LOST = 1000  # IDs in the result of one volume
+REST_FACTOR = 10  # audits that found a problem are repeated after this many times their duration
+MAX_AGE = 86400.0  # seconds after which the others are repeated
+
 
 class LossAudit:
-    """Audits a volume after as many chunkservers have restarted or left as it has replicas.
-
-    What happened before the first call is unknown, and counts as one restart.
-    """
+    """The audits of one observer, together with those of the cluster's `health` worker."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._runs: set[int] | None = None  # the chunkserver processes at the last audit
-        self._due: set[str] = set()  # volume IDs
+        self._results: dict[str, AuditResult] = {}  # by volume ID
+        self._rest_until: dict[str, float] = {}  # for volumes that took too long for a poll
+        self._reported: tuple[bytes, set[bytes]] = b"", set()  # basis, lost chunks
+
+    def encode(self) -> bytes:
+        """The results, as the reply to `health.audits`."""
+        return pack((FORMAT, tuple((key, *result) for key, result in self._results.items())))
+
+    async def update(self, seen: ClusterObservation, seconds: float) -> None:
+        """Audit for at most `seconds`, and put the results into the observation."""
+        errors: dict[str, DfsError] = {}
+        with trio.move_on_after(seconds):
+            if self._due(seen):
+                await self._adopt_shared(seen)
+            now = trio.current_time()
+            due = [key for key in self._due(seen) if self._rest_until.get(key, now) <= now]
+            await self._audit(seen, due, errors)
+        basis = _basis(seen)
+        self._results = {v.id: self._results[v.id] for v in seen.volumes if v.id in self._results}
+        # Damage is reported until an audit shows that it is gone.
+        seen.audits = {k: r for k, r in self._results.items() if r.basis == basis or r.damaged}
+        seen.unaudited = {
+            v.id: str(errors.get(v.id, "its audit has not finished"))
+            for v in seen.volumes
+            if v.state == CREATED and v.id not in seen.audits
+        }
 
     async def run_if_due(self, volumes: list[VolumeSummary]) -> None:
-        """Audit the volumes that need it, once all chunkservers answer and no change is running."""
-        seen = ClusterObservation(0.0, 0.0, *await ask_daemons(self._cluster))
-        servers = [daemon.status for daemon in seen.daemons() if daemon.role == CHUNK]
-        if seen.map.transition or len(servers) < sum(role == CHUNK for _, role in seen.answers):
+        """Audit without a time limit, and report lost chunks to their servers."""
+        seen = ClusterObservation(0.0, 0.0, *await ask_daemons(self._cluster), volumes)
+        if not seen.availability().can_commit(SYSTEM_VOLUME):
             return
-        runs = {status.get("run", 0) for status in servers}
-        ended = 1 if self._runs is None else len(self._runs - runs)
-        self._runs = runs if volumes else self._runs
-        self._due = {v.id for v in volumes if v.id in self._due or 0 < v.copies <= ended}
-        if not self._due:
+        await self._audit(seen, self._due(seen), {})
+        lost = {name for result in self._results.values() for name in result.lost_in_files}
+        if self._reported != (news := (_basis(seen), lost)):
+            try:
+                await check_replicas(self._cluster, sorted(lost)[:MAX_LOST])
+                self._reported = news
+            except DfsError as e:
+                log.info("lost chunks were not reported to their servers yet: %s", e)
+
+    def _now(self) -> float:
+        return self._cluster.clock.time_ns() / 1e9
+
+    def _due(self, seen: ClusterObservation) -> list[str]:
+        """The volumes to audit: first those without a valid result, and small ones before large."""
+        basis, now = _basis(seen), self._now()
+        rest = REST_FACTOR * sum(r.seconds for r in self._results.values() if not r.clean)
+        due = []
+        for volume in seen.volumes:
+            known = self._results.get(volume.id)
+            if volume.state != CREATED:
+                continue
+            if known is None or known.basis != basis:
+                due.append((0.0, volume.inodes or 0, volume.id))
+            elif abs(now - known.time) >= (MAX_AGE if known.clean else rest):
+                due.append((known.time, 0, volume.id))
+        return [key for *_, key in sorted(due)]
+
+    async def _adopt_shared(self, seen: ClusterObservation) -> None:
+        basis = _basis(seen)
+        for daemon in seen.serving():
+            if not daemon.status.get("has_audits"):
+                continue
+            address = seen.map.address(METADATA, daemon.number)
+            try:
+                _, data = await self._cluster.rpc.call(address, "health.audits", timeout=TIMEOUT)
+                version, rows = unpack(data)
+            except DfsError as e:
+                log.debug("%s did not share its audits: %s", daemon.node, e)
+                continue
+            for key, *fields in rows if version == FORMAT else ():
+                theirs = AuditResult(*fields)
+                ours = self._results.get(key, theirs)
+                self._results[key] = max(ours, theirs, key=lambda r: (r.basis == basis, r.time))
+
+    async def _audit(
+        self, seen: ClusterObservation, due: list[str], errors: dict[str, DfsError]
+    ) -> None:
+        if not due:
             return
-        for key, replica in best_replicas(seen).items():
-            if key.hex() in self._due:
+        taker, basis = CensusTaker(self._cluster, seen), _basis(seen)
+        deadline = trio.current_effective_deadline()
+
+        async def work(keys: Iterator[str]) -> None:
+            for key in keys:
+                began, time = trio.current_time(), self._now()
                 try:
-                    await missing_ranges(self._cluster, await peek(self._cluster, key, replica))
-                    self._due.remove(key.hex())
+                    found = await taker.take(bytes.fromhex(key))
                 except DfsError as e:
-                    log.info("volume %s was not audited for lost chunks yet: %s", key.hex(), e)
+                    errors[key] = e
+                    continue
+                finally:
+                    took = trio.current_time() - began
+                    if trio.current_time() >= deadline:
+                        self._rest_until[key] = deadline + REST_FACTOR * took
+                empty = AuditResult(basis, time, took)
+                self._results[key] = _judge(empty, found, taker, self._results.get(key, empty))
+
+        keys = iter(due)
+        async with trio.open_nursery() as nursery:
+            for _ in range(PARALLEL):
+                nursery.start_soon(work, keys)
+
+
+def _basis(seen: ClusterObservation) -> bytes:
+    """A digest of everything that changes when copies may have been lost or left out."""
+    working = seen.availability().working
+    daemons = tuple(
+        (
+            d.number,
+            d.role,
+            (d.number, d.role) in working,
+            is_full(d.role, d.status),
+            "REPLICA_CORRUPT" in dict(d.status.get("problems", ())),
+            *map(d.status.get, ("run", "lost", "quarantined", "fragments_unobtainable")),
+        )
+        for d in seen.serving()
+    )
+    return digest(pack((seen.map.epoch, daemons)))
+
+
+def _judge(
+    result: AuditResult, found: VolumeCensus, taker: CensusTaker, previous: AuditResult
+) -> AuditResult:
+    """Tell lost objects from those that a silent daemon may have, and fill in `result`."""
+    silent = {role: taker.silent(role) for role in set(found.missing.values())}
+    known = set(previous.lost)
+    lost = {name for name, role in found.missing.items() if name in known or not silent[role]}
+    away = found.missing.keys() - lost
+    in_files = {name for name in lost & found.current if found.missing[name] == CHUNK}
+    damaged = found.points_with(lost)
+    snapshots = _snapshot_names(damaged)
+    roles = sorted({found.missing[name] for name in away})
+    return result._replace(
+        lost=(*sorted(in_files), *sorted(lost - in_files))[:MAX_LOST],
+        lost_chunks=len(in_files),
+        lost_tree=bool(lost & found.current - in_files),
+        damaged_snapshots=snapshots,
+        damaged_history=len(damaged) - len(snapshots),
+        files_away=bool(away & found.current),
+        snapshots_away=_snapshot_names(found.points_with(away)),
+        awaited=tuple((number, role) for role in roles for number in silent[role]),
+        short=found.short,
+        exposed=found.exposed,
+        lacking=tuple(sorted(found.lacking.items())),
+    )
+
+
+def _snapshot_names(points: list[states.State]) -> tuple[str, ...]:
+    """Pins expire by themselves, so they count as history."""
+    return tuple(p.name for p in points if p.name and states.until(p.name) is None)

@@ -9,10 +9,12 @@ from dfs.admin.status import seconds_until_full, version_of
 from dfs.base.disk_limits import DiskLevel
 from dfs.base.formatting import count, human_duration, human_size
 from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.diagnosis import reason
+from dfs.client.registry import CREATED
 from dfs.cluster.domains import sharing_warning
-from dfs.cluster.map import ROLES
+from dfs.cluster.map import CHUNK, METADATA, ROLES
 from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
@@ -44,9 +46,21 @@ def check_nodes(seen: ClusterObservation) -> Iterator[Finding]:
 
 
 def _quorum(seen: ClusterObservation) -> Iterator[Finding]:
+    model = seen.availability()
+    journals = SYSTEM_VOLUME, *(bytes.fromhex(v.id) for v in seen.volumes if v.state == CREATED)
     for role, lost in seen.status["partitions_without_quorum"].items():
         if lost:
-            yield "NO_QUORUM", PROGRAMS[role], f"{lost} of {PARTITIONS} partitions have no quorum"
+            spared = (
+                role == METADATA and model.can_change_map() and all(map(model.can_commit, journals))
+            )
+            text = f"{lost} of {PARTITIONS} partitions have no quorum"
+            yield "QUORUM_PARTIAL" if spared else "NO_QUORUM", PROGRAMS[role], text
+    if not model.can_change_map():
+        code = (
+            "NO_QUORUM" if seen.status["partitions_without_quorum"][METADATA] else "QUORUM_PARTIAL"
+        )
+        text = "most voters are down; only if they are lost for good, see `dfs cluster recover`"
+        yield code, PROGRAMS[METADATA], text
     names = {volume.id: volume.name for volume in seen.volumes}
     for fork in seen.status["forks"]:
         yield "FORKED", names.get(fork["volume"], fork["volume"] or "cluster"), fork["text"]
@@ -62,6 +76,10 @@ def _absent(seen: ClusterObservation) -> Iterator[Finding]:
             else:
                 codes[name], why = "NODE_DOWN", reason(error, seen.map.address(role, number))
             yield codes[name], name, f"{PROGRAMS[role]}: {why}"
+    for (number, role), error in sorted(seen.answers.items()):
+        if role == CHUNK and isinstance(error, DfsError) and (path := seen.disk_path(number, role)):
+            name = seen.map.name_of(number)
+            yield codes[name], name, f"its disk is {path} on {seen.map.host_of(number)}"
     for name, code in codes.items():
         if outlook := _re_replication(seen.status, name):
             yield code, name, outlook

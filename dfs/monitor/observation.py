@@ -1,10 +1,12 @@
 """The input of the health checks: everything that one poll has read from a cluster."""
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from dfs.admin.status import Answers
+from dfs.admin.status import Answers, availability
+from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import DfsError
@@ -28,6 +30,40 @@ class RunningDaemon(NamedTuple):
         return PROGRAMS[self.role]
 
 
+class AuditResult(NamedTuple):
+    """The result of a volume's audit. A change of the fields needs a new `loss_audit.FORMAT`."""
+
+    basis: bytes = b""
+    time: float = 0.0  # Unix time of its start
+    seconds: float = 0.0
+    lost: tuple[bytes, ...] = ()  # some IDs, beginning with the chunks of current files
+    lost_chunks: int = 0  # of current files
+    lost_tree: bool = False  # a node of the current tree
+    damaged_snapshots: tuple[str, ...] = ()
+    damaged_history: int = 0
+    files_away: bool = False  # some of their data is at best on the daemons in `awaited`
+    snapshots_away: tuple[str, ...] = ()
+    awaited: tuple[DaemonKey, ...] = ()
+    short: bool = False  # this and the rest are as in `VolumeCensus`
+    exposed: bool = False
+    lacking: tuple[tuple[DaemonKey, int], ...] = ()
+
+    @property
+    def lost_in_files(self) -> tuple[bytes, ...]:
+        """The known IDs of the chunks that current files have lost."""
+        return self.lost[: self.lost_chunks]
+
+    @property
+    def damaged(self) -> bool:
+        """Whether files or snapshots have lost data."""
+        return bool(self.lost_chunks or self.lost_tree or self.damaged_snapshots)
+
+    @property
+    def clean(self) -> bool:
+        """Whether everything has all its copies."""
+        return not (self.lost or self.awaited or self.short)
+
+
 @dataclass(slots=True)
 class ClusterObservation:
     """What one poll has read."""
@@ -43,6 +79,28 @@ class ClusterObservation:
     lost_files: dict[str, int] = field(default_factory=dict)  # VOLUME:/PATH -> lost bytes
     lost_files_complete: bool = False
     failures: dict[str, DfsError] = field(default_factory=dict)  # by what could not be read
+    audits: dict[str, AuditResult] = field(default_factory=dict)  # by volume ID
+    unaudited: dict[str, str] = field(default_factory=dict)  # volume ID -> the reason
+    uses_systemd: bool = False  # known to run the daemons, even if they have local addresses
+
+    def availability(self) -> Availability:
+        """The model of what the daemons that work can do."""
+        return availability(self.map, self.answers)
+
+    def serving(self) -> Iterator[RunningDaemon]:
+        """The daemons that have answered, except those that still hold back other requests."""
+        return (
+            d for d in self.daemons() if "DAEMON_STARTING" not in dict(d.status.get("problems", ()))
+        )
+
+    def disk_path(self, number: int, role: str) -> str:
+        """The data directory of a daemon, even if it is down; "" if that is unknown."""
+        (node,) = (node for node in self.status["nodes"] if node["number"] == number)
+        return str(node["roles"][PROGRAMS[role]].get("disk_path", ""))
+
+    def lacking(self) -> Counter[DaemonKey]:
+        """Roughly how many copies each working daemon lacks, according to the audits."""
+        return sum((Counter(dict(audit.lacking)) for audit in self.audits.values()), Counter())
 
     def daemons(self) -> Iterator[RunningDaemon]:
         """The daemons that have answered, in the order of their numbers."""
@@ -53,4 +111,6 @@ class ClusterObservation:
     def lost_chunks(self) -> tuple[frozenset[bytes], int]:
         """Return the IDs of lost chunks, and their number. Servers list only the first IDs."""
         ids = frozenset(i for d in self.daemons() for i in d.status.get("lost_ids", ()))
-        return ids, max([len(ids), *(d.status.get("lost", 0) for d in self.daemons())])
+        ids = ids.union(*(audit.lost_in_files for audit in self.audits.values()))
+        audited = (audit.lost_chunks for audit in self.audits.values())
+        return ids, max([len(ids), *audited, *(d.status.get("lost", 0) for d in self.daemons())])

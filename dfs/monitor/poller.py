@@ -4,34 +4,43 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from pathlib import Path
 
 import trio
 
+from dfs.admin import machine
 from dfs.admin.backups.policies import PolicyWatcher
 from dfs.admin.status import ask_daemons
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
-from dfs.cluster.map import METADATA
 from dfs.errors import DeadlineExceeded, DfsError, Forbidden
 from dfs.monitor.checks import evaluate, movements
+from dfs.monitor.disk_locations import DiskLocations
+from dfs.monitor.loss_audit import LossAudit
 from dfs.monitor.lost_files import LostFileSearch
 from dfs.monitor.mutes import Mutes, read_mutes
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas
-from dfs.monitor.report import BackupSummary, Check, CheckEvent, ClusterReport
+from dfs.monitor.report import BackupSummary, Check, CheckEvent, ClusterReport, VolumeSummary
+from dfs.monitor.volume_states import assign_states
 from dfs.monitor.volumes import VolumeTracker
 
 log = logging.getLogger(__name__)
 
 READ_TIMEOUT = 15.0  # seconds for each part of a poll
-FIRST_SEARCH, SEARCH = 10.0, 2.0  # seconds that a poll spends searching for the names of lost files
+FIRST_SEARCH, SEARCH = 10.0, 2.0  # seconds of a poll for audits, and again for naming lost files
 MAX_EVENTS = 500
 
 
 class ClusterMonitor:
     """Observes one cluster. Calls of `poll` must not overlap."""
 
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, file: Path | None = None) -> None:
+        """With the cluster file, the monitor also knows how this machine keeps its disks."""
+        self.audit = LossAudit(cluster)
+        self.disks = DiskLocations(cluster, file)
+        self._uses_systemd = file is not None and file.parent == machine.ETC
         self.events: deque[CheckEvent] = deque(maxlen=MAX_EVENTS)  # oldest first
         self._cluster = cluster
         self._volumes = VolumeTracker(cluster)
@@ -46,16 +55,15 @@ class ClusterMonitor:
 
         Failures become checks instead of exceptions. What cannot be read keeps its last value.
         """
-        node_map, answers, status = await ask_daemons(self._cluster)
-        now = self._cluster.clock.time_ns() / 1e9
-        seen = ClusterObservation(now, trio.current_time(), node_map, answers, status)
-        has_quorum = not status["partitions_without_quorum"][METADATA]
-        if has_quorum:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_attempt, seen, "volumes", self._read_volumes)
+        seen = await self._observe()
+        now, status = seen.time, seen.status
+        has_quorum = status["registry_available"]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._assess, seen, FIRST_SEARCH if self._raised is None else SEARCH)
+            if has_quorum:
                 nursery.start_soon(_attempt, seen, "backups", self._read_backups)
                 nursery.start_soon(_attempt, seen, "mutes", self._read_mutes)
-        seen.volumes = self._volumes.summaries()
+            await self.disks.fill_in(seen, has_quorum=has_quorum)
         seen.backups, seen.mutes = self._backups, self._mutes
         policies = defaultdict(list)
         for backup in seen.backups:
@@ -66,6 +74,35 @@ class ClusterMonitor:
             await self._name_lost_files(seen)
         checks = self._track(evaluate(seen), now)
         return ClusterReport(now, status, checks, movements(seen), seen.volumes, seen.mutes, listed)
+
+    async def volume_states(self) -> list[VolumeSummary]:
+        """Return the volumes with their `health`, sooner than `poll`; none if they are unknown."""
+        seen = await self._observe()
+        await self._assess(seen, SEARCH)
+        return seen.volumes
+
+    async def _observe(self) -> ClusterObservation:
+        answered = await ask_daemons(self._cluster)
+        now = self._cluster.clock.time_ns() / 1e9
+        return ClusterObservation(
+            now, trio.current_time(), *answered, uses_systemd=self._uses_systemd
+        )
+
+    async def _assess(self, seen: ClusterObservation, seconds: float) -> None:
+        """List the volumes, audit them for up to `seconds`, and decide their states."""
+        if has_quorum := seen.status["registry_available"]:
+            await _attempt(seen, "volumes", self._read_volumes)
+        elif SYSTEM_VOLUME in best_replicas(seen) and not self._volumes.summaries():
+            with trio.move_on_after(SEARCH):  # One replica can at least name the volumes.
+                await _attempt(seen, "volumes", self._read_volumes)
+        seen.volumes = self._volumes.summaries()
+        await self.audit.update(seen, seconds if has_quorum else 0)
+        assign_states(seen)
+        model = seen.availability()  # The status omits journals whose replicas are all down.
+        if not all(
+            model.can_commit(bytes.fromhex(v.id)) for v in seen.volumes if v.state == CREATED
+        ):
+            seen.status["available"] = False
 
     async def _read_volumes(self, seen: ClusterObservation) -> None:
         if not any("volumes" in daemon.status for daemon in seen.daemons()):
@@ -82,7 +119,7 @@ class ClusterMonitor:
         self._mutes = await read_mutes(self._cluster, timeout=TIMEOUT)
 
     async def _name_lost_files(self, seen: ClusterObservation) -> None:
-        chunks, _ = seen.lost_chunks()
+        chunks, number = seen.lost_chunks()
         if not chunks:
             self._search = None
             return
@@ -94,8 +131,12 @@ class ClusterMonitor:
             failures = await search.advance(chunks, replicas)
             seen.failures.update((names[key], error) for key, error in failures.items())
         seen.lost_files, searched_all = search.found(chunks, names)
-        seen.lost_files_complete = searched_all and all(
-            d.status.get("lost", 0) == len(d.status.get("lost_ids", ())) for d in seen.daemons()
+        seen.lost_files_complete = (
+            searched_all
+            and number == len(chunks)
+            and all(
+                d.status.get("lost", 0) == len(d.status.get("lost_ids", ())) for d in seen.daemons()
+            )
         )
 
     def _track(self, checks: list[Check], now: float) -> list[Check]:

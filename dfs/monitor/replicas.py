@@ -25,13 +25,15 @@ def best_replicas(seen: ClusterObservation) -> dict[bytes, ReplicaPosition]:
 
     A deposed leader may not know it yet, so the most advanced replica says which node leads.
     """
+    working = seen.availability().working
+    daemons = [d for d in seen.daemons() if (d.number, d.role) in working]
     newest: dict[bytes, tuple[int, bool, int]] = {}
-    for daemon in seen.daemons():
+    for daemon in daemons:
         for volume, seq, leader in daemon.status.get("volumes", ()):
             claim = seq, leader == daemon.number, leader
             newest[volume] = max(claim, newest.get(volume, claim))
     best: dict[bytes, ReplicaPosition] = {}
-    for daemon in seen.daemons():
+    for daemon in daemons:
         address, current = seen.map.node(daemon.number).metadata_addr, "problems" in daemon.status
         for volume, seq, _ in daemon.status.get("volumes", ()):
             leads = newest[volume][2] == daemon.number

@@ -1,10 +1,12 @@
 """The result of one poll of a cluster. All views of the cluster's health are made from it."""
 
+import shlex
 from dataclasses import asdict, dataclass, field
-from enum import IntEnum
+from enum import IntEnum, StrEnum
 from typing import Any
 
 from dfs.base.formatting import printable
+from dfs.base.ids import Redundancy, Scheme
 
 LOGGED = 10  # subjects in the line of an event
 
@@ -23,6 +25,21 @@ class Severity(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class Advice:
+    """A command that remedies a check. Arguments in capitals, such as PATH, are placeholders."""
+
+    action: str  # a stable name for the kind of command
+    subject: str
+    argv: tuple[str, ...]
+    host: str = ""  # the machine on which to run it; "" for any
+    when: str = ""  # a condition that only the operator can judge
+
+    def __str__(self) -> str:
+        notes = filter(None, (self.host and f"on {self.host}", self.when and f"if {self.when}"))
+        return "  # ".join(filter(None, (shlex.join(self.argv), ", ".join(notes))))
+
+
+@dataclass(frozen=True, slots=True)
 class Check:
     """A raised health check. A report has at most one for each code."""
 
@@ -33,6 +50,7 @@ class Check:
     remedy: str
     since: float | None = None  # Unix time, if known
     muted_until: float | None = None  # Unix time; a muted check does not count towards the verdict
+    commands: tuple[Advice, ...] = ()
 
     def as_json(self) -> dict[str, Any]:
         """The form that `--json` prints."""
@@ -106,6 +124,28 @@ class BackupSummary:
     error: str  # why the last run failed, or ""
 
 
+class VolumeCondition(StrEnum):
+    """The states of a volume. The first one that applies is reported."""
+
+    DAMAGED = "damaged"  # data of files or snapshots is lost
+    UNAVAILABLE = "unavailable"  # some reads or writes fail now
+    UNKNOWN = "unknown"  # there is no valid audit
+    DEGRADED = "degraded"  # everything works, with less redundancy than intended
+    HEALTHY = "healthy"
+
+
+@dataclass(frozen=True, slots=True)
+class VolumeHealth:
+    """The state of a volume's data. None stands for unknown."""
+
+    state: VolumeCondition = VolumeCondition.UNKNOWN
+    readable: bool | None = None  # all of its current files
+    writable: bool | None = None
+    reasons: tuple[str, ...] = ()
+    damaged_snapshots: tuple[str, ...] = ()
+    damaged_history: int = 0  # other restore points that have lost data
+
+
 @dataclass(slots=True)
 class VolumeSummary:
     """A volume. Sizes are None while they are unknown, and a quota of 0 is unlimited."""
@@ -130,6 +170,12 @@ class VolumeSummary:
     backups: list[BackupSummary] = field(default_factory=list)
     site_actors: int = 0  # items in the version vector of a site
     invalid_settings: list[str] = field(default_factory=list)  # each with its remedy
+    health: VolumeHealth = field(default_factory=VolumeHealth)
+
+    @property
+    def redundancy(self) -> Redundancy:
+        """The redundancy class of new data."""
+        return Scheme.parse(self.erasure).redundancy() if self.erasure else self.copies
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +195,9 @@ class ClusterReport:
         return {
             "verdict": self.verdict.name,
             "checks": [check.as_json() for check in self.checks],
+            "volumes": [
+                {"name": v.name, **asdict(v.health)} for v in self.volumes if v.state == "created"
+            ],
             "movements": [asdict(movement) for movement in self.movements],
             "mutes": [
                 {"code": code, "subject": subject or None, "until": as_ns(until)}

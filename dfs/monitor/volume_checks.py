@@ -4,19 +4,23 @@ from collections.abc import Iterator
 
 from dfs.admin.schemes import describe_scheme, stored_schemes
 from dfs.base.formatting import count, human_duration, human_size
+from dfs.client.capacity import is_full
+from dfs.client.registry import CREATED
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import DfsError
 from dfs.monitor.observation import ClusterObservation, Finding
 from dfs.monitor.report import VolumeSummary
+from dfs.monitor.volume_states import unreachable_data, write_obstacle
 
 NEAR, REACHED = 0.9, 0.99  # of a quota
 LARGEST_WRITE = 1 << 20  # bytes; a refused write leaves up to this much of the quota unused
 MAX_LAG = 60.0  # seconds
+RECENT_WRITES = 32  # copies that a server may lack because their writers did not wait for it
 
 
 def check_volumes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about stored data."""
-    for rule in (_lost, _unavailable, _stripes, _backups, _old_clients):
+    for rule in (_lost, _audited, _refilling, _unavailable, _stripes, _backups, _old_clients):
         yield from rule(seen)
     for volume in seen.volumes:
         for code, text in (*_quota(volume), *_replication(volume)):
@@ -45,11 +49,52 @@ def _lost(seen: ClusterObservation) -> Iterator[Finding]:
     chunks = f"{count(lost, 'chunk')} lost"
     if not seen.lost_files_complete:
         yield "DATA_LOST", "cluster", f"{chunks}; not all affected files are known yet"
-    elif not seen.lost_files:
+    elif not seen.lost_files and not any(audit.damaged for audit in seen.audits.values()):
         yield "HISTORY_DAMAGED", "cluster", chunks
 
 
+def _audited(seen: ClusterObservation) -> Iterator[Finding]:
+    model = seen.availability()
+    named = {path.partition(":")[0] for path in seen.lost_files}
+    for volume in seen.volumes:
+        name, audit = volume.name, seen.audits.get(volume.id)
+        # Otherwise NO_QUORUM names the role that stops all volumes.
+        if volume.state == CREATED and seen.status["registry_available"]:
+            if not model.unwritable_chunks() and (why := write_obstacle(model, volume)):
+                yield "NO_QUORUM", name, why
+            elif volume.id in seen.unaudited:
+                yield "DATA_UNCHECKED", name, seen.unaudited[volume.id]
+        if audit is None:
+            continue
+        if audit.lost_tree:
+            yield "DATA_LOST", name, f"a part of its metadata is lost: run `dfs fsck {name}`"
+        if audit.lost_chunks and seen.lost_files_complete and name not in named:
+            yield "DATA_LOST", name, f"{count(audit.lost_chunks, 'chunk')} lost at its last audit"
+        for snapshot in audit.damaged_snapshots:
+            yield "DATA_LOST", f"{name}@{snapshot}", "this snapshot has lost data"
+        if audit.damaged_history and not audit.damaged:
+            points = count(audit.damaged_history, "restore point")
+            yield "HISTORY_DAMAGED", "cluster", f"{points} of volume {name}"
+        if text := unreachable_data(seen.map, audit):
+            yield "DATA_UNAVAILABLE", name, text
+
+
+def _refilling(seen: ClusterObservation) -> Iterator[Finding]:
+    lacking = seen.lacking()
+    urgent = {key for audit in seen.audits.values() if audit.exposed for key, _ in audit.lacking}
+    for daemon in seen.daemons():
+        key = daemon.number, daemon.role
+        if not lacking[key] or is_full(daemon.role, daemon.status):
+            continue
+        behind = daemon.status.get("catching_up") or daemon.status.get("incomplete")
+        if behind or key in urgent or lacking[key] > RECENT_WRITES:
+            yield "RECOVERING", daemon.node, f"{daemon.program}: lacks data of degraded volumes"
+
+
 def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
+    """Judge by the placement while an audit is outstanding."""
+    if _all_audited(seen):
+        return
     down = {
         number: seen.map.name_of(number)
         for (number, role), answer in sorted(seen.answers.items())
@@ -64,18 +109,22 @@ def _unavailable(seen: ClusterObservation) -> Iterator[Finding]:
                 "may have the last intact replica of some chunks",
             )
     for volume in seen.volumes:
-        if volume.erasure:
-            continue  # `_stripes` knows which servers matter
+        if volume.erasure or volume.id in seen.audits:
+            continue  # `_stripes` or the audit knows which servers matter
         if volume.bytes and 0 < volume.copies <= min(len(down), seen.map.copies(CHUNK) - 1):
             text = f"has {count(volume.copies, 'replica')}, possibly on {', '.join(down.values())}"
             yield "DATA_UNAVAILABLE", volume.name, text
+
+
+def _all_audited(seen: ClusterObservation) -> bool:
+    return bool(seen.audits) and not seen.unaudited
 
 
 def _stripes(seen: ClusterObservation) -> Iterator[Finding]:
     for state in seen.status["erasure"]:
         if not state["has_data"]:
             continue
-        if state["partitions_unreadable"]:
+        if state["partitions_unreadable"] and not _all_audited(seen):
             yield "DATA_UNAVAILABLE", state["scheme"], describe_scheme(state)
         elif state["partitions_degraded"]:
             yield "ERASURE_DEGRADED", state["scheme"], describe_scheme(state)

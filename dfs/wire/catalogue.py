@@ -164,6 +164,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (("since", OPTIONS),),
             "()",
             "The process that logs the health checks tells its node the Unix time at which each raised check began.",
+            data="the results of its audits",
+        ),
+        "health.audits": RpcMethod(
+            OPERATOR,
+            (),
+            "() and the data of the last `health.report`",
         ),
         "node.members": RpcMethod(
             ANYBODY,

@@ -81,6 +81,7 @@ async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
 
     async with make_whole_cluster(random) as world:
         monitor = ClusterMonitor(world.connect("monitor"))
+        returned = set()
         for step in range(1, 9):
             victim = random.choice([None, *world.machines])
             async with trio.open_nursery() as nursery:
@@ -93,7 +94,11 @@ async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
             report = await monitor.poll()
             assert {volume.name: volume.bytes for volume in report.volumes} == sizes
             down = [[world.map.name_of(victim.number)]] if victim else []
-            assert [*subjects(report).values()] == down
+            found = subjects(report)
+            # These nodes run no anti-entropy, so they never fetch the tree nodes that they missed.
+            assert set(found.pop("RECOVERING", ())) <= returned
+            assert [*found.values()] == down
+            returned.update(*down)
             if victim:
                 await victim.start()
                 await trio.sleep(10)

@@ -50,6 +50,22 @@ spec:
       labels:
         severity: warning
       annotations: *id001
+    - alert: DfsVolumeFailing
+      expr: max by (cluster, volume, state) (dfs_volume_state{state=~"damaged|unavailable"}) == 1
+      for: 1m
+      labels:
+        severity: critical
+      annotations:
+        summary: The volume {{ $labels.volume }} is {{ $labels.state }}.
+        runbook: docs/monitoring.md#volume-states
+    - alert: DfsVolumeAtRisk
+      expr: max by (cluster, volume) (dfs_volume_state{state=~"degraded|unknown"}) == 1
+      for: 1h
+      labels:
+        severity: warning
+      annotations:
+        summary: The volume {{ $labels.volume }} has been degraded or unchecked for an hour.
+        runbook: docs/monitoring.md#volume-states
     - alert: DfsDashboardAbsent
       expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) dfs_health_status) or absent(up{job=~"dfs-.+"})
       for: 5m

@@ -8,6 +8,7 @@ import click
 
 from dfs.cli.cluster.disk_cmd import DISK_PATH, allow_directory_option, disk
 from dfs.cli.cluster.membership_cmd import list_nodes
+from dfs.cli.cluster.stop_cmd import ok_to_stop
 from dfs.cli.common.completion import node_names
 from dfs.cli.common.invocation import (
     JsonObject,
@@ -36,6 +37,7 @@ def node() -> None:
 
 
 node.add_command(disk)
+node.add_command(ok_to_stop)
 node.add_command(list_nodes)
 
 

@@ -36,7 +36,12 @@ def health(ctx: click.Context, cluster_path: str | None, as_json: bool) -> None:
     if ctx.invoked_subcommand is not None:
         ctx.default_map = {ctx.invoked_subcommand: ctx.params}
         return
-    from dfs.cli.monitoring.health_output import check_lines, movement_lines, verdict_line
+    from dfs.cli.monitoring.health_output import (
+        check_lines,
+        movement_lines,
+        verdict_line,
+        volume_lines,
+    )
     from dfs.monitor.checks import unreachable_report
 
     try:
@@ -46,7 +51,12 @@ def health(ctx: click.Context, cluster_path: str | None, as_json: bool) -> None:
     if as_json:
         echo_json(report.health_as_json())
     else:
-        lines = verdict_line(report), *check_lines(report.checks), *movement_lines(report.movements)
+        lines = (
+            verdict_line(report),
+            *volume_lines(report),
+            *check_lines(report.checks),
+            *movement_lines(report.movements),
+        )
         click.echo("\n".join(lines))
         if report.mutes:
             click.echo()
@@ -60,7 +70,7 @@ async def _poll(file: Path) -> "ClusterReport":
     from dfs.monitor.poller import ClusterMonitor
 
     async with reach(file) as cluster:
-        return await ClusterMonitor(cluster).poll()
+        return await ClusterMonitor(cluster, file).poll()
 
 
 def _mute_line(code: str, subjects: str, until: float) -> str:

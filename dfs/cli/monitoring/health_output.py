@@ -7,7 +7,7 @@ from itertools import islice
 import click
 
 from dfs.base.formatting import human_duration, local_time, printable
-from dfs.monitor.report import Check, ClusterReport, DataMovement, Severity
+from dfs.monitor.report import Check, ClusterReport, DataMovement, Severity, VolumeCondition
 
 SUBJECTS = 10  # shown for each check
 _COLORS = {Severity.OK: "green", Severity.WARNING: "yellow", Severity.ERROR: "red"}
@@ -40,6 +40,28 @@ def check_lines(checks: Iterable[Check]) -> Iterator[str]:
         if (more := len(check.details) - SUBJECTS) > 0:
             yield f"  and {more} more, which `dfs health --json` lists"
         yield f"  -> {check.remedy}"
+        shown = {"cluster", *islice(check.details, SUBJECTS)}
+        lines = (
+            printable(f"     {advice}") for advice in check.commands if advice.subject in shown
+        )
+        yield from dict.fromkeys(lines)
+
+
+def volume_lines(report: ClusterReport) -> Iterator[str]:
+    """What the raised checks mean for the volumes, with the worst ones first."""
+    by_state = {
+        state: found
+        for state in VolumeCondition
+        if (
+            found := [v for v in report.volumes if v.state == "created" and v.health.state == state]
+        )
+    }
+    if report.checks and by_state:
+        yield ""
+        yield "volumes: " + ", ".join(f"{len(found)} {state}" for state, found in by_state.items())
+        affected = (v for found in by_state.values() for v in found if v.health.reasons)
+        for v in islice(affected, SUBJECTS):
+            yield printable(f"  {v.name} is {v.health.state}: {'; '.join(v.health.reasons)}")
 
 
 def movement_lines(movements: Sequence[DataMovement]) -> Iterator[str]:

@@ -16,7 +16,13 @@ from dfs.base.formatting import count, human_size, local_time, printable
 from dfs.cli.common.invocation import echo_json, run_async
 from dfs.cli.display.screen import refreshed_screen
 from dfs.cli.display.tables import table_lines
-from dfs.cli.monitoring.health_output import check_lines, colored, movement_lines, verdict_line
+from dfs.cli.monitoring.health_output import (
+    check_lines,
+    colored,
+    movement_lines,
+    verdict_line,
+    volume_lines,
+)
 from dfs.cli.volumes.volumelist import copies_in_words
 from dfs.daemon.datadir import PROGRAMS
 from dfs.monitor.poller import ClusterMonitor
@@ -36,6 +42,7 @@ def show(file: Path, *, as_json: bool) -> bool:
         lines = [
             *_overview_lines(report),
             *_volume_lines(status),
+            *volume_lines(report),
             *_metric_lines(status["nodes"]),
             *_error_lines(status["errors"]),
             *movement_lines(report.movements),
@@ -47,7 +54,7 @@ def show(file: Path, *, as_json: bool) -> bool:
 
 async def _collect(file: Path) -> ClusterReport:
     async with reach(file) as cluster:
-        report = await ClusterMonitor(cluster).poll()
+        report = await ClusterMonitor(cluster, file).poll()
         volumes = {bytes.fromhex(v.id): (v.name, v.state) for v in report.volumes}
         await name_volumes(cluster, report.status, volumes if report.volumes_known else None)
         return report
@@ -56,7 +63,7 @@ async def _collect(file: Path) -> ClusterReport:
 async def watch(file: Path, as_json: bool) -> None:
     """Poll until cancelled. A terminal shows the status, and other outputs get each change."""
     async with reach(file, name="dfs cluster status") as cluster:
-        monitor = ClusterMonitor(cluster)
+        monitor = ClusterMonitor(cluster, file)
         await (
             _print_events(monitor, as_json)
             if as_json or not sys.stdout.isatty()

@@ -208,12 +208,14 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
 
     A user sees only the granted volumes. Sizes are the sum of the file sizes, before
     compression and replication. A size that cannot be determined is shown as `?`, and a warning
-    gives the cause.
+    gives the cause. For operators, the line of a volume that is not healthy ends with its state.
     """
     from dfs.client.diagnosis import reached
     from dfs.client.opening import list_volumes
     from dfs.client.usage import survey
+    from dfs.monitor.poller import ClusterMonitor
 
+    health: dict[str, str] = {}
     unknown: dict[str, str] = {}  # name -> why its size is not known
 
     async def work() -> "list[tuple[VolumeInfo, VolumeUsage | None]]":
@@ -221,6 +223,9 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
             found = await list_volumes(cluster, timeout=quorum_timeout())
             created = [v.volume_id for v in found if v.state == "created"]
             answers = await survey(cluster, created, timeout=quorum_timeout())
+            if created:
+                assessed = await ClusterMonitor(cluster).volume_states()
+                health.update((v.name, v.health.state.value) for v in assessed)
         rows: list[tuple[VolumeInfo, VolumeUsage | None]] = []
         for entry in found:
             used = answers.get(entry.volume_id)
@@ -236,6 +241,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
         echo_json(
             [
                 {**entry_as_dict(entry), **usage_as_dict(used), **as_fields(copies_of(entry, used))}
+                | {"health": health.get(entry.name)}
                 | ({"usage_error": unknown[entry.name]} if entry.name in unknown else {})
                 for entry, used in found
             ]
@@ -244,7 +250,7 @@ def list_(cluster_path: str | None, as_json: bool) -> None:
     if not found:
         click.echo("there are no volumes: create one with `dfs volume create NAME`", err=True)
         return
-    click.echo("\n".join(table(found)))
+    click.echo("\n".join(table(found, health)))
 
 
 @volume.command()

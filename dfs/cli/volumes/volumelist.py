@@ -27,7 +27,9 @@ def quota_in_words(size: int | None, files: int | None) -> str:
     return ", ".join(limits) or "none"
 
 
-def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
+def table(
+    found: "list[tuple[VolumeInfo, VolumeUsage | None]]", health: dict[str, str] | None = None
+) -> list[str]:
     """Return the lines of `dfs volume list`.  `?` means unknown, and `-` means no limit."""
     has_claims = any(claim_of(entry) for entry, _ in found)
     # The padding of the headings gives the numbers a minimum width.
@@ -42,7 +44,8 @@ def table(found: "list[tuple[VolumeInfo, VolumeUsage | None]]") -> list[str]:
                 str(used.inodes),
                 str(used.quota_inodes or "-"),
             ]
-        state = "" if entry.state == "created" else f"  ({entry.state})"
+        state = (health or {}).get(entry.name, "") if entry.state == "created" else entry.state
+        state = "" if state in ("", "healthy") else f"  ({state})"
         made = local_time(entry.params["created"]) if "created" in entry.params else "-"
         redundancy = copies_of(entry, used)
         copies = str(scheme_in(redundancy) or redundancy)

@@ -94,6 +94,7 @@ def test_user_volume_and_maintenance_commands_print_the_documented_fields(
     assert result(seoul, "gc pause") == {"paused": True, "unreachable": []}
     assert not result(seoul, "gc resume")["paused"]
     result(seoul, "node workers", "node1", "--run", "scrub")
+    assert result(seoul, "node ok-to-stop", *seoul.nodes, status=1)["objections"]
 
 
 @pytest.mark.mount

@@ -2,6 +2,7 @@
 
 import json
 import random
+import urllib.error
 import urllib.request
 from functools import partial
 
@@ -10,11 +11,20 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 
 from dfs.monitor.load import LoadMeter
+from tests.support.waiting import wait_until
 
 
 def scrape(address, path="/metrics"):
     with urllib.request.urlopen(f"http://{address}{path}", timeout=10) as answer:
         return answer.read().decode()
+
+
+def is_ready(address):
+    try:
+        return scrape(address, "/healthz") == "ok\n"
+    except urllib.error.HTTPError as e:
+        e.close()
+        return False
 
 
 def test_every_daemon_is_scraped(shared_cluster):
@@ -27,7 +37,7 @@ def test_every_daemon_is_scraped(shared_cluster):
     for node in report["nodes"]:
         for program, role in node["roles"].items():
             assert role["metrics"].startswith("127.0.0.1:")
-            assert scrape(role["metrics"], "/healthz") == "ok\n"
+            wait_until(partial(is_ready, role["metrics"]), 60, "the daemon has caught up")
             text = scrape(role["metrics"])
             # Every user of the machine can read them.
             assert not any(name in text for name in ("payroll", "wages", "colour"))

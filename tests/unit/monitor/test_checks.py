@@ -13,7 +13,7 @@ from dfs.errors import Busy, Corrupt, DeadlineExceeded, Forbidden, UnknownMethod
 from dfs.monitor import mutes
 from dfs.monitor.checks import evaluate, movements, unreachable_report
 from dfs.monitor.codes import CODES
-from dfs.monitor.observation import ClusterObservation
+from dfs.monitor.observation import AuditResult, ClusterObservation
 from dfs.monitor.report import (
     BackupSummary,
     CheckEvent,
@@ -65,6 +65,10 @@ def coded(k, m, **changes):
     return {"node_map": MAP.with_scheme(Scheme(k, m), force=True), "c1": stored, **changes}
 
 
+def audited(**fields):
+    return {"audits": {"00": AuditResult(**fields)}}
+
+
 LOST = {"c1": {"lost": 1, "lost_ids": (b"x",)}}
 STUCK = {"status": {"transition": "moving chunks"}, "m1": {"map_age": 601}}
 OWN = ("DISK_FAILED", "DISK_MISPLACED", "DAEMON_STARTING", "MAP_BEHIND", "WORKER_FAILED", "FORKED")
@@ -73,6 +77,18 @@ CASES = [
     ("NODE_DOWN node4", {"m4": DOWN, "c4": DOWN, "m1": {"unreachable": ((4, CHUNK, "dead", 9),)}}),
     ("NODE_UNRESPONSIVE node4", {"m4": HUNG, "c4": Unreachable("no handshake")}),
     ("NO_QUORUM metadata; NODE_DOWN node3 node4", {"m3": DOWN, "m4": DOWN}),
+    ("NODE_DOWN node3 node4", {"c3": DOWN, "c4": DOWN}),  # The other two stand in.
+    ("NO_QUORUM chunkserver; NODE_DOWN node2 node3 node4", {"c2": DOWN, "c3": DOWN, "c4": DOWN}),
+    (
+        "NO_QUORUM v; NODE_DOWN node3 node4",
+        {"c3": DOWN, "c4": DOWN, "volume": {"copies": 4}},
+    ),
+    ("QUORUM_PARTIAL metadata", {"status": {"partitions_without_quorum": {METADATA: 9}}}),
+    ("DATA_UNCHECKED v", {"unaudited": {"00": "why"}}),
+    ("HISTORY_DAMAGED cluster", audited(damaged_history=1)),
+    ("", audited(short=True, lacking=(((2, CHUNK), 32),))),
+    ("RECOVERING node2", audited(short=True, lacking=(((2, CHUNK), 33),))),
+    ("RECOVERING node2", audited(short=True, exposed=True, lacking=(((2, CHUNK), 1),))),
     ("NODE_OUT node4", {"node_map": OUT}),
     ("NETWORK_PARTITION node1", {"m1": {"unreachable": ((4, CHUNK, "suspect", 11),)}}),
     ("", {"m1": {"unreachable": ((4, CHUNK, "suspect", 3),)}}),
@@ -100,7 +116,7 @@ CASES = [
     ("REDUNDANCY_REDUCED cluster", {"status": {"copies": 1}}),
     ("", coded(2, 1)),
     (
-        "NO_QUORUM chunkserver; DATA_UNAVAILABLE 2+1; NODE_DOWN node3 node4",
+        "DATA_UNAVAILABLE 2+1; NODE_DOWN node3 node4",
         coded(2, 1, c3=DOWN, c4=DOWN, volume={"copies": 2, "erasure": "2+1"}),
     ),
     ("NODE_DOWN node4; ERASURE_DEGRADED 2+1", coded(2, 1, c4=DOWN)),
@@ -203,6 +219,30 @@ def test_a_returned_node_says_when_it_is_marked_in():
     plan = {"out_after": 9, "away": (), "back": ((4, METADATA, 40), (4, CHUNK, 50)), "waits": ()}
     (check,) = evaluate(observe(OUT, m2={"redundancy": plan}))
     assert check.details == {"node4": "up again, and marked in if still up in 50 s"}
+
+
+def test_the_fullest_disk_limits_the_usable_space():
+    seen = observe(**coded(2, 1), c2={"disk_room": 3 * GIB, "used": 3 * GIB})
+    usable = {x["redundancy"]: (x["free"], x["total"]) for x in seen.status["capacity"]["usable"]}
+    assert usable["3 copies"] == pytest.approx((4 * GIB, 8 * GIB), rel=0.05)
+    assert usable["2+1"] == pytest.approx((8 * GIB, 16 * GIB), rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("changes", "removal"),
+    [
+        (audited(), ["dfs node disk remove --lost node4"]),
+        (audited(files_away=True, awaited=((4, CHUNK),)), []),
+        ({"unaudited": {"00": "why"}}, []),
+    ],
+)
+def test_removing_a_dead_disk_is_advised_only_if_no_data_needs_it(changes, removal):
+    node_map = ClusterMap.create(
+        bytes(16), [*MAP.nodes[:3], replace(MAP.node(4), metadata_addr="")]
+    )
+    checks = evaluate(observe(node_map, c4=DOWN, **changes))
+    advised = [" ".join(advice.argv) for check in checks for advice in check.commands]
+    assert advised == ["dfs cluster up node4", "dfs node disk replace node4", *removal]
 
 
 def test_a_filling_disk_has_a_forecast():

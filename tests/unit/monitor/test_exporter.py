@@ -37,6 +37,11 @@ def test_a_volume_with_quotas_peers_and_backups():
         backups=[BackupSummary("a", "v", "", 900, 999, ""), BackupSummary("b", "v", "", None, 1001, "full")],
     )  # fmt: skip
     assert exported(volumes=[volume]) - exported() == {
+        'dfs_volume_state{state="unknown",volume="v"} 1.0',
+        *(
+            f'dfs_volume_state{{state="{state}",volume="v"}} 0.0'
+            for state in ("healthy", "degraded", "unavailable", "damaged")
+        ),
         'dfs_volume_info{volume="v",volume_id="ab"} 1.0',
         'dfs_volume_bytes{volume="v"} 0.0',
         'dfs_volume_inodes{volume="v"} 2.0',
@@ -59,7 +64,12 @@ def test_a_volume_with_quotas_peers_and_backups():
 def test_unknown_values_and_deleted_volumes_are_absent():
     volumes = [VolumeSummary("v", "ab"), VolumeSummary("v", "cd", "deleted", bytes=1)]
     names = sorted(line.partition("{")[0] for line in exported(volumes=volumes) - exported())
-    assert names == ["dfs_volume_clients", "dfs_volume_info", "dfs_volume_snapshots"]
+    assert names == [
+        "dfs_volume_clients",
+        "dfs_volume_info",
+        "dfs_volume_snapshots",
+        *["dfs_volume_state"] * 5,
+    ]
 
 
 def report_of(name="n1", **daemon):

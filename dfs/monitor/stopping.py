@@ -1,0 +1,128 @@
+"""`dfs node ok-to-stop`: what it would cost to stop or erase some daemons now."""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from dfs.admin.status import ask_daemons
+from dfs.base.hashing import PARTITIONS
+from dfs.base.ids import SYSTEM_VOLUME
+from dfs.client.capacity import is_full
+from dfs.client.connect import Cluster
+from dfs.client.registry import CREATED
+from dfs.cluster.availability import Availability, DaemonKey
+from dfs.cluster.disks import machine_of, owner_of
+from dfs.cluster.map import METADATA, ROLES, ClusterMap
+from dfs.daemon.datadir import PROGRAMS
+from dfs.errors import ConfigError, DfsError, Forbidden
+from dfs.monitor.census import CensusTaker
+from dfs.monitor.observation import ClusterObservation
+from dfs.monitor.replicas import best_replicas
+from dfs.monitor.report import VolumeSummary
+from dfs.monitor.volume_states import write_obstacle
+from dfs.monitor.volumes import VolumeTracker
+
+AVAILABILITY, DATA, UNKNOWN = "availability", "data", "unknown"
+
+
+class StopObjection(NamedTuple):
+    """A reason not to stop. `cost` is `AVAILABILITY`, `DATA` or `UNKNOWN`."""
+
+    cost: str
+    subject: str  # a volume, or "cluster"
+    text: str
+
+
+def daemons_named(m: ClusterMap, names: Sequence[str], role: str | None = None) -> set[DaemonKey]:
+    """The daemons of these disks, nodes (with their disks) or hosts. Raises `ConfigError`."""
+    found, roles = set(), [role] if role else ROLES
+    for name in names:
+        members = [x for x in m.nodes if name in (x.name, owner_of(x))] or machine_of(m.nodes, name)
+        daemons = {(x.number, its) for x in members for its in roles if x.address(its)}
+        if not daemons:
+            raise ConfigError(f"{name} has no {PROGRAMS[roles[0]]} daemon: omit --role")
+        found |= daemons
+    return found
+
+
+async def objections(
+    cluster: Cluster, names: Sequence[str], *, role: str | None = None, erase: bool = False
+) -> list[StopObjection]:
+    """Return the reasons against stopping, or erasing, the named daemons together.
+
+    It takes a new census of every volume, and trusts no earlier report. Raises `ConfigError` for an
+    unknown name, and `Forbidden` without operator access.
+    """
+    seen = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))
+    gone, now = daemons_named(seen.map, names, role), seen.availability()
+    if not now.can_commit(SYSTEM_VOLUME):
+        return [
+            StopObjection(UNKNOWN, "cluster", "too few metadata nodes answer to check anything")
+        ]
+    if not now.journals:
+        raise Forbidden("only operators may check whether nodes can be stopped")
+    tracker = VolumeTracker(cluster)
+    try:
+        failures = await tracker.update(best_replicas(seen))
+    except DfsError as e:
+        failures = {"cluster": e}
+    seen.volumes = [volume for volume in tracker.summaries() if volume.state == CREATED]
+    found = [*_lost_majorities(now, gone, erase), *_lost_writes(seen, gone)]
+    taker = CensusTaker(cluster, seen, gone)
+    for volume in (VolumeSummary("cluster", SYSTEM_VOLUME.hex()), *seen.volumes):
+        try:
+            census = await taker.take(bytes.fromhex(volume.id))
+        except DfsError as e:
+            failures[volume.name] = e
+            continue
+        roles = set(census.missing.values())
+        if census.depends:
+            text = f"some of its data would be {'lost' if erase else 'unreadable'}"
+            found.append(StopObjection(DATA if erase else AVAILABILITY, volume.name, text))
+        elif erase and any((n, its) in gone for its in roles for n in taker.silent(its)):
+            text = "some of its data is on no running daemon, and may be on these disks"
+            found.append(StopObjection(DATA, volume.name, text))
+        elif METADATA in roles and taker.silent(METADATA):
+            text = "a part of its metadata cannot be read, so its data cannot be located"
+            found.append(StopObjection(UNKNOWN, volume.name, text))
+    later = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))
+    if later.map != seen.map or not _processes(seen, gone) <= _processes(later, gone):
+        text = "the map changed or another daemon stopped during the check: run it again"
+        found.append(StopObjection(UNKNOWN, "cluster", text))
+    return found + [StopObjection(UNKNOWN, x, f"not checked: {e}") for x, e in failures.items()]
+
+
+def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[object, ...]]:
+    staying = seen.availability().working - gone
+    return {
+        (d.number, d.role, d.status.get("run"))
+        for d in seen.daemons()
+        if (d.number, d.role) in staying
+    }
+
+
+def _lost_majorities(
+    now: Availability, gone: set[DaemonKey], erase: bool
+) -> Iterator[StopObjection]:
+    # A daemon that is down already costs nothing more, unless it can then never return.
+    numbers = {n for n, role in (gone if erase else gone & now.working) if role == METADATA}
+    after = now.without(gone)
+    lost = sum(
+        any(numbers.intersection(row) for row in now.map.write_sets(METADATA, p))
+        for p in after.partitions_without_majority()
+    )
+    if lost:
+        text = f"the keys and journals in {lost} of {PARTITIONS} partitions would have no majority"
+        yield StopObjection(DATA if erase else AVAILABILITY, "cluster", text)
+    if numbers.intersection(now.map.voters) and not after.can_change_map():
+        yield StopObjection(AVAILABILITY, "cluster", "the cluster map would have no majority")
+
+
+def _lost_writes(seen: ClusterObservation, gone: set[DaemonKey]) -> Iterator[StopObjection]:
+    now = seen.availability()
+    with_room = now.without((d.number, d.role) for d in seen.daemons() if is_full(d.role, d.status))
+    pairs = [(model, model.without(gone)) for model in (now, with_room)]
+    for volume in seen.volumes:
+        for before, after in pairs:
+            if (why := write_obstacle(after, volume)) and not write_obstacle(before, volume):
+                yield StopObjection(AVAILABILITY, volume.name, f"writes would fail: {why}")
+                break

@@ -1,0 +1,302 @@
+"""Volume states, `ok-to-stop` and readiness, compared with what a client can really do."""
+
+import contextlib
+from itertools import count
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base import ids
+from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
+from dfs.client.paths import read_path, write_path
+from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
+from dfs.cluster.map import CHUNK, METADATA
+from dfs.errors import ConfigError, DfsError, StoreFailed
+from dfs.monitor import loss_audit
+from dfs.monitor.census import CensusTaker
+from dfs.monitor.poller import ClusterMonitor
+from dfs.monitor.stopping import objections
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.disk import SimDisk
+from tests.support.plugins.tiers import tiered
+
+CODED = Scheme(2, 1)
+STAGED = ("AUTHENTICATION_OFF", "WORKER_PAUSED")  # the checks that the set-up itself raises
+
+
+@pytest.fixture(autouse=True)
+def short_stripes(monkeypatch):
+    monkeypatch.setattr(ids, "MIN_STRIPE", 50_000)
+
+
+class Stage:
+    """A simulated cluster whose chunkservers can be stopped and emptied."""
+
+    def __init__(self, world):
+        self.world, self.files, self.clients = world, {}, count()
+
+    def connect(self):
+        return self.world.connect(f"client{next(self.clients)}")
+
+    async def write(self, volume):
+        files = self.files.setdefault(volume, {})
+        name, data = b"f%d" % len(files), self.world.random.randbytes(70_000)
+        async with self.world.filesystem(self.connect(), volume) as fs:
+            await write_path(fs, name, data)
+        files[name] = data
+
+    async def can_write(self, volume):
+        try:
+            await self.write(volume)
+        except DfsError:
+            return False
+        return True
+
+    async def can_read(self, volume):
+        async with self.world.filesystem(self.connect(), volume, mode="ro") as fs:
+            try:
+                return {x: await read_path(fs, x) for x in self.files[volume]} == self.files[volume]
+            except DfsError:
+                return False
+
+    def server(self, number):
+        return self.world.machines[number - 1].services[CHUNK]
+
+    def holders(self):
+        return [m.number for m in self.world.machines if len(self.server(m.number).store.index)]
+
+    def stop(self, *numbers):
+        for number in numbers:
+            self.server(number)._env.rpc.close()
+
+    async def restart_all(self, emptied=()):
+        """Restart every daemon, and keep the chunkservers from fetching anything."""
+        for machine in self.world.machines:
+            machine.crash()
+        for machine in self.world.machines:
+            if machine.number in emptied:
+                machine.disks[CHUNK] = SimDisk(Random(1))
+            await machine.start()
+            self.server(machine.number).catch_up.pause()
+        await trio.sleep(5)
+
+    async def health(self, monitor=None):
+        """Return the subjects by code, and the health by volume, as a new observer sees them."""
+        self.report = report = await (monitor or ClusterMonitor(self.connect())).poll()
+        codes = {c.code: [*c.details] for c in report.checks if c.code not in STAGED}
+        return codes, {volume.name: volume.health for volume in report.volumes}
+
+    def advised(self):
+        return [" ".join(advice.argv) for c in self.report.checks for advice in c.commands]
+
+    async def costs(self, *numbers, role=CHUNK, erase=False):
+        names = [*map(self.world.map.name_of, numbers)]
+        found = await objections(self.connect(), names, role=role, erase=erase)
+        return {(objection.cost, objection.subject) for objection in found}
+
+
+@contextlib.asynccontextmanager
+async def staged(machines=3, seed=1, **volumes):
+    """Each volume has the given redundancy and one file."""
+    schemes = [CODED] * (CODED.redundancy() in volumes.values())
+    async with make_whole_cluster(Random(seed), machines=machines, schemes=schemes) as world:
+        stage = Stage(world)
+        async with open_registry(stage.connect()) as registry:
+            for name, redundancy in volumes.items():
+                await registry.create(name, {"copies": redundancy} if redundancy else {})
+                await stage.write(name)
+        await trio.sleep(5)
+        yield stage
+
+
+@pytest.mark.parametrize("seed", tiered(range(100), 0, 4))
+async def test_health_and_ok_to_stop_agree_with_reads_and_writes(seed):
+    random = Random(seed)
+    async with staged(5, seed, one=1, two=2, three=0, coded=CODED.redundancy()) as stage:
+        emptied = random.sample(range(1, 6), random.randrange(3))
+        await stage.restart_all(emptied)
+        _, before = await stage.health()
+        stopped = random.sample(range(1, 6), 1 + seed % 4)
+        feared = {subject for _, subject in await stage.costs(*stopped)}
+        stage.stop(*stopped)
+        _, after = await stage.health()
+        for name, health in after.items():
+            can = await stage.can_read(name), await stage.can_write(name)
+            assert (health.readable, health.writable) == can, name
+            assert (health.state in ("healthy", "degraded")) == all(can), name
+            if before[name].state == "damaged":
+                assert not can[0], name
+            else:
+                assert (name not in feared) == all(can), name
+
+
+async def test_a_snapshot_that_was_lost_in_a_power_cut_is_reported_until_it_is_deleted():
+    async with staged(v=CODED.redundancy(), other=0) as stage:
+        async with open_registry(stage.connect()) as registry:
+            await create_snapshot(registry, "v", "old")
+        await stage.restart_all(emptied=(1, 2))
+        codes, health = await stage.health()
+        assert codes["DATA_LOST"] == ["v:/f0", "v@old"]
+        assert (health["v"].state, health["other"].state) == ("damaged", "degraded")
+        assert {"dfs rm v:/f0", "dfs snapshot delete v old"} < {*stage.advised()}
+        async with stage.world.filesystem(stage.connect(), "v") as fs:
+            await fs.unlink(ROOT_INO, b"f0")
+        await trio.sleep(1)
+        codes, health = await stage.health()
+        assert codes["DATA_LOST"] == ["v@old"]
+        assert (health["v"].state, health["v"].readable) == ("damaged", True)
+        async with open_registry(stage.connect()) as registry:
+            await delete_snapshot(registry, "v", "old")
+        for number in (1, 2):
+            stage.server(number).catch_up.resume()
+        await trio.sleep(5)
+        codes, health = await stage.health()
+        assert (codes, {x.state for x in health.values()}) == ({}, {"healthy"})
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mutant", [False, True])
+async def test_a_long_audit_is_shared_and_no_restart_leaves_it_valid(mutant, monkeypatch):
+    async def slow(*args, take=CensusTaker.take):
+        await trio.sleep(30)
+        return await take(*args)
+
+    async def publish():
+        await worker.run_if_due(stage.report.volumes)
+        address = stage.world.map.address(METADATA, 1)
+        await stage.connect().rpc.call(address, "health.report", ({},), worker.encode(), timeout=9)
+
+    monkeypatch.setattr(CensusTaker, "take", slow)
+    if mutant:
+        monkeypatch.setattr(loss_audit, "_basis", lambda _seen: b"ignores restarts")
+    async with staged(v=1) as stage:
+        monitor, worker = ClusterMonitor(stage.connect()), loss_audit.LossAudit(stage.connect())
+        codes, health = await stage.health(monitor)
+        assert (codes, health["v"].state) == ({"DATA_UNCHECKED": ["v"]}, "unknown")
+        await publish()
+        assert (await stage.health(monitor))[0] == {}
+        await stage.restart_all(emptied=stage.holders())
+        assert (await stage.health(monitor))[0] == ({} if mutant else {"DATA_UNCHECKED": ["v"]})
+        await publish()
+        assert (await stage.health(monitor))[1]["v"].state == ("healthy" if mutant else "damaged")
+
+
+@pytest.mark.full
+async def test_data_on_stand_ins_is_available_and_protected():
+    async with staged(6, v=0) as stage:
+        first, *others = stage.holders()
+        spare = [n for n in range(1, 7) if n not in stage.holders()]
+        stage.stop(*others, *spare[1:])
+        for _ in range(6):
+            await stage.write("v")
+        codes, health = await stage.health()
+        assert stage.report.status["available"]
+        assert (health["v"].state, stage.report.verdict.name) == ("degraded", "WARNING"), codes
+        assert await stage.costs(spare[0], erase=True) == {("availability", "v")}
+        assert ("data", "v") in await stage.costs(first, erase=True)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("redundancy", [0, CODED.redundancy()])
+async def test_an_emptied_server_is_not_relied_on_before_it_has_caught_up(redundancy):
+    async with staged(4, v=redundancy) as stage:
+        empty, *others = stage.holders()
+        others = others[:1] if redundancy else others
+        assert await stage.costs(*others, erase=True) == set()
+        await stage.restart_all(emptied=[empty])
+        server = stage.server(empty)
+        assert "catching up" in server.health.catching_up()
+        assert (await stage.health())[0] == {"RECOVERING": [stage.world.map.name_of(empty)]}
+        assert await stage.costs(*others, erase=True) == {("data", "v")}
+        server.catch_up.resume()
+        await trio.sleep(5)
+        assert server.health.catching_up() == ""
+        assert await stage.costs(*others, erase=True) == set()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("down", "emptied", "ready"), [({3}, [1], True), ({2, 3}, [], True), ({2, 3}, [1], False)]
+)
+async def test_readiness_waits_for_stopped_servers_only_when_empty_and_alone(down, emptied, ready):
+    async with staged(v=0) as stage:
+        await stage.restart_all(emptied)
+        stage.stop(*down)
+        server = stage.server(1)
+        server.catch_up.completeness.peer_status = lambda n: "dead" if n in down else "alive"
+        server.catch_up.resume()
+        await trio.sleep(100)
+        assert (server.health.catching_up() == "") == ready
+        server.catch_up.completeness.peer_status = lambda _n: "alive"
+        assert stage.world.map.name_of(3) in server.health.catching_up()
+
+
+@pytest.mark.full
+async def test_a_dead_disk_with_the_only_copy_is_named_and_must_not_be_erased():
+    async with staged(v=1) as stage:
+        await (earlier := ClusterMonitor(stage.connect())).poll()
+        await earlier.disks.save()
+        await stage.restart_all()
+        (holder,) = stage.holders()
+        path, name = stage.server(holder).status()["disk_path"], stage.world.map.name_of(holder)
+        stage.stop(holder)
+        codes, health = await stage.health()
+        assert (codes["DATA_UNAVAILABLE"], health["v"].state) == (["v"], "unavailable")
+        assert f"its disk is {path} on" in stage.report.checks[1].details[name]
+        assert f"dfs node disk replace {name}" in stage.advised()
+        assert await stage.costs(holder) == set()
+        assert await stage.costs(holder, erase=True) == {("data", "v")}
+        with pytest.raises(ConfigError, match="no node or host"):
+            await stage.costs(9)
+
+
+@pytest.mark.full
+async def test_the_copies_on_a_failed_disk_count_only_while_they_can_be_read():
+    async def unreadable(*_args):
+        raise StoreFailed("input/output error")
+
+    async with staged(v=1) as stage:
+        server = stage.server(*stage.holders())
+        server.health.add(lambda: "it is read-only", code="DISK_FAILED")
+        assert (await stage.health())[1]["v"].state == "degraded"
+        server.store.read = unreadable
+        assert (await stage.health())[1]["v"].state == "unavailable"
+
+
+@pytest.mark.full
+async def test_a_volume_depends_on_its_own_journal_and_tree_nodes():
+    async with staged(7, v=0) as stage:
+        world, key = stage.world, (await open_volume_by_name(stage.connect(), "v")).volume_id
+        async with open_registry(stage.connect()) as registry:
+            await create_snapshot(registry, "v", "old")
+        own, system = (set(world.map.volume_replicas(x)) for x in (key, SYSTEM_VOLUME))
+        pairs = (set(row[:2]) for row in world.map.tables[0])
+        pair = next(x for x in pairs if len(x & own) < 2 and len(x & system) < 2)
+        assert await stage.costs(min(own), role=METADATA) == set()
+        assert await stage.costs(*pair, role=METADATA) == {("availability", "cluster")}
+        assert ("availability", "v") in await stage.costs(*sorted(own)[:2], role=METADATA)
+        for number in pair:
+            world.machines[number - 1].crash()
+        codes, health = await stage.health()
+        assert "QUORUM_PARTIAL" in codes
+        assert (health["v"].readable, health["v"].writable) == (True, True)
+        assert stage.report.status["available"]
+        assert await stage.can_read("v")
+        for number in own:
+            world.machines[number - 1].crash()
+        assert "NO_QUORUM" in (await stage.health())[0]
+        assert not stage.report.status["available"]
+
+
+@pytest.mark.full
+async def test_lost_tree_nodes_damage_a_volume():
+    async with staged(v=0) as stage:
+        async with open_registry(stage.connect()) as registry:
+            await create_snapshot(registry, "v", "old")
+            root = (await find_snapshot(registry, "v", "old")).root
+        for node in stage.world.nodes(METADATA):
+            node.blobs.get = lambda name, get=node.blobs.get: None if name == root else get(name)
+        codes, health = await stage.health()
+        assert (codes["DATA_LOST"], health["v"].state) == (["v", "v@old"], "damaged")
