@@ -203,7 +203,7 @@ async def _check_disk_cache(parent: Path, mountpoint: Path) -> None:
     from dfs.client.diskcache.cache import TIMEOUT, describe_failure
     from dfs.client.diskcache.directory import CacheDirectory
 
-    directory = CacheDirectory(parent)
+    directory = CacheDirectory(parent, warn=warn)
 
     def check() -> None:
         if Path(os.path.realpath(parent)).is_relative_to(mountpoint):

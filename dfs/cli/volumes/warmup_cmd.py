@@ -69,7 +69,7 @@ def warmup(
     if not (parent := cache_dir or configured.get("cache_dir")):
         raise click.UsageError("no cache is selected: use --cache-dir, or cache-dir in dfs.toml")
     size = parse_cache_size(cache_size or configured.get("cache_size"))
-    directory, totals = CacheDirectory(Path(parent), size), WarmupTotals()
+    directory, totals = CacheDirectory(Path(parent), size, warn), WarmupTotals()
     try:
         directory.prepare()
     except OSError as e:

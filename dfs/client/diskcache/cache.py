@@ -26,6 +26,7 @@ TIMEOUT = 3.0  # seconds for a lookup, and for the last writes at shutdown
 BYPASS = 30.0  # seconds without lookups after a timeout
 BACKLOG = 32 << 20  # bytes that wait to be written
 RETRY_DELAY = 1.0  # seconds without writes after one has failed
+SPACE_INTERVAL = 5.0  # seconds between checks of the free space
 WARN_EVERY = 600.0  # seconds
 
 Fetch = Callable[[bytes, int, int], Awaitable[Buffer]]  # (chunk ID, offset, length), verified
@@ -75,6 +76,7 @@ class DiskCache:
         """Write what `read` fetches to the cache, for the duration of a block."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fill_forever)
+            nursery.start_soon(self._give_way_forever)
             yield
             with trio.move_on_after(TIMEOUT):
                 while self._backlog:
@@ -149,6 +151,16 @@ class DiskCache:
             self._changed.unpark_all()
             while not self._fills:
                 await self._changed.park()
+
+    async def _give_way_forever(self) -> None:
+        while True:
+            await trio.sleep(SPACE_INTERVAL)
+            try:
+                await trio.to_thread.run_sync(
+                    self.directory.give_way, abandon_on_cancel=True, limiter=self._writer
+                )
+            except OSError as e:
+                self._note_failure(e)
 
     def _take_fills(self) -> list[_Fill]:
         fills, self._fills = self._fills, []

@@ -7,6 +7,7 @@ be deleted, or its disk replaced, at any time.
 
 import errno
 import fcntl
+import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator
@@ -15,11 +16,17 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dfs.base.buffers import PAGE
+from dfs.base.disk_limits import DiskLimits
 from dfs.client.diskcache.ledger import LEDGER_SIZE, SHARDS, CacheLedger
 from dfs.rpc.descriptors import boot_id
 
+log = logging.getLogger(__name__)
+
 DEFAULT_LIMIT = 10 << 30
-KEEP_FREE = 0.05  # of the file system's bytes and inodes
+# A node may share the file system, so the cache stays well away from the disk level `near`.
+KEEP_FREE = 0.20  # of the file system's bytes and inodes
+KEEP_FREE_BYTES = 4 * DiskLimits().floor
+SMALLEST_NODE = 1 << 20  # bytes; a file system with less foreign data holds no node
 SAMPLE = 1024  # an eviction compares at least this many files, if the cache has them
 EVICTED = 1 / 16  # of the sample's bytes
 LEDGER, SUFFIX = "ledger", ".blocks"
@@ -40,10 +47,13 @@ class CacheDirectory:
     `newest_evicted` is the last use of any file that this object has evicted, in Unix nanoseconds.
     """
 
-    def __init__(self, parent: Path, limit: int | None = None) -> None:
+    def __init__(
+        self, parent: Path, limit: int | None = None, warn: Callable[[str], None] = log.warning
+    ) -> None:
         """`limit` replaces the size that the directory remembers, for all its processes."""
         self.path = parent / f"dfs-cache-{os.geteuid()}"
         self.used = self.capacity = self.evictions = self.newest_evicted = 0
+        self._warn = warn
         self._new_limit = limit
         self._last_limit = limit or DEFAULT_LIMIT  # for a ledger that has to be rebuilt
         self._boot = boot_id()
@@ -56,6 +66,12 @@ class CacheDirectory:
     def prepare(self) -> None:
         """Create the directory, record its limit, and evict what exceeds the limit."""
         self.write(())
+
+    def give_way(self) -> None:
+        """Evict files if other programs have used up the space that the cache must leave free."""
+        with suppress(FileNotFoundError):  # A missing cache takes no space.
+            if _spare_bytes(os.statvfs(self.path), self.used) < 0:
+                self.prepare()
 
     def read(self, name: str, position: int, size: int) -> bytes:
         """Return up to `size` bytes of a file, or none if it is absent, and mark it as used."""
@@ -70,8 +86,7 @@ class CacheDirectory:
         """Write each (name, position, data), after evicting other files if necessary."""
         with self._root(create=True) as root, self._locked(root) as (ledger, save):
             disk = os.fstatvfs(root)
-            usable = disk.f_blocks - disk.f_bfree + disk.f_bavail  # as df(1) counts
-            spare = int(disk.f_bavail - usable * KEEP_FREE) * disk.f_frsize
+            spare = _spare_bytes(disk, ledger.used)
             self.capacity = max(0, min(ledger.limit, ledger.used + spare))
             if disk.f_favail < disk.f_files * KEEP_FREE:
                 self._evict(root, ledger, self._sample(root, ledger))
@@ -91,7 +106,13 @@ class CacheDirectory:
     @contextmanager
     def _root(self, *, create: bool = False) -> Iterator[int]:
         if create:
-            self.path.mkdir(0o700, parents=True, exist_ok=True)
+            if not self.path.parent.exists():
+                self.path.parent.mkdir(parents=True, exist_ok=True)
+                self._warn(
+                    f"the cache directory {self.path.parent} was missing and has been created:"
+                    " if it belongs on a disk of its own, check that this disk is mounted"
+                )
+            self.path.mkdir(0o700, exist_ok=True)
         with _opened(str(self.path), None, os.O_DIRECTORY) as root:
             found = os.fstat(root)
             if found.st_uid != os.geteuid() or found.st_mode & 0o077:
@@ -123,7 +144,8 @@ class CacheDirectory:
             if ledger.used + size <= self.capacity:
                 return  # the count was too high
             if not sample:
-                raise OSError(errno.ENOSPC, f"less than {KEEP_FREE:.0%} of its disk is free")
+                margin = f"{KEEP_FREE:.0%} or {KEEP_FREE_BYTES >> 30} GiB"
+                raise OSError(errno.ENOSPC, f"less than {margin} of its disk is free")
             self._evict(root, ledger, sample)
 
     def _sample(self, root: int, ledger: CacheLedger) -> list[_CachedFile]:
@@ -148,6 +170,14 @@ class CacheDirectory:
             wanted -= file.size
             if wanted <= 0:
                 return
+
+
+def _spare_bytes(disk: os.statvfs_result, cached: int) -> int:
+    """Return by how much a cache of `cached` bytes may grow, or must shrink if that is negative."""
+    margin = int(disk.f_blocks * KEEP_FREE) * disk.f_frsize
+    if abs((disk.f_blocks - disk.f_bfree) * disk.f_frsize - cached) >= SMALLEST_NODE:
+        margin = max(margin, KEEP_FREE_BYTES)
+    return disk.f_bavail * disk.f_frsize - margin
 
 
 @contextmanager

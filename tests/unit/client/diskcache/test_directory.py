@@ -114,7 +114,7 @@ def small_disk(tmp_path):
 def test_the_cache_gives_way_on_a_full_disk_and_recovers(small_disk):
     cache, other = CacheDirectory(small_disk), small_disk / "other"
     fill(cache, range(60))
-    assert 0.04 < shutil.disk_usage(small_disk).free / (8 * MIB) < 0.2
+    assert 0.19 < shutil.disk_usage(small_disk).free / (8 * MIB) < 0.35
     with other.open("wb", buffering=0) as file:
 
         def crowd_out():
@@ -130,6 +130,26 @@ def test_the_cache_gives_way_on_a_full_disk_and_recovers(small_disk):
     for number in range(300):  # more than there are inodes
         fill(cache, [number], 1)
     assert cache.read(name(299), 0, 9) == b"x"
+
+
+@pytest.mark.mount
+def test_the_cache_keeps_a_shared_disk_away_from_the_first_level(small_disk):
+    subprocess.run(["mount", "-oremount,size=1032m", small_disk], check=True)
+    (small_disk / "node").write_bytes(bytes(2 * MIB))
+    fill(cache := CacheDirectory(small_disk), range(60))
+    assert 5 * MIB < cache.used <= 6 * MIB
+    (small_disk / "node").write_bytes(bytes(6 * MIB))
+    cache.give_way()
+    assert MIB < cache.used <= 2 * MIB
+
+
+def test_a_missing_cache_directory_causes_a_warning(tmp_path):
+    warnings = []
+    cache = CacheDirectory(tmp_path / "ssd" / "cache", warn=warnings.append)
+    cache.give_way()
+    assert not warnings
+    fill(cache, range(2))
+    assert ["ssd/cache was missing" in text for text in warnings] == [True]
 
 
 RACER = """
