@@ -37,13 +37,14 @@ from dfs.rpc.client import was_interrupted
 
 REPLY_TIMEOUT = 10.0  # seconds without any reply, after which a stripe is replicated instead
 PROBE_WAIT = 0.5  # seconds that writes wait to learn whether a failed server is back
+MIN_ROOM = 4 << 20  # bytes that a full server must accept again before it gets fragments
 RETRIES = 10  # after a map change or a connection reset
 
 Answer = tuple[Any, Buffer] | DfsError
 
 
 class StripeWriter:
-    """Puts stripes, and remembers which servers have failed.
+    """Puts stripes, and remembers which servers have failed or are full.
 
     While these servers rule out a quorum, a stripe that has a fallback fails before anything is
     sent. An outage thus costs one timeout and a few useless fragments, not that much per chunk.
@@ -51,6 +52,7 @@ class StripeWriter:
 
     def __init__(self) -> None:
         self._failed: set[int] = set()
+        self._full: set[int] = set()
         self._probes: dict[int, tuple[float, trio.Event]] = {}  # node -> end of the wait, reply
 
     async def put(
@@ -69,10 +71,10 @@ class StripeWriter:
         get_map = client.get_map
         await require_homes(get_map, stripe.chunk_id)
         if stripe.fallback_id:
-            await self._check_homes(client, rule(get_map(), stripe.chunk_id))
+            await self._check_homes(client, rule(get_map(), stripe.chunk_id), self._full)
         retries = 0
         while True:
-            attempt = _Attempt(client, stripe, rule, least, self._failed)
+            attempt = _Attempt(client, stripe, rule, least, self._failed, self._full)
             if stand_ins:
                 stored = await attempt.run_with_stand_ins(await self._down(client, attempt.quorum))
             else:
@@ -89,21 +91,25 @@ class StripeWriter:
                 await trio.sleep(0.1 * retries)  # the map keeper may be fetching a newer map
             await require_homes(get_map, stripe.chunk_id)
 
-    async def _check_homes(self, client: PutSender, quorum: StripeQuorum) -> None:
-        """Raise `NoQuorum` unless the homes that work can keep the stripe safe."""
+    async def _check_homes(
+        self, client: PutSender, quorum: StripeQuorum, full: Collection[int] = ()
+    ) -> None:
+        """Raise `NoQuorum` unless the working homes, without `full`, can keep the stripe safe."""
 
         def suffice() -> bool:
-            working = [i for i, node in enumerate(quorum.homes) if node not in self._failed]
+            unusable = self._failed.union(full)
+            working = [i for i, node in enumerate(quorum.homes) if node not in unusable]
             return quorum.survives_host_loss(working)
 
         if suffice():
             return
-        failed = sorted(self._failed.intersection(quorum.homes))
+        failed = sorted(self._failed.union(full).intersection(quorum.homes))
         for deadline, replied in [self._probe(client, node) for node in failed]:
             with trio.move_on_at(deadline):
                 await replied.wait()
         if not suffice():
-            names = ", ".join(map(client.get_map().name_of, failed))
+            name_of = client.get_map().name_of
+            names = ", ".join(name_of(node) + " (full)" * (node in full) for node in failed)
             raise NoQuorum(
                 f"a {quorum.scheme} stripe would not survive the loss of a host"
                 + (f" without {names}" if names else " in this cluster")
@@ -118,18 +124,22 @@ class StripeWriter:
         return []
 
     def _probe(self, client: PutSender, node: int) -> tuple[float, trio.Event]:
-        """Ask whether a server and its disk work again. Concurrent puts share the request."""
+        """Ask whether a server works or has space again. Concurrent puts share the request."""
+        method = "chunk.sync" if node in self._failed else "node.space"
 
         def answered(answer: Answer) -> None:
             if not isinstance(answer, DfsError):
-                self._failed.discard(node)
+                if method == "chunk.sync":
+                    self._failed.discard(node)
+                elif answer[0][0]["disk_room"] >= MIN_ROOM:
+                    self._full.discard(node)
             self._probes.pop(node)[1].set()
 
         probe = self._probes.get(node)
         if probe is None:
             probe = self._probes[node] = trio.current_time() + PROBE_WAIT, trio.Event()
             address = client.get_map().address(CHUNK, node)
-            client.rpc.request(address, "chunk.sync", (), timeout=TIMEOUT, on_reply=answered)
+            client.rpc.request(address, method, (), timeout=TIMEOUT, on_reply=answered)
         return probe
 
 
@@ -143,6 +153,7 @@ class _Attempt:
         rule: type[StripeQuorum],
         least: int,
         failed: set[int],
+        full: set[int],
     ) -> None:
         self.map = client.get_map()
         self.quorum = rule(self.map, stripe.chunk_id)
@@ -152,6 +163,7 @@ class _Attempt:
         self._stripe = stripe
         self._least = least
         self._failed = failed
+        self._full_servers = full
         self._pending: set[int] = set()
         self._replied = trio.Event()
 
@@ -265,6 +277,7 @@ class _Attempt:
             self.errors[index] = Outdated(text, self._least)
         else:
             self._failed.discard(node)
+            self._full_servers.discard(node)
             self.gc_cycles[index] = cycle
         self._replied.set()
 
@@ -272,6 +285,8 @@ class _Attempt:
         self.errors[index] = error
         if not isinstance(error, StaleEpoch | DiskFull):
             self._failed.add(self.quorum.homes[index])
+        elif isinstance(error, DiskFull) and not error.details:  # not merely this user's account
+            self._full_servers.add(self.quorum.homes[index])
 
     def error(self) -> DfsError:
         """Return `DiskFull` if only space is missing, otherwise `NoQuorum` with each reason."""

@@ -186,6 +186,17 @@ async def test_a_full_disk_causes_a_fallback_but_a_throttled_user_waits():
         assert copies_of(await client.put(other(0))) == 3
 
 
+async def test_a_full_server_is_remembered_until_it_has_space(monkeypatch):
+    async with written() as (cluster, client, _, _):
+        monkeypatch.setattr(cluster.nodes[1].store.disk_watch, "_usage", lambda: (1 << 30, 0))
+        await client.put(other(0))
+        client.rpc.take("chunk.put")
+        assert copies_of(await client.put(other(1))) == 3
+        assert not any(scheme_of(chunk_id) for chunk_id, *_ in client.rpc.take("chunk.put"))
+        monkeypatch.undo()
+        assert scheme_of(await client.put(other(2))) == SCHEME
+
+
 async def test_a_stripe_from_a_backup_keeps_its_id_or_fails():
     async with written() as (cluster, client, stripe_id, _):
         whole = await client.read_encoded(stripe_id)
