@@ -22,9 +22,10 @@ class ChunkPresence(membership.DaemonMembership):
         *,
         boot: int,
         load: Callable[[], float],
+        silent: Callable[[], bool] = bool,
     ) -> None:
         """`boot` is higher at every start; `load` counts requests under way."""
-        super().__init__(env, number, CHUNK, keeper, boot=boot, load=load)
+        super().__init__(env, number, CHUNK, keeper, boot=boot, load=load, silent=silent)
         self._catch_up = catch_up
 
     def _status(self, member: MemberSnapshot, old: str, new: str) -> None:

@@ -164,13 +164,14 @@ class ChunkNode:
             **self.cycles.handlers(),
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(self._env.disk, self._env.rpc),
-            **({} if self.presence is None else self.presence.gossip.handlers()),
+            **({} if self.presence is None else self.presence.handlers()),
         }
 
     def status(self) -> dict[str, Any]:
         """Return the fields of `node.status`."""
         unreachable = () if self.presence is None else self.presence.gossip.unreachable()
         return self._status.fields(self.metrics_address) | {
+            "peer_disk_faults": () if self.presence is None else self.presence.disk_faults(),
             "unreachable": unreachable,
             "run": self.run_id,
             "repair_rate": self.settings.current.repair_rate,
@@ -211,7 +212,13 @@ class ChunkNode:
         while await boot.register():
             pass
         self.presence = ChunkPresence(
-            env, self._number, keeper, self.catch_up, boot=boot.boot, load=self._running_workers
+            env,
+            self._number,
+            keeper,
+            self.catch_up,
+            boot=boot.boot,
+            load=self._running_workers,
+            silent=lambda: bool(self.health.disk_fault),
         )
         return boot
 

@@ -14,6 +14,7 @@ import trio
 from dfs.admin.mount_options import MOUNT_OPTIONS, find_conflict, parse_cache_size
 from dfs.admin.mount_outcome import UNFINISHED, MountOutcome
 from dfs.base.idmap import IdMap, parse_anonymous
+from dfs.client.data.recode import recoding
 from dfs.client.diagnosis import reached
 from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
@@ -204,7 +205,11 @@ async def mount(
                 if arguments.cache_dir:
                     directory = CacheDirectory(Path(arguments.cache_dir), cache_size)
                     disk_cache = volume.chunks.use_disk_cache(directory)
-                async with disk_cache.filling() if disk_cache else contextlib.nullcontext():
+                converting = recoding(volume.fs.session, volume.fs.files, volume.chunks)
+                async with (
+                    disk_cache.filling() if disk_cache else contextlib.nullcontext(),
+                    converting if mode == "rwx" else contextlib.nullcontext(),
+                ):
                     on_ready = partial(ready.report, "ready")
                     ending = partial(_publish_unfinished, volume.fs, None if recovery else outcome)
                     await serve(

@@ -147,7 +147,7 @@ class BlobService:
 
     async def _batch(self, ops: list[Op]) -> None:
         try:
-            await self._store.batch(ops, sync=False)
+            await self._store.batch(ops, sync=False, essential=True)
         except BaseException:
             if self._digests is not None:
                 self._digests.reload(ops)

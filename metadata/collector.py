@@ -16,7 +16,8 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import ROLES, ClusterMap
 from dfs.daemon.workers import PAUSED, RUNNING, Worker
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
-from dfs.errors import DfsError
+from dfs.errors import DfsError, DiskFull
+from dfs.metadata.gc_database import FILE, MIN_FREE, DatabasePlace
 from dfs.metadata.leader.routing import VolumeDispatcher
 
 CYCLE_INTERVAL = 60.0  # seconds between cycles
@@ -29,18 +30,22 @@ NEED = (
 FOLLOW = 15.0  # seconds between checks whether this node must take over the GC
 POLL_INTERVAL, POLL_TIMEOUT = 5.0, 1.0  # seconds between polls of all disks; timeout of one poll
 URGENT_CYCLES = 4  # cycles after which all current garbage is deleted
-FILE = "collect.sqlite"
 JOB = "dfs.metadata.gc.job"
 
 Collect = Callable[[bool, bool], Awaitable[dict[str, Any]]]  # urgent, dry -> the round's report
 
 
 def in_process(env: Env, get_map: Callable[[], ClusterMap]) -> Collect:
-    """Return a `Collect` that runs in a worker process, with its database in the data directory."""
+    """Return a `Collect` that runs in a worker process."""
+    place = DatabasePlace(env.disk)
 
     async def collect(urgent: bool, dry: bool) -> dict[str, Any]:
-        args = get_map().encode(), env.disk.path(FILE), urgent, dry
-        report: dict[str, Any] = await env.processes.run(f"{JOB}:collect", *args)
+        args = get_map().encode(), place.choose(), urgent, dry
+        try:
+            report: dict[str, Any] = await env.processes.run(f"{JOB}:collect", *args)
+        except DiskFull:
+            place.leave_disk()
+            raise
         return report
 
     return collect
@@ -112,6 +117,8 @@ class Collector(Worker):
         self._held_since = min(self._held_since, self._ended) if report["held_up"] else inf
         self._urgent_left = max(0, self._urgent_left - 1)
         self._interval = min(self._usual, NEED[report["level"]])
+        if self._in_vain and self._env.disk.usage()[1] < MIN_FREE:
+            self._interval = self._usual  # Each cycle uses up a little of the disk's reserve.
         if self._urgent_left:
             self.wake()
         held = f"; {report['held_up'][0]}" if report["held_up"] else ""

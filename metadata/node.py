@@ -40,6 +40,7 @@ from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.metadata.metrics import measure
 from dfs.metadata.presence import MetadataPresence
+from dfs.metadata.recode_host import RecodeHost
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
@@ -92,8 +93,8 @@ class MetadataNode:
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
-        that `hosts_jobs` starts the processes for geo-replication and for the health log, and
-        negotiates the format of KV entries.
+        that `hosts_jobs` starts the processes for geo-replication, the health log and erasure
+        conversion, and negotiates the format of KV entries.
         """
         self._hosts_jobs = hosts_jobs
         self._ring = ring
@@ -240,12 +241,13 @@ class MetadataNode:
         self.presence = presence = MetadataPresence(
             env, number, keeper, boot=boot.boot, load=self._load,
             returned=returned, usurped=boot.on_superseded,
+            silent=lambda: bool(self.health.disk_fault),
         )  # fmt: skip
         self.redundancy = redundancy = self.redundancy_class(
             env, number, keeper, life.maps, presence.gossip.members
         )
         self.workers += (redundancy,)
-        handlers |= life.handlers() | presence.gossip.handlers()
+        handlers |= life.handlers() | presence.handlers()
         real = life.guarded(handlers) | boot.handlers()
         early = {name: real[name] for name in EARLY}
         real = recovery.fenced(real) | early
@@ -268,7 +270,9 @@ class MetadataNode:
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
         if self._hosts_jobs:
-            self.workers += (self.geo, self._health_host)
+            recode = RecodeHost(env, number, self.homes, keeper)
+            self.workers += (self.geo, self._health_host, recode)
+            nursery.start_soon(recode.run)
             nursery.start_soon(self.kv.format.run)
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
@@ -421,6 +425,7 @@ class MetadataNode:
             "used": used,
             "errors": tuple(errors),
             **self.health.fields(),
+            "peer_disk_faults": () if self.presence is None else self.presence.disk_faults(),
             "unreachable": () if self.presence is None else self.presence.gossip.unreachable(),
             "old_clients": rpc.older_clients() if isinstance(rpc, RpcEndpoint) else (),
             "gc_held_up": self.collector.held_up(),

@@ -26,9 +26,12 @@ class MetadataPresence(membership.DaemonMembership):
         load: Callable[[], float],
         returned: Callable[[int], None],
         usurped: Callable[[str], None],
+        silent: Callable[[], bool] = bool,
     ) -> None:
         """`boot` is higher at every start; `returned(node)`: a metadata node is alive again."""
-        super().__init__(env, number, METADATA, keeper, boot=boot, load=load, on_duplicate=usurped)
+        super().__init__(
+            env, number, METADATA, keeper, boot=boot, load=load, silent=silent, on_duplicate=usurped
+        )
         self._number = number
         self._returned = returned
 

@@ -14,6 +14,7 @@ file may have been reused.
 """
 
 import contextlib
+import errno
 import fcntl
 import json
 import logging
@@ -401,7 +402,11 @@ def spawn(
             env={k: v for k, v in ours.items() if k not in NOT_PASSED} | dict(variables or {}),
             pass_fds=pass_fds,
         )
-    process.pid_file.write_text(f"{child.pid}\n")
+    try:
+        process.pid_file.write_text(f"{child.pid}\n")
+    except OSError as e:  # A daemon must start on a full disk, and is found by its arguments.
+        if e.errno != errno.ENOSPC or not process.unique:
+            raise
     # The kernel shows the command line shortly after exec. Until then `pid` finds nothing.
     while process.pid() is None and child.poll() is None:
         time.sleep(0.001)

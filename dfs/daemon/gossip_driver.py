@@ -66,7 +66,8 @@ class GossipDriver:
     """One daemon's gossip membership. Call `run` in a task and serve `handlers`.
 
     `boot` must increase with every start. `info` is called at most every ten seconds, and when the
-    map changes. `address` and `node_id` default to this node's entry in the map.
+    map changes. `address` and `node_id` default to this node's entry in the map. While `silent()`,
+    the daemon neither sends nor answers gossip, as if its process were stopped.
     """
 
     core_class: type[Swim] = Swim
@@ -83,12 +84,14 @@ class GossipDriver:
         address: str = "",
         node_id: bytes = b"",
         on_duplicate: Callable[[str], None] | None = None,
+        silent: Callable[[], bool] = bool,
     ) -> None:
         """Raise `ConfigError` if the map lacks this node and `address` or `node_id` is missing."""
         self._env = env
         self._get_map = get_map
         self._map = node_map = get_map()
         self._info = info
+        self._silent = silent
         if not (address and node_id):
             node = node_map.node(number)
             address = address or node.address(role)
@@ -127,6 +130,9 @@ class GossipDriver:
         lonely = start + ISOLATION_WARNING_AFTER
         try:
             while not self._duplicate:
+                if self._silent():
+                    await trio.sleep(1)
+                    continue
                 now = self._now()
                 self._refresh(now)
                 self._apply(core.tick(now))
@@ -164,7 +170,7 @@ class GossipDriver:
             scope.deadline = trio.current_time() + wait
 
     def _handle(self, _context: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
-        if not self._running:
+        if not self._running or self._silent():
             return _DONE
         self._counts["received"] += 1
         try:

@@ -39,6 +39,7 @@ class Health:
         self.starting = "starting: loading data from disk"
         self.exit_reason = ""  # of the previous process; it does not make this one unhealthy
         self.warnings: list[tuple[str, str]] = []  # (code, text); nor do these
+        self.disk_fault = ""  # the verdict of the `DiskProbe`, which runs on another thread
         self.trends = Trends()
         self.catching_up: HealthCheck = lambda: ""  # why a healthy daemon is not ready yet
 
@@ -56,6 +57,8 @@ class Health:
 
     def problems(self) -> list[tuple[str, str]]:
         """The code and the description of each current problem."""
+        if fault := self.disk_fault:  # The other checks would touch the disk.
+            return [("DISK_FAILED", fault)]
         if self.starting:
             return [("DAEMON_STARTING", self.starting)]
         now = self._clock.monotonic()
@@ -75,6 +78,7 @@ class Health:
             "unhealthy": str(self),
             "problems": (*self.problems(), *self.warnings),
             "catching_up": self.catching_up(),
+            "disk_fault": self.disk_fault,
             "exit_reason": self.exit_reason,
             "awake": self.trends.awake(self._clock.monotonic()),
             **self.trends.fields(),

@@ -15,6 +15,7 @@ import signal
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import SystemRandom
 from typing import NoReturn, Protocol
@@ -30,7 +31,7 @@ from dfs.base.clock import SystemClock
 from dfs.cluster.address import is_address, is_local
 from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
-from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon import trends
 from dfs.daemon.arguments import metrics_address, parse_arguments
 from dfs.daemon.datadir import (
@@ -41,6 +42,7 @@ from dfs.daemon.datadir import (
     read_map,
     read_marker,
 )
+from dfs.daemon.disk_watchdog import DiskWatchdog
 from dfs.daemon.health import Health, read_exit_reason, save_exit_reason
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.daemon.metrics import (
@@ -52,6 +54,7 @@ from dfs.daemon.metrics import (
     metrics_handler,
 )
 from dfs.disk.real import RealDisk
+from dfs.disk.reserving import ReservingDisk
 from dfs.env import Disk, Env
 from dfs.errors import Busy, ConfigError, DfsError, StoreFailed, leaves
 from dfs.rpc.endpoint import RpcEndpoint
@@ -69,6 +72,7 @@ from dfs.system.usertext import trim_environment
 log = logging.getLogger("dfs.daemon")  # scripts wait for "dfs.daemon: serving"
 
 NOTIFY_INTERVAL = 5.0  # seconds between status updates to systemd
+RESERVES = {METADATA: 16 << 20, CHUNK: 2 << 20}  # bytes for small writes on a full disk
 FORK = "fork"  # in the data directory: the message about a forked cluster map
 
 
@@ -137,7 +141,9 @@ def main(role: str, make: MakeService, argv: list[str] | None = None) -> NoRetur
 def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
     marker = read_marker(args.data, role)
     # The directory of a disk is a link, and messages should name the mount point.
-    disk = RealDisk(args.data.resolve() if args.data.is_symlink() else args.data)
+    disk = ReservingDisk(
+        args.data.resolve() if args.data.is_symlink() else args.data, RESERVES[role]
+    )
     disk.lock()
     try:
         cluster = load_map(disk, args.map, marker)
@@ -188,10 +194,11 @@ class _Daemon:
     audit: AuditLog | None
     misplaced: str  # only a warning, because a reboot can reorder the disks of all machines at once
 
-    async def run(self, disk: RealDisk, cluster: ClusterMap) -> None:
+    async def run(self, disk: ReservingDisk, cluster: ClusterMap) -> None:
         await current_poller().enable()
         clock, random = SystemClock(), SystemRandom()
-        endpoint = RpcEndpoint(
+        make_endpoint: Callable[..., RpcEndpoint] = partial(
+            RpcEndpoint,
             cluster_id=cluster.cluster_id,
             name=f"{cluster.node(self.number).name}/{self.role}",
             clock=clock,
@@ -200,9 +207,9 @@ class _Daemon:
             insecure=self.insecure,
             trust=self.trust,
             credential=self.credential,
-            audit=self.audit,
             welcome=lambda peer: revocation_reason(keeper.current, peer),
         )
+        endpoint = make_endpoint(audit=self.audit)
         keeper = MapKeeper(
             cluster,
             save=lambda data: disk.write_atomic("map", data),
@@ -217,6 +224,9 @@ class _Daemon:
         async with WorkerProcesses() as processes:
             env = Env(clock, disk, endpoint, processes, random)
             service = self.make(env, self.number, keeper)
+            disk_watchdog = DiskWatchdog(
+                self.number, self.role, Path(disk.path()), service.health, keeper, make_endpoint
+            )
             async with trio.open_nursery() as outer:
                 # The endpoint starts before its users and ends after them, so that a daemon that
                 # stops at any point can still announce its departure.
@@ -228,7 +238,9 @@ class _Daemon:
                 outer.start_soon(users.run, endpoint.connected, endpoint.review)
                 outer.start_soon(processes.tidy)
                 with scope:
-                    await self._serve(env, endpoint, disk, keeper, service)
+                    async with disk_watchdog.watching():
+                        await outer.start(disk.keep_reserve, lambda: bool(service.health.starting))
+                        await self._serve(env, endpoint, disk, keeper, service)
                 outer.cancel_scope.cancel()
         log.info("stopped")
 

@@ -2,12 +2,13 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from typing import Any
 
 import trio
 
 from dfs.cluster.map import ClusterMap
 from dfs.daemon.gossip_driver import AnnouncedLoad, GossipDriver
-from dfs.env import Env
+from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
 from dfs.rpc.mapkeeper import MapKeeper
@@ -26,6 +27,7 @@ class DaemonMembership(ABC):
         boot: int,
         load: Callable[[], float],
         on_duplicate: Callable[[str], None] | None = None,
+        silent: Callable[[], bool] = bool,
     ) -> None:
         """`boot` is higher at every start; `load` counts requests under way."""
         self._env = env
@@ -35,10 +37,39 @@ class DaemonMembership(ABC):
         self._source = ("", 0)  # address and epoch of the newest map heard of
         self.last_error = ""
         self.gossip = GossipDriver(
-            env, number, role, keeper, boot=boot, info=self._info, on_duplicate=on_duplicate
+            env,
+            number,
+            role,
+            keeper,
+            boot=boot,
+            info=self._info,
+            on_duplicate=on_duplicate,
+            silent=silent,
         )
         self.gossip.on_epoch(self._heard)
         self.gossip.subscribe(self._status)
+        self._disk_faults: dict[tuple[int, str], str] = {}
+        self.gossip.subscribe(self._forget_disk_fault)
+
+    def handlers(self) -> dict[str, Handler]:
+        """The handlers of the gossip and of `node.disk_fault`."""
+        return {**self.gossip.handlers(), "node.disk_fault": self._on_disk_fault}
+
+    def disk_faults(self) -> tuple[tuple[int, str, str], ...]:
+        """Return (number, role, text) of the faults that peers have reported about their disks."""
+        return tuple((*member, text) for member, text in self._disk_faults.items())
+
+    def _on_disk_fault(
+        self, _ctx: RequestContext, args: tuple[Any, ...], _data: memoryview
+    ) -> Reply:
+        number, role, text = args
+        if any((m.number, m.role) == (number, role) for m in self.gossip.members()):
+            self._disk_faults[number, role] = text
+        return (), b""
+
+    def _forget_disk_fault(self, member: MemberSnapshot, _old: str, new: str) -> None:
+        if new == "alive":
+            self._disk_faults.pop((member.number, member.role), None)
 
     async def run(self) -> None:
         """Run until cancelled; raises `DuplicateNodeError` as `GossipDriver.run` does."""

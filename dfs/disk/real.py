@@ -317,9 +317,12 @@ class RealDisk:
             flags |= os.O_TRUNC
         path = self.path(name)
         try:
-            return RealFile(os.open(path, flags, 0o600), path)
+            return self._file(os.open(path, flags, 0o600), path)
         except OSError as e:
             raise translate(e, f"open {path}") from e
+
+    def _file(self, fd: int, path: str) -> RealFile:
+        return RealFile(fd, path)
 
     def exists(self, name: str) -> bool:
         """See `Disk.exists`."""

@@ -85,8 +85,9 @@ _TYPES = (
         "DISK_FAILED",
         ERROR,
         "A daemon cannot write to its disk",
-        "A write or sync has failed, or the file system has become read-only. A chunkserver keeps"
-        " serving reads, and exits to restart once its disk accepts writes again.",
+        "A write or sync has failed, the file system has become read-only, or the daemon's probe"
+        " of its disk has failed or taken over 20 s. The cluster treats the daemon as dead, but a"
+        " chunkserver keeps serving the reads that it can.",
         "Read the kernel log of that machine, and repair or replace the disk.",
         "disks.md#replacing-a-failed-disk",
     ),

@@ -19,6 +19,7 @@ from dfs.daemon.datadir import PROGRAMS
 from dfs.daemon.workers import PAUSED
 from dfs.errors import DeadlineExceeded, DfsError, Unreachable
 from dfs.monitor.codes import CODES
+from dfs.monitor.disk_checks import reported_disk_faults
 from dfs.monitor.observation import ClusterObservation, Finding, RunningDaemon
 from dfs.rpc.transport import REFUSED
 
@@ -40,6 +41,7 @@ def check_nodes(seen: ClusterObservation) -> Iterator[Finding]:
     """Yield the findings about the cluster and its daemons."""
     for rule in (_quorum, _absent, _out, _partitions, _clocks, _slow_disks, _setup, _stuck_change):
         yield from rule(seen)
+    yield from reported_disk_faults(seen)
     for daemon in seen.daemons():
         for code, text in (*_disk_space(daemon), *_own_problems(daemon), *_work(seen, daemon)):
             yield code, daemon.node, f"{daemon.program}: {text}"
@@ -220,7 +222,7 @@ def _own_problems(daemon: RunningDaemon) -> Iterator[tuple[str, str]]:
     )  # COMPAT(0.2)
     consequences = ("DISK_FULL", "DISK_FAILED", "DAEMON_FAILING") if _is_full(daemon) else ()
     for code, text in status.get("problems", older):
-        if code not in consequences:
+        if code not in consequences or status.get("disk_fault"):
             yield code if code in CODES else "DAEMON_FAILING", text
     if status.get("exit_reason") and status["uptime"] < RESTART_SHOWN:
         yield "DAEMON_RESTARTED", status["exit_reason"]

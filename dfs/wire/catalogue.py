@@ -171,6 +171,12 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (),
             "() and the data of the last `health.report`",
         ),
+        "node.disk_fault": RpcMethod(
+            NODE,
+            (("number", COUNT), ("role", text()), ("fault", text())),
+            "()",
+            "A daemon reports that its disk hangs or fails. `node.status` repeats this until the daemon is back.",
+        ),
         "node.members": RpcMethod(
             ANYBODY,
             (),

@@ -14,6 +14,9 @@ from dfs.errors import DfsError, InUse
 from dfs.metadata.leader.sessions import EXCLUSIVE, READ_ONLY, SessionRecord
 from dfs.wire.geo_report import SESSION_NAME
 
+# The name of a background session that gives way to any other request, and displaces no session.
+YIELDING_SESSION = "erasure conversion"
+
 
 class Excluded(DfsError):
     """The core's answer to a request that open sessions block."""

@@ -19,7 +19,7 @@ from dfs.metadata.leader import deletion
 from dfs.metadata.leader.batches import Answer, CommitResults
 from dfs.metadata.leader.checkpointer import Checkpointer
 from dfs.metadata.leader.core import LeaderCore
-from dfs.metadata.leader.exclusion import Excluded, in_use
+from dfs.metadata.leader.exclusion import YIELDING_SESSION, Excluded, in_use
 from dfs.metadata.leader.lease_service import LeaseService
 from dfs.metadata.leader.lock_service import LockService
 from dfs.metadata.leader.recall import RECALL_WAIT, Access
@@ -139,6 +139,8 @@ class VolumeService:
         sessions get no replies.
         """
         found, mode = term.core.conflicting_sessions(request), request.mode
+        if found and request.name.startswith(YIELDING_SESSION):
+            raise in_use(self._name(term.core), mode, found[0], None)
         for rival, heard_ago in () if force else self._responsive(term, found):
             await term.confirm_leadership()
             raise in_use(self._name(term.core), mode, rival, heard_ago)
@@ -156,6 +158,7 @@ class VolumeService:
             (session, timers.last_seen_ago(session.sid, now))
             for session in found
             if timers.idle_time(session.sid, now) <= SESSION_TIMEOUT
+            and session.name != YIELDING_SESSION
         ]
 
     async def _close_for(

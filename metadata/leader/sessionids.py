@@ -55,5 +55,5 @@ class SessionIds:
                 f"node {self._number} has used {start:,} session IDs, which is the limit for one"
                 " node: stop it so that another node takes over, and replace it with a new node"
             )
-        await self._store.batch([(COUNTER_KEY, pack((1, end)))])
+        await self._store.batch([(COUNTER_KEY, pack((1, end)))], essential=True)
         self._next, self._end = start, end

@@ -314,7 +314,7 @@ class BootGuard:
             seen = (0, b"") if stored is None else _decode(stored, f"row {key!r}")
             if boot > seen[0]:
                 seen = (boot, nonce)
-                await self._store.batch([(key, pack((FORMAT, *seen)))])
+                await self._store.batch([(key, pack((FORMAT, *seen)))], essential=True)
             else:
                 await self._store.sync()
         return seen, b""

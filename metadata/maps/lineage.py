@@ -240,7 +240,7 @@ class DirectoryLineage:
             # The position of another run is evidence: it stays until the peer has checked it.
             newer = theirs > stored if theirs[:2] == stored[:2] else stored == checked
             if newer and theirs != NOTHING:
-                await self._store.batch([(self._row(peer), pack(tuple(theirs)))])
+                await self._store.batch([(self._row(peer), pack(tuple(theirs)))], essential=True)
                 stored = theirs
         return (tuple(stored), self._open_forks()), b""
 

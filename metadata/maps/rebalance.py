@@ -205,7 +205,7 @@ class Rebalance:
         if self._dirty and (now or time >= self._saved_at + SAVE_INTERVAL):
             self._dirty, self._saved_at = False, time
             value = pack((FORMAT, self._epoch, tuple(sorted(self.pushed.items()))))
-            await self._store.batch([(KEY, value)])
+            await self._store.batch([(KEY, value)], essential=True)
 
     def statistics(self) -> dict[str, Any]:
         """For status lines."""

@@ -14,6 +14,7 @@ from typing import Any, Self
 
 import trio
 
+from dfs.disk.reserve import reserve_name
 from dfs.env import Env
 from dfs.errors import Corrupt, DiskFull
 from dfs.metadata.store import expiry, recovery, report
@@ -22,7 +23,6 @@ from dfs.metadata.store.maintenance import Maintenance
 from dfs.metadata.store.manifest import note_made
 from dfs.metadata.store.ops import Op, measure
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.reserve import reserve_name
 from dfs.metadata.store.snapshot import SCAN_LIMIT, Item, StoreSnapshot, bounds
 from dfs.metadata.store.state import OnLoss, StoreState
 from dfs.metadata.store.wal import pack_batch
@@ -55,6 +55,7 @@ class Store:
         state.memtable.segments.append(await state.log.rotate())
         await env.disk.run(note_made, env.disk, prefix)
         await state.reserve.restore()
+        state.reserve.adopt()
         if options.own:
             try:
                 state.keep_own()
@@ -86,7 +87,14 @@ class Store:
 
     # -- writes
 
-    async def batch(self, ops: Sequence[Op], *, sync: bool = True, shrinks: bool = False) -> None:
+    async def batch(
+        self,
+        ops: Sequence[Op],
+        *,
+        sync: bool = True,
+        shrinks: bool = False,
+        essential: bool = False,
+    ) -> None:
         """Apply puts and deletes atomically; with `sync` they are durable on return.
 
         An operation is (key, value), (key, None) to delete, or (key, value, expires): such a key is
@@ -97,12 +105,13 @@ class Store:
 
         After a full disk, batches with puts raise `DiskFull` until the reserve is restored.
         Deletes are accepted, and may use the reserve. So is a batch that `shrinks`: the caller
-        knows that it replaces values by smaller ones.
+        knows that it replaces values by smaller ones. An `essential` batch, without which the node
+        could not start or collect garbage, is accepted whenever it fits.
         """
         pairs, size, puts = measure(ops)
         puts = puts and not shrinks
         state = self._state
-        if puts and state.reserve.missing:
+        if puts and state.reserve.missing and not essential:
             raise DiskFull(
                 f"{state.env.disk.path(state.prefix)}: the disk is nearly full, so only deletes"
                 " are accepted; delete data or add capacity"

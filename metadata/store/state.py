@@ -8,6 +8,7 @@ from weakref import WeakSet, ref
 
 import trio
 
+from dfs.disk.reserve import Reserve
 from dfs.env import Env
 from dfs.errors import Busy, Corrupt, DiskFull, StoreFailed
 from dfs.metadata.store import expiry
@@ -20,7 +21,6 @@ from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.store.reader import IndexBudget, StoreReader
 from dfs.metadata.store.recovery import Loaded
-from dfs.metadata.store.reserve import Reserve
 from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.table import FilterReads, SSTable
 from dfs.metadata.store.wal import WriteAheadLog, pack_batch

@@ -16,9 +16,10 @@ import trio
 from dfs.base.ids import redundancy_for, redundancy_of
 from dfs.chunks.format import ChunkHeader
 from dfs.client.chunks.client import ChunkClient
-from dfs.client.data.contents import FileContents
+from dfs.client.data.contents import FileContents, find_extents
 from dfs.client.data.replication import read_copies
 from dfs.client.posix.namespace import Namespace
+from dfs.client.posix.object_marks import mark_converted
 from dfs.client.session.session import Session
 from dfs.errors import DfsError, NotFound, Outdated
 from dfs.volume import extents, items
@@ -71,6 +72,32 @@ async def recopy(
     return RecopyResult(work.chunks, work.bytes, len(work.lost) - 1)
 
 
+async def recopy_extents(
+    session: Session,
+    contents: FileContents,
+    chunks: ChunkClient,
+    found: list[ExtentToRecopy],
+    replaced: Callable[[int], None] = lambda _ino: None,
+) -> int:
+    """Convert those of the extents that are still current. Returns how many have a lost chunk.
+
+    `replaced(inode)` is called for the files whose extents may have changed.
+    """
+
+    def current(txn: Txn) -> list[ExtentToRecopy]:
+        return [
+            x for x in found if x.extent in find_extents(txn, x.ino, x.extent.offset, x.extent.end)
+        ]
+
+    work = _Recopier(session, contents, chunks, await read_copies(session), lambda _size: None)
+    try:
+        await work.replace(await session.read(current))
+    finally:
+        for ino, _ in found:
+            replaced(ino)
+    return sum(extent.chunk_id in work.lost for _, extent in found)
+
+
 class _Recopier:
     def __init__(
         self,
@@ -99,10 +126,10 @@ class _Recopier:
                 waiting.append(item)
                 sizes[item.extent.chunk_id] = item.extent.chunk_length
                 if len(waiting) >= BATCH or sum(sizes.values()) >= BATCH_BYTES:
-                    await self._replace(waiting)
+                    await self.replace(waiting)
                     waiting, sizes = [], {}
         if waiting:
-            await self._replace(waiting)
+            await self.replace(waiting)
 
     def _select(self, page: Iterable[tuple[bytes, bytes]]) -> Iterator[ExtentToRecopy]:
         for key, value in page:
@@ -113,18 +140,12 @@ class _Recopier:
                 if chunk_id and redundancy_of(chunk_id) != wanted and chunk_id not in self.lost:
                     yield ExtentToRecopy(int.from_bytes(key[:8], "big"), extent)
 
-    async def _replace(self, batch: list[ExtentToRecopy]) -> None:
+    async def replace(self, batch: list[ExtentToRecopy]) -> None:
         """Store the chunks under their new IDs, and update the extents."""
         for attempt in range(ATTEMPTS):
             began, least = self._session.cluster.clock.elapsed_ns(), self._session.min_gc_epoch
             new, gc_epochs = await self._store({p.extent.chunk_id for p in batch}, least)
-
-            def op(txn: Txn, new: dict[bytes, bytes] = new) -> None:
-                for ino, extent in batch:
-                    if extent.chunk_id in new:
-                        other = extent._replace(chunk_id=new[extent.chunk_id])
-                        self._contents.replace(txn, ino, [extent], [other])
-
+            op = partial(self._update_extents, batch, new)
             if not new:
                 return
             try:
@@ -138,6 +159,18 @@ class _Recopier:
         lengths = {chunk_id: n for chunk_id, n in lengths.items() if chunk_id in new}
         self.chunks += len(lengths)
         self.bytes += sum(lengths.values())
+
+    def _update_extents(
+        self, batch: list[ExtentToRecopy], new: dict[bytes, bytes], txn: Txn
+    ) -> None:
+        originals: dict[int, dict[bytes, bytes]] = {}
+        for ino, extent in batch:
+            if extent.chunk_id in new:
+                other = extent._replace(chunk_id=new[extent.chunk_id])
+                if self._contents.replace(txn, ino, [extent], [other]):
+                    originals.setdefault(ino, {})[_value(other)] = _value(extent)
+        for ino, values in originals.items():  # Copies of an S3 object keep its ETag.
+            mark_converted(txn, ino, values)
 
     async def _store(
         self, wanted: Iterable[bytes], least: int
@@ -172,6 +205,10 @@ class _Recopier:
         if errors:
             raise errors[0]
         return new, gc_epochs
+
+
+def _value(e: extents.Extent) -> bytes:
+    return items.encode_chunk(e.length, e.chunk_id, e.chunk_offset, e.chunk_length)
 
 
 def _page(txn: Txn, after: bytes) -> list[tuple[bytes, bytes]]:

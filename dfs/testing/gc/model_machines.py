@@ -76,8 +76,8 @@ class BlobRows(Rows):
         del skip_lost
         return super().scan(prefix, after, limit)
 
-    async def batch(self, ops: Sequence[Op], *, sync: bool = True) -> None:
-        del sync
+    async def batch(self, ops: Sequence[Op], *, sync: bool = True, essential: bool = False) -> None:
+        del sync, essential
         self.apply(ops)
 
     async def sync(self) -> None:

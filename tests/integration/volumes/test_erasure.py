@@ -186,6 +186,28 @@ def test_an_encrypted_volume_is_converted_and_copied(cluster, tmp_path, monkeypa
     assert holds(cluster, "vault", SHORT)
 
 
+@pytest.mark.mount
+def test_encrypted_data_from_an_outage_becomes_erasure_coded(cluster, tmp_path, monkeypatch):
+    """The cluster converts one volume without its key, and an exclusive mount the other."""
+    (tmp_path / "key").write_text("the key of both volumes")
+    monkeypatch.setenv("DFS_KEY_FILE", str(tmp_path / "key"))
+    monkeypatch.setitem(cluster.env, "DFS_KEY_FILE", str(tmp_path / "key"))
+    volumes = "idle", "mounted"
+    cluster.kill("node2-disk1")
+    try:
+        for volume in volumes:
+            cluster.dfs("volume", "create", "--encrypt", "--erasure", "4+2", volume)
+            put(cluster, volume, SHORT)
+            assert classes(cluster, volume) == {3}
+        mount = cluster.mount("mounted", tmp_path / "mount", "--exclusive")
+    finally:
+        cluster.up("node2-disk1")
+    wait_until(lambda: all(classes(cluster, v) == {"4+2"} for v in volumes), WAIT, interval=5)
+    assert holds(cluster, "idle", SHORT)
+    assert (mount / "file").read_bytes() == SHORT
+    cluster.umount(mount)
+
+
 def test_a_backup_is_restored_into_a_cluster_of_one_node(cluster, seoul, tmp_path):
     cluster.dfs("backup", "add", "archive", "--to", tmp_path)
     cluster.dfs("backup", "run")

@@ -7,8 +7,8 @@ import trio
 
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
+from dfs.disk.reserve import Reserve
 from dfs.errors import DiskFull
-from dfs.metadata.store.reserve import Reserve
 from dfs.rpc.blobs import BlobClient
 from dfs.testing.clusters.chunk_cluster import SimClock
 from tests.unit.metadata.kv.node_restart import restart

@@ -69,7 +69,7 @@ def env(disk):
 class Rows(dict):
     """A store of rows, as far as these parts use one."""
 
-    async def batch(self, ops):
+    async def batch(self, ops, *, essential=False):
         self.update(ops)
 
 

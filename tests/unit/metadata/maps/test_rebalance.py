@@ -22,7 +22,7 @@ MOVING = FIRST.begin([*FIRST.nodes, member(4)])
 
 
 class Rows(dict):
-    async def batch(self, ops):
+    async def batch(self, ops, *, essential=False):
         self.update(ops)
 
 

@@ -12,11 +12,11 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.daemon.job_pool import WorkerProcesses
 from dfs.disk.real import RealDisk
+from dfs.disk.reserve import Reserve
 from dfs.env import Env
 from dfs.errors import DiskFull
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
-from dfs.metadata.store.reserve import Reserve
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.simulator.processes import SimProcesses
 

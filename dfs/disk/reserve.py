@@ -1,12 +1,10 @@
 """Reserved disk space, which lets deletes and merges work on a full disk.
 
 The file `RESERVE` contains incompressible bytes, because zeros would take no space on a compressing
-file system. A batch of deletes, a flush or a merge that meets a full disk releases the reserve and
-retries. The store then refuses puts until the reserve is restored, which happens when twice its
-size is free.
+file system. A reserve that was used is restored when twice its size is free.
 
-A merge needs space for one table of each input and of its output, so `(fanout + 1) * table_bytes`
-is enough for a store of any size.
+A metadata store releases its reserve at once, for a merge. Each data directory has another, which
+shrinks by small steps (`reserving.py`), so that a failed merge cannot keep the node from starting.
 """
 
 from functools import cache
@@ -32,11 +30,11 @@ def _piece(number: int) -> bytes:
 
 def reserve_name(prefix: str) -> str:
     """Name of the file."""
-    return f"{prefix}/RESERVE"
+    return f"{prefix}/RESERVE" if prefix else "RESERVE"
 
 
 class Reserve:
-    """The reserve of one store."""
+    """The reserve of one directory."""
 
     __slots__ = ("_bytes", "_disk", "_held", "_path", "_prefix")
 
@@ -63,11 +61,29 @@ class Reserve:
         if self.missing and self._disk.usage()[1] >= 2 * self._bytes - self._present():
             self._held = await self._disk.run(self._fill)
 
+    def adopt(self) -> None:
+        """Hold what an earlier process has reserved, even if the disk is too full to add to it."""
+        self._held = self._bytes > 0 and self._present() > 0
+
+    def shrink(self, size: int, keep: int) -> bool:
+        """Give `size` bytes back, unless fewer than `keep` would remain. This blocks."""
+        if (left := self._present() - size) < keep:
+            return False
+        self._held = False
+        file = self._disk.open(self._path)
+        try:
+            file.truncate(left)
+            file.fdatasync()  # ext4 reuses the blocks only after a commit
+        finally:
+            file.close()
+        return True
+
     def _present(self) -> int:
         return self._disk.open(self._path).size() if self._disk.exists(self._path) else 0
 
     def _fill(self) -> bool:
         file = self._disk.open(self._path, create=True)
+        before = file.size()
         try:
             if file.pread(64, 0) == bytes(64) and self._disk.usage()[1] >= 2 * self._bytes:
                 file.truncate(0)  # of a version that wrote zeros
@@ -75,7 +91,10 @@ class Reserve:
                 file.append([_piece(size // PIECE)[:left]])
             file.fdatasync()
         except (DiskFull, StoreFailed):  # some media report a full disk only on sync
-            self._disk.unlink(self._path)
+            if before:
+                file.truncate(min(before, file.size()))
+            else:
+                self._disk.unlink(self._path)
             return False
         finally:
             file.close()

@@ -1,0 +1,85 @@
+"""The process that erasure-codes what was replicated in an outage (`dfs.client.data.recode`)."""
+
+import logging
+from functools import partial
+
+import trio
+
+from dfs.base.ids import Scheme, scheme_in
+from dfs.client.chunks.client import ChunkClient, Offload
+from dfs.client.connect import Cluster, ClusterRef, connect
+from dfs.client.data.contents import FileContents
+from dfs.client.data.recode import TIMEOUT, FallbackScan, run_paced
+from dfs.client.data.recopy import ExtentToRecopy, recopy_extents
+from dfs.client.links import is_mirror
+from dfs.client.posix.namespace import Namespace
+from dfs.client.registry import CREATED, VolumeInfo, list_volumes
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.client.session.session import open_session
+from dfs.cluster.map import METADATA, ClusterMap
+from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
+from dfs.metadata.leader.exclusion import YIELDING_SESSION
+from dfs.system.logs import start_logging
+
+log = logging.getLogger(__name__)
+
+
+class ClusterRecoder:
+    """Takes the erasure-coded volumes in turns."""
+
+    def __init__(self, cluster: Cluster, offload: Offload = trio.to_thread.run_sync) -> None:
+        self._cluster = cluster
+        self._offload = offload
+        self._scans: dict[tuple[bytes, Scheme], FallbackScan] = {}
+
+    async def step(self) -> bool:
+        """Do one step for each volume, and return whether any has more to do."""
+        cluster, scans, more = self._cluster, {}, False
+        for info in await list_volumes(cluster):
+            scheme = scheme_in(info.params.get("copies", 0))
+            if not scheme or info.state != CREATED or is_mirror(info.volume_id, info.params):
+                continue
+            key = info.volume_id, scheme
+            scan = scans[key] = self._scans.get(key) or FallbackScan(cluster, scheme)
+            try:
+                tree = await force_checkpoint(cluster, info.volume_id, deadline=TIMEOUT)
+                more |= await scan.step(tree.root, partial(self._convert, info))
+            except InUse:
+                log.debug("volume %s is left to its exclusive mount", info.name)
+            except DfsError as e:
+                log.warning("volume %s: replicated chunks are not converted now: %s", info.name, e)
+        self._scans = scans
+        return more
+
+    async def _convert(self, info: VolumeInfo, found: list[ExtentToRecopy]) -> int:
+        cluster = self._cluster
+        await self._check_upgraded(info)
+        async with open_session(cluster, info.volume_id, name=YIELDING_SESSION) as session:
+            salt = session.params["salt"]
+            chunks = ChunkClient(
+                cluster.rpc, cluster.get_map, cluster.clock,
+                salt=salt, random=cluster.random, offload=self._offload, machine=b"",
+            )  # fmt: skip
+            contents = FileContents(Namespace(salt), clear_privileges=False)
+            return await recopy_extents(session, contents, chunks, found)
+
+    async def _check_upgraded(self, info: VolumeInfo) -> None:
+        """COMPAT(0.3): its leaders would end the session of a stalled exclusive mount for ours."""
+        current = self._cluster.get_map()
+        for number in current.volume_replicas(info.volume_id):
+            address = current.address(METADATA, number)
+            try:
+                (status,), _ = await self._cluster.rpc.call(address, "node.status", timeout=5)
+            except (Unreachable, DeadlineExceeded):
+                continue  # It cannot serve our session either.
+            if "disk_fault" not in status:
+                raise Busy(f"{status['name']} runs version {status['version']}: upgrade it")
+
+
+async def recode(map_bytes: bytes, number: int) -> None:
+    """Work for the metadata node `number` until the process is killed."""
+    start_logging("warning")
+    known = ClusterMap.decode(map_bytes)
+    ref = ClusterRef((known.address(METADATA, number),), known.cluster_id)
+    async with connect(ref, name=YIELDING_SESSION) as cluster:
+        await run_paced(ClusterRecoder(cluster).step)
