@@ -210,7 +210,7 @@ class _Daemon:
             welcome=lambda peer: revocation_reason(keeper.current, peer),
         )
         endpoint = make_endpoint(audit=self.audit)
-        keeper = MapKeeper(
+        keeper: MapKeeper = MapKeeper(
             cluster,
             save=lambda data: disk.write_atomic("map", data),
             rpc=endpoint,
