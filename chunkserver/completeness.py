@@ -5,7 +5,8 @@ only in memory, and one pass restores it. A partition is complete under two cond
 
 1. This server holds all that N - W + 1 old replicas listed after they were fenced (`chunk.fence`).
    Every earlier write reached one of them. A replica with a pending repair does not count for that
-   partition, because it cannot list the chunk that it lacks.
+   partition, because it cannot list the chunk that it lacks. If too few old replicas are left,
+   those that exist are enough: a dead member keeps its chunks, and a lost one has none.
 2. This server holds all that a draining old replica has, which may be the only copy of a chunk with
    a low replication factor. (A server that stays hands such chunks over later.) If a new replica is
    down, the remaining ones pull in its place, because it may never return. A draining server that
@@ -104,11 +105,21 @@ class ReplicaCompleteness:
         if change != m.last_change(CHUNK, partition):
             sources = set()
         old = m.old_replicas(CHUNK, partition)
-        if self._peers.number not in old and len(sources) < min(
-            self.sources_needed(m), len(old) or m.n
-        ):
+        if self._peers.number not in old and not self._has_enough(m, old, sources):
             return False
         return not any(x in awaited and x not in sources for x in old)
+
+    def _has_enough(self, m: ClusterMap, old: Collection[int], sources: set[int]) -> bool:
+        """Whether the sources intersect every write quorum, or no other can be expected."""
+        if len(sources) >= min(self.sources_needed(m), len(old) or m.n):
+            return True
+        lost = self._silence.lost(m, CHUNK, self._clock.monotonic())
+        rest = [x for x in old if x not in sources and x not in lost]
+        return len(rest) < len(old) and all(self.can_supply_later(m, x) for x in rest)
+
+    def can_supply_later(self, m: ClusterMap, number: int) -> bool:
+        """Whether a server is down and stays a member, so that its chunks outlast the change."""
+        return self.peer_status(number) == "dead" and number not in m.leaving
 
     def _awaited(self, m: ClusterMap) -> frozenset[int]:
         """Return the draining servers that the transition waits for."""

@@ -11,7 +11,7 @@ new map instead of `NotFound`.
 
 import contextlib
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import trio
@@ -23,10 +23,12 @@ from dfs.base.ids import WHOLE, index_of, scheme_of
 from dfs.chunks import format as chunks
 from dfs.chunkserver.accounts import UserAccounts
 from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.handover import HandOver
 from dfs.chunkserver.peers import ChunkPeers
 from dfs.chunkserver.repair import Repair
 from dfs.chunkserver.segments import SegmentStore, allocate_record
 from dfs.cluster.chunk_replicas import replicas_of
+from dfs.cluster.joint_quorum import ChunkProgress
 from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
@@ -62,6 +64,7 @@ class ChunkHandlers:
     accounts: UserAccounts
     repair: Repair
     catch_up: CatchUp
+    hand_over: HandOver
     served_bytes: int = 0  # by `chunk.get`
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
 
@@ -251,7 +254,11 @@ class ChunkHandlers:
         return (self.keeper.fenced, tuple(doubtful)), b""
 
     def _progress(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
-        return self.catch_up.complete(), b""
+        progress = ChunkProgress(*self.catch_up.complete())
+        if self.keeper().interim_servers:
+            done = self.keeper.fenced >= progress.epoch and self.hand_over.is_done()
+            progress = replace(progress, handed_over=done)
+        return progress.fields(), b""
 
     def _check_storable(self, chunk_id: bytes, epoch: int = 0) -> None:
         """Refuse an ID that no worker would repair or move."""

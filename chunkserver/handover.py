@@ -7,7 +7,8 @@ touched meanwhile (that writer counts it towards a quorum). An unresponsive or f
 skipped for the rest of the pass, so that it does not delay the other chunks.
 
 During a transition the new replicas pull (`catchup.py`), and the old ones wait for it to end. One
-request per thousand chunks then usually shows that nothing is left to push.
+request per thousand chunks then usually shows that nothing is left to push. A server that is too
+full to accept moved chunks does not wait, because it may need the space for its new partitions.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -22,6 +23,7 @@ from dfs.env import Env
 from dfs.errors import Corrupt, DeadlineExceeded, DfsError, DiskFull, NotFound, Unreachable
 
 BATCH = 1000  # chunks per `chunk.touch` request
+SPACE_MARGIN = 32 << 20  # bytes
 REPLICA_UNAVAILABLE = (
     DeadlineExceeded,
     DiskFull,
@@ -55,6 +57,7 @@ class HandOver(TransferWorker):
         self._verify = verify
         self.pushed = self.handed_over = 0
         self._unavailable: set[int] = set()  # replicas that are skipped in this pass
+        self._needs_space = False
 
     def foreign(self) -> int:
         """Count the chunks here that belong elsewhere, including those still being pulled.
@@ -101,6 +104,9 @@ class HandOver(TransferWorker):
         left = self.foreign()
         index = self._store.index
         self._unavailable.clear()
+        moving = bool(self._peers.map().phase(CHUNK))
+        # The margin covers a chunk that was refused because it would have reached the level.
+        self._needs_space = moving and self._store.disk_watch.move_room() < SPACE_MARGIN
 
         async def hand_over_group(group: tuple[int, int]) -> None:
             nonlocal left
@@ -129,7 +135,17 @@ class HandOver(TransferWorker):
         left = self.foreign()
         self.progress = f"{self.handed_over} chunks handed over in total, {left} remaining"
         self._interval = 30.0 if left and not problems else 180.0
+        if left and (self._needs_space or self._peers.number in self._peers.map().interim_servers):
+            self._interval = 5.0  # the transition may be waiting for this worker
         return self.handed_over - before
+
+    def is_done(self) -> bool:
+        """Whether the only foreign chunks are those that their new replicas pull from here."""
+        peers = self._peers
+        return peers.number in peers.map().out(CHUNK) or all(
+            peers.number in peers.old_replicas(partition, redundancy)
+            for partition, redundancy, _ in self._foreign_groups()
+        )
 
     def _is_due(self, partition: int, redundancy: Redundancy) -> bool:
         """Whether there are such chunks here, and this server should give them away now."""
@@ -142,7 +158,7 @@ class HandOver(TransferWorker):
 
     def _leave_to_others(self, old_replicas: tuple[int, ...]) -> bool:
         """Whether the new replicas are still pulling the partition from this server."""
-        return self._peers.number in old_replicas
+        return self._peers.number in old_replicas and not self._needs_space
 
     async def _hand_over(
         self,
@@ -155,10 +171,10 @@ class HandOver(TransferWorker):
         replicas = self._peers.replicas(partition, redundancy)
         if not replicas:  # nothing would be pushed, and everything dropped
             raise NotFound(f"the map has no servers for erasure coding {scheme_in(redundancy)}")
-        asked = dict(entries)
+        asked, epoch = dict(entries), self._peers.map().epoch
         for replica in replicas:
             try:
-                left = await self._push(replica, [*asked.items()], queue)
+                left = await self._push(replica, [*asked.items()], queue, epoch)
             except REPLICA_UNAVAILABLE:
                 self._unavailable.add(replica)
                 raise
@@ -179,9 +195,9 @@ class HandOver(TransferWorker):
         return now is not None and now.stamp == before.stamp
 
     async def _push(
-        self, replica: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
+        self, replica: int, entries: list[tuple[bytes, ChunkEntry]], queue: int, epoch: int
     ) -> list[bytes]:
-        """Make the chunks durable on one replica.
+        """Make the chunks durable on one replica, unless it knows that `epoch` is outdated.
 
         Return the chunks that were skipped because the local copy is corrupt or missing.
         """
@@ -189,7 +205,7 @@ class HandOver(TransferWorker):
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
-        (held,), _ = await self._peers.call(replica, "chunk.touch", (ids, 0, stamps))
+        (held,), _ = await self._peers.call(replica, "chunk.touch", (ids, 0, stamps), epoch=epoch)
 
         async def push(chunk: tuple[bytes, ChunkEntry]) -> None:
             chunk_id, entry = chunk
@@ -201,7 +217,7 @@ class HandOver(TransferWorker):
                 try:
                     _, buffers = await self._store.read(chunk_id)
                     args = (chunk_id, True, entry.stamp, True)
-                    await self._peers.call(replica, "chunk.put", args, buffers)
+                    await self._peers.call(replica, "chunk.put", args, buffers, epoch=epoch)
                 except REPLICA_UNAVAILABLE:
                     self._unavailable.add(replica)
                     raise

@@ -110,9 +110,15 @@ class ChunkPeers:
         self._backoff_until.pop(number, None)
 
     async def call(
-        self, number: int, method: str, args: tuple[Any, ...] = (), data: Buffers = b""
+        self,
+        number: int,
+        method: str,
+        args: tuple[Any, ...] = (),
+        data: Buffers = b"",
+        *,
+        epoch: int = 0,
     ) -> tuple[Any, Buffer]:
-        """Call a peer; raises what `Rpc.call` raises."""
+        """Call a peer, which refuses a write with an outdated `epoch`. Raises as `Rpc.call`."""
         return await self._env.rpc.call(
             self._get_map().address(CHUNK, number),
             method,
@@ -120,6 +126,7 @@ class ChunkPeers:
             data,
             timeout=TIMEOUT,
             priority=Priority.BACKGROUND,
+            epoch=epoch,
         )
 
     async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:

@@ -86,6 +86,7 @@ class ChunkserverStatus:
             "commit": COMMIT,
             "uptime": self.env.clock.monotonic() - self.started,
             **self.space(),
+            "disk_move_room": store.disk_watch.move_room(),
             "lenient": credential_rollout.is_lenient(self.env.rpc),
             "errors": tuple(errors),
             **self.health.fields(),

@@ -10,6 +10,7 @@ import trio
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, format_node
 from dfs.admin.members import change_blockers, describe_transition, membership
+from dfs.admin.move_room import lack_of_room
 from dfs.admin.node_credentials import read, store
 from dfs.admin.nodes import statuses, wait_for_ping
 from dfs.admin.processes import LOCK_TIMEOUT, start
@@ -40,12 +41,14 @@ async def apply(
     wait: float,
     start_timeout: float | None,
     progress: Callable[[str], None] | None = None,
+    force: bool = False,
 ) -> ClusterMap:
     """Apply the staged edits, starting with the map of `epoch`, and start new local nodes.
 
     All times are seconds. `timeout` limits each step that needs a quorum, and `start_timeout` the
     start of new nodes. `wait` limits the wait for the end of the change; 0 does not wait.
-    `progress` receives descriptions of the remaining work. Returns the newest map.
+    `progress` receives descriptions of the remaining work. With `force`, the change begins even if
+    its data does not seem to fit. Returns the newest map.
     """
     directory = ClusterDir.of_file(file)
     async with membership(file, timeout) as (cluster, members):
@@ -65,7 +68,16 @@ async def apply(
             if not (await members.staged()).edits:
                 log.info("done: the new nodes receive no data while their weight is 0")
                 return newest
+            edits = (await members.staged()).edits
+            if _only_advanced(newest, later := await members.newest()):
+                epoch = later.epoch + 1
         before = cluster.get_map()
+        checked = before.epoch + 1 == epoch and not force
+        if checked and (problem := await lack_of_room(cluster.rpc, before, edits)):
+            raise ConfigError(
+                f"{problem}, so no data was moved: delete data or stage more capacity. If this"
+                f" estimate is wrong, run: dfs cluster apply --force --epoch {epoch}"
+            )
         new = await members.begin(epoch)
         log.info(f"epoch {new.epoch}: the change has begun")
         _save_map(directory, new)
@@ -80,6 +92,27 @@ async def apply(
             return await _wait(cluster, members, wait, progress)
         log.info("the change continues in the background; `dfs cluster status` shows its progress")
         return new
+
+
+def _only_advanced(before: ClusterMap, after: ClusterMap) -> bool:
+    """Whether a change that was under way has only taken its own steps between two maps."""
+    same = after.tables == before.tables and set(after.nodes) <= set(before.nodes)
+    return before.transition is not None and same
+
+
+async def cancel(
+    file: Path, *, timeout: float, wait: float, progress: Callable[[str], None] | None = None
+) -> ClusterMap:
+    """Turn the current change back, and return the newest map. The arguments are as for `apply`."""
+    async with membership(file, timeout) as (cluster, members):
+        before = await members.newest()
+        new = await members.cancel()
+        log.info(f"epoch {new.epoch}: the change is cancelled, and its data moves back")
+        _save_map(ClusterDir.of_file(file), new)
+        for node in before.nodes:
+            if any(map(node.weight, ROLES)) and not any(map(new.node(node.number).weight, ROLES)):
+                log.info(f"{node.name} stays a drained member: remove it, or undrain it later")
+        return await _wait(cluster, members, wait, progress) if wait else new
 
 
 def _check_directories(directory: ClusterDir, present: ClusterMap, edits: Sequence[Edit]) -> None:

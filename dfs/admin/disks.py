@@ -25,23 +25,24 @@ from dfs.admin.disk_paths import CHUNKS, check_contents, member_at
 from dfs.admin.invitations import accept, invite
 from dfs.admin.local import ClusterDir, check_name, locked
 from dfs.admin.members import change_blockers, describe_transition, membership
+from dfs.admin.move_room import lack_of_room
 from dfs.admin.nodes import statuses
 from dfs.admin.processes import LOCK_TIMEOUT
 from dfs.admin.sharedfile import replace_file
 from dfs.auth.credentials import FILE as CREDENTIAL
-from dfs.base.formatting import count, human_size
+from dfs.base.formatting import count
 from dfs.client.connect import Cluster
 from dfs.client.membership import Membership
-from dfs.cluster.address import is_local, nowhere
-from dfs.cluster.change_plan import plan
+from dfs.cluster.address import is_local, is_nowhere
+from dfs.cluster.amendments import ChangeMustWait
 from dfs.cluster.disks import disk_name, disks_of, misplacement, owner_of, position_of, size_warning
 from dfs.cluster.edits import (
     Edit,
     NewNode,
     Remove,
-    SetAddress,
     Undrain,
-    admit_node,
+    apply_edits,
+    declare_lost,
     replacement_weights,
 )
 from dfs.cluster.map import CHUNK, ROLES, ClusterMap, ClusterNode
@@ -124,6 +125,7 @@ class LocalDisks:
         self._cluster = cluster
         self._members = members
         self._progress = progress
+        self._obstacle = ""  # the last one that was logged
 
     async def add(
         self, node: str, paths: Sequence[Path], *, weight: float | None, allow_directory: bool
@@ -204,14 +206,8 @@ class LocalDisks:
                     f"{name} also runs a metadata daemon: empty its chunkserver with `dfs cluster "
                     f"node weight --role chunk {name} 0`, or use `dfs cluster node remove {name}`"
                 )
-            while _named(newest := await self._stable_map(), name):
-                await self._check_removal(newest, name, lost)
-                edits: list[Edit] = [Remove(name)]
-                if lost and member.number not in await self._statuses():
-                    # With an address, it could be awaited for an hour (`dfs.cluster.lost_nodes`).
-                    edits.insert(0, SetAddress(name, "", nowhere(member.number)))
-                with contextlib.suppress(StaleEpoch):  # another change came first
-                    await self._members.change(newest, edits)
+            await self._begin_removal(member.number, lost)
+            newest = await self._await_removal(member)
             await report_lost_chunks(self._cluster, newest)
         path = canonical(self._host.base / name / CHUNKS)
         with self._locked():
@@ -281,7 +277,7 @@ class LocalDisks:
     async def _admit(self, sibling: ClusterNode, weight: float) -> ClusterNode:
         """Add a member that is out, so that it receives no data before it runs."""
         while True:
-            newest = await self._stable_map()
+            newest = await self._members.newest()
             names = (disk_name(owner_of(sibling), i) for i in itertools.count(1))
             name = next(x for x in names if not _named(newest, x) and not self._host.has(x))
             new = NewNode(
@@ -294,9 +290,8 @@ class LocalDisks:
                 chunk_addr=_free_address(newest, sibling),
                 chunk_weight=weight,
             )
-            admitted = admit_node(newest, new)
-            with contextlib.suppress(StaleEpoch):  # another change came first
-                await self._members.propose(admitted, f"add {name}")
+            async with self._attempt():
+                admitted = await self._members.admit(newest, new, f"add {name}")
                 return admitted.node(newest.number_for_new())
 
     async def _serve(self, member: ClusterNode, path: Path) -> AttachedDisk:
@@ -318,11 +313,38 @@ class LocalDisks:
             out = [name for name in map(newest.name_of, newest.out(CHUNK)) if name in names]
             if not out:
                 return
-            if newest.transition is not None:
-                log.info(f"data moves to {', '.join(out)} after the change that is under way")
-                return
             with contextlib.suppress(StaleEpoch):  # another change came first
-                await self._members.change(newest, [Undrain(name) for name in out])
+                try:
+                    await self._members.change(newest, [Undrain(name) for name in out])
+                except ChangeMustWait:
+                    log.info(f"data moves to {', '.join(out)} after the change that is under way")
+                return
+
+    @contextlib.asynccontextmanager
+    async def _attempt(self) -> AsyncIterator[None]:
+        """End the block without an error if its change of the map should be tried again."""
+        try:
+            yield
+        except StaleEpoch:
+            log.debug("another change of the cluster came first")
+        except ChangeMustWait as e:
+            if str(e) != self._obstacle:
+                self._obstacle = str(e)
+                log.info(f"waiting, because {e}")
+            await trio.sleep(_POLL)
+
+    async def _begin_removal(self, number: int, lost: bool) -> None:
+        """Start to remove a disk, unless an earlier command has done so."""
+        while (newest := await self._members.newest()).host_of(number) is not None:
+            member, edits = newest.node(number), list[Edit]()
+            if lost and not is_nowhere(member.chunk_addr) and number not in await self._statuses():
+                edits.append(declare_lost(member))
+            async with self._attempt():
+                if number not in newest.leaving:
+                    await self._check_removal(newest, member.name, lost)
+                    edits.append(Remove(member.name))
+                if edits:
+                    await self._members.change(newest, edits)
                 return
 
     async def _check_removal(self, newest: ClusterMap, name: str, lost: bool) -> None:
@@ -334,28 +356,21 @@ class LocalDisks:
                 "removed disk can never rejoin: start its chunkserver, or pass --lost if the disk "
                 "cannot be read any more"
             )
-        used = {(CHUNK, number): status["used"] for number, status in answers.items()}
-        planned = plan(newest, [Remove(name)], used)
-        hosts = planned.map.count_hosts(CHUNK)
+        hosts = apply_edits(newest, [Remove(name)]).count_hosts(CHUNK)
         if hosts < min(newest.n, newest.count_hosts(CHUNK)):
             raise ConfigError(
                 f"without {name}, {newest.n} replicas would be on only {count(hosts, 'machine')}"
                 ": add another disk first"
             )
-        rooms = {newest.name_of(n): x.get("disk_room", x["disk_free"]) for n, x in answers.items()}
-        for share in planned.shares:
-            if share.role == CHUNK and share.name in rooms and share.receive:
-                room = max(0, rooms[share.name])
-                if share.move_bytes > room:
-                    raise ConfigError(
-                        f"without {name}, {share.name} would receive {human_size(share.move_bytes)}"
-                        f" but has room for {human_size(room)}: add another disk first"
-                    )
+        if problem := await lack_of_room(self._cluster.rpc, newest, [Remove(name)]):
+            raise ConfigError(f"without {name}, {problem}: add another disk first")
 
-    async def _stable_map(self) -> ClusterMap:
-        """Wait until no change is under way."""
+    async def _await_removal(self, member: ClusterNode) -> ClusterMap:
+        """Return the first map without the member."""
         announced = False
-        while (newest := await self._members.newest()).transition is not None:
+        while (newest := await self._members.newest()).host_of(member.number) is not None:
+            if member.number not in newest.leaving:
+                raise ConfigError(f"the removal of {member.name} was cancelled, so it stays in use")
             change = describe_transition(newest)
             if not announced:
                 log.info(f"waiting for a change ({change}); you can interrupt and repeat this")

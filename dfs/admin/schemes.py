@@ -39,7 +39,7 @@ def scheme_states(m: ClusterMap, answers: _Answers) -> list[dict[str, Any]]:
     states = []
     for table in m.stripes:
         scheme, spare = table.scheme, spare_fragments(table, up, filling)
-        spread = DomainTree(m.chunkservers(), scheme).spread
+        spread = DomainTree(m.stripe_servers(scheme), scheme).spread
         states.append(
             {
                 "scheme": str(scheme),
@@ -99,7 +99,7 @@ async def _require_unused(cluster: Cluster, scheme: Scheme, timeout: float) -> N
     answers = await statuses(cluster.rpc, m, timeout=timeout)
     # Every stripe has at least k fragments, so fewer silent servers cannot hide a whole one.
     silent = {x for (x, role), a in answers.items() if role == CHUNK and isinstance(a, DfsError)}
-    if len(silent) * DomainTree(m.chunkservers(), scheme).spread.server >= scheme.k:
+    if len(silent) * DomainTree(m.stripe_servers(scheme), scheme).spread.server >= scheme.k:
         raise InUse(
             f"{refusal} while the chunkservers of {', '.join(map(m.name_of, sorted(silent)))} do"
             " not answer, because they may hold its data: start or replace them"

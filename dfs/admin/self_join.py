@@ -5,7 +5,6 @@ request before it runs. After it has been up for a minute (by default), the clus
 share.
 """
 
-import contextlib
 import logging
 import secrets
 from dataclasses import dataclass
@@ -15,8 +14,9 @@ import trio
 
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.members import membership
+from dfs.cluster.amendments import ChangeMustWait
 from dfs.cluster.domains import inherit_domains
-from dfs.cluster.edits import NewNode, admit_node, replacement_weights
+from dfs.cluster.edits import NewNode, replacement_weights
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.datadir import MARKER, read_map, read_marker
 from dfs.daemon.lifecycle import check_not_removed
@@ -87,18 +87,21 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
             newest = await members.newest()
             if _has(newest, who.name):
                 return newest
-            if newest.transition is None:
-                new = who.node(newest)
-                with contextlib.suppress(StaleEpoch):  # another change came first
-                    await members.propose(admit_node(newest, new), f"{who.name} joined")
-                    log.info(
-                        f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
-                        "data once it is running"
-                    )
-                    continue
-            elif not waits:
-                log.info(f"{who.name} joins after the change that is under way")
+            new = who.node(newest)
+            try:
+                await members.admit(newest, new, f"{who.name} joined")
+            except StaleEpoch:
+                log.debug("another change of the cluster came first")
+            except ChangeMustWait as e:
+                if not waits:
+                    log.info(f"{who.name} joins after the change that is under way ({e})")
                 waits = True
+            else:
+                log.info(
+                    f"{who.name} has joined, in zone {new.zone}: it receives its share of the "
+                    "data once it is running"
+                )
+                continue
             await trio.sleep(_POLL)
 
 

@@ -83,6 +83,11 @@ class DiskLimits:
         kept = max(self.floor, int(total * (100.0 - self.full) / 100.0))
         return max(0, free - kept)
 
+    def move_room(self, total: int, free: int) -> int:
+        """Bytes that may move here from other nodes before the disk reaches `backfill`."""
+        kept = max(2 * self.floor, int(total * (100.0 - self.backfill) / 100.0))
+        return max(0, free - kept)
+
 
 class DiskWatch:
     """Tracks the level of one disk and refuses the writes that the level forbids."""
@@ -120,6 +125,10 @@ class DiskWatch:
         """Bytes that clients may still write; none while the disk counts as full."""
         total, free = self._usage()
         return 0 if self.level() is DiskLevel.FULL else self.limits.room(total, free)
+
+    def move_room(self) -> int:
+        """Bytes that may still move here; none while the disk counts as at `backfill`."""
+        return 0 if self.level() >= DiskLevel.BACKFILL else self.limits.move_room(*self._usage())
 
     def check_write(self, size: int = 0) -> None:
         """Raise `DiskFull` if a client's `size` bytes must not be written any more."""

@@ -3,7 +3,7 @@
 Staged edits are stored in a KV entry, so that all operators see them. They are applied together in
 two steps: new nodes `join` without data, and once they answer, the change can `begin`. Each step
 names the epoch that it creates, and does nothing if the map has changed meanwhile. The cluster then
-completes the change by itself.
+completes the change by itself. Edits that are applied meanwhile amend it.
 """
 
 from collections.abc import Container, Sequence
@@ -15,14 +15,20 @@ from dfs.base.formatting import count
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
+from dfs.client.stranded_fragments import homes_without_copy
+from dfs.cluster.address import is_nowhere
+from dfs.cluster.cancellation import cancelled
 from dfs.cluster.change_plan import ChangePlan
 from dfs.cluster.change_plan import plan as make_plan
 from dfs.cluster.edits import (
     Add,
     Edit,
+    NewNode,
     Remove,
     Replace,
+    SetAddress,
     SetWeight,
+    admit_node,
     apply_edits,
     describe,
     edit_fields,
@@ -38,11 +44,13 @@ from dfs.errors import (
     DeadlineExceeded,
     DfsError,
     NoQuorum,
+    NotFound,
     NotHome,
     RemoteProtocolError,
     StaleEpoch,
     Unreachable,
 )
+from dfs.rpc.amendment_support import require_amendments
 from dfs.rpc.hedging import all_answers
 
 STAGED = b"map/staged"  # key of the KV entry
@@ -120,9 +128,8 @@ class Membership:
         if not joining:
             return ()
         joined = apply_edits(present, joining)
-        if rest:
-            # This raises before anything is done.
-            await self._check_releases(present, apply_edits(joined, rest))
+        # This raises before anything is done.
+        await self._check_releases(present, apply_edits(joined, rest) if rest else joined)
         changed = await self._store(rest, staged.context)
         try:
             await self._agree(joined, joining)
@@ -142,6 +149,7 @@ class Membership:
         new = apply_edits(present, staged.edits)
         await self._check_releases(present, new)
         await self._check_single(present, new)
+        await self._check_lost(present, staged.edits)
         # Do this first: the new map's first phase needs quorums of old and new replicas.
         changed = await self._store((), staged.context)
         try:
@@ -158,8 +166,62 @@ class Membership:
         await self._check_single(present, new)
         await self._agree(new, edits)
 
+    async def admit(self, present: ClusterMap, node: NewNode, note: str) -> ClusterMap:
+        """Add a member that is out to the map `present`, and return the map. Raises as `begin`."""
+        new = admit_node(present, node)
+        await self._check_releases(present, new)
+        await self.propose(new, note)
+        return new
+
+    async def cancel(self) -> ClusterMap:
+        """Turn the current change back, and return the map that does so. Raises as `begin`."""
+        present = stable = await self.newest()
+        if present.transition is None:
+            raise ConfigError(
+                "no change is under way; `dfs cluster node reset` discards staged changes"
+            )
+        while stable.transition is not None:
+            stable = await self._predecessor(stable)
+        new = cancelled(present, stable)
+        await self._check_releases(present, new)
+        await self.propose(new, f"cancel the change of epoch {stable.epoch + 1}")
+        return new
+
+    async def _predecessor(self, later: ClusterMap) -> ClusterMap:
+        known = self._cluster.get_map()
+
+        async def fetch(voter: int) -> bytes:
+            (data,), _ = await self._cluster.rpc.call(
+                known.address(METADATA, voter), "map.get", (later.epoch - 1,), timeout=self._timeout
+            )
+            return bytes(data)
+
+        for answer in (await all_answers(known.voters, fetch)).values():
+            if isinstance(answer, bytes):
+                return ClusterMap.decode(answer)
+        raise NotFound(
+            f"the change cannot be cancelled, because no voter returns the map of epoch"
+            f" {later.epoch - 1}: amend it with `dfs cluster node` instead"
+        )
+
+    async def _check_lost(self, present: ClusterMap, edits: Sequence[Edit]) -> None:
+        """Raise `ConfigError` if a chunkserver that the edits declare lost answers."""
+        lost = {e.name for e in edits if isinstance(e, SetAddress) and is_nowhere(e.chunk_addr)}
+        for node in (node for node in present.nodes if node.name in lost):
+            try:
+                status = await self._status(node.chunk_addr)
+            except DfsError:
+                continue
+            if status.get("number") == node.number:
+                raise ConfigError(
+                    f"{node.name} is not lost, because its chunkserver answers: stop it, or run"
+                    " `dfs cluster node reset` and remove the node without --lost"
+                )
+
     async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
-        """COMPAT(0.2): refuse to raise N while a program may be unable to read map format 3."""
+        """Refuse a change that a running program of an older release would not understand."""
+        await require_amendments(self._cluster.rpc, present)
+        # COMPAT(0.2): it cannot read map format 3.
         if new.n != present.n:
             await self.require_upgraded(present, "the replication factor cannot be raised")
 
@@ -206,6 +268,8 @@ class Membership:
         staying = {node.number for node in new.nodes}
         if new.transition is not None:
             staying.difference_update(new.transition.leaving)
+        # The transition itself waits for interim servers, and earlier removals were checked.
+        staying.update(new.interim_servers, present.leaving)
         for node in present.nodes:
             if node.number in staying or not node.chunk_addr:
                 continue
@@ -222,24 +286,17 @@ class Membership:
                     " no chunks to move; to discard these chunks, stop its chunkserver first"
                 )
             foreign = status.get("fragments_foreign", 0)
-            if foreign and (lacking := await self._lacking_fragments(present)):
+            if foreign and (
+                lacking := await homes_without_copy(
+                    self._cluster.rpc, present, node.number, self._timeout
+                )
+            ):
                 raise ConfigError(
                     f"{node.name} has yet to hand over {count(foreign, 'fragment')}, which"
                     f" {', '.join(lacking)} may lack: start or replace the chunkservers that are"
                     f" down, drain {node.name}, and remove it once `dfs cluster status` shows no"
                     " chunks to move; to discard these fragments, stop its chunkserver first"
                 )
-
-    async def _lacking_fragments(self, present: ClusterMap) -> list[str]:
-        """The names of the homes that do not answer, or that report missing fragments."""
-        names = {node.chunk_addr: node.name for node in present.chunkservers()}
-        return sorted(
-            names[address]
-            for address, status in (await all_answers(names, self._status)).items()
-            if isinstance(status, DfsError)
-            or status.get("fragments_waiting")
-            or status.get("fragments_unobtainable")
-        )
 
     async def _at(self, epoch: int) -> ClusterMap:
         """The newest map, if `epoch` is the next; raises `StaleEpoch`."""

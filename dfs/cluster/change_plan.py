@@ -274,8 +274,7 @@ def _without_room(
         if share.move_bytes and DiskLimits().level(total, left) >= DiskLevel.BACKFILL:
             yield (
                 f"{share.name} lacks free space for the {share.role} data that would move there,"
-                " and no other change can begin until that data has moved: delete data, or add a"
-                " node first"
+                " so the change could not finish: delete data, or add a node first"
             )
 
 

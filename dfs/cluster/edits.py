@@ -45,7 +45,7 @@ class Drain:
 
 @dataclass(frozen=True, slots=True)
 class Undrain:
-    """Give a drained node, or one that is out, its share of the data again.
+    """Give a drained node, or one that is out or being removed, its share of the data again.
 
     A `weight` of 0.0 keeps the node's weight, or uses the mean of the others if it has none.
     """
@@ -181,7 +181,7 @@ def describe(edit: Edit) -> str:
 
 
 def apply_edits(m: ClusterMap, edits: Sequence[Edit]) -> ClusterMap:
-    """The map that starts the transition for all edits; raises `ConfigError` for an invalid one.
+    """The map that starts or amends a transition; raises `ConfigError` for an invalid edit.
 
     The order matters only if one edit refers to the result of another.
     """
@@ -209,6 +209,11 @@ def admit_node(m: ClusterMap, new: NewNode) -> ClusterMap:
     return m.begin(draft.nodes, out=out, bend=False)
 
 
+def declare_lost(node: ClusterNode) -> SetAddress:
+    """The edit after which a removal no longer waits for a chunkserver (`lost_nodes.py`)."""
+    return SetAddress(node.name, "", nowhere(node.number))
+
+
 def replacement_weights(m: ClusterMap, old: str) -> tuple[float, float]:
     """Metadata and chunk weight of a node that takes the place of `old`: the same capacity.
 
@@ -233,7 +238,7 @@ class _Draft:
         self._number = m.number_for_new()
         self.params = m.params
         self.nodes = list(m.nodes)
-        self.leaving: list[int] = []
+        self.leaving = list(m.leaving)
         self.out = {role: set(m.out(role)) for role in ROLES}
         self._moved = ""
 
@@ -250,7 +255,7 @@ class _Draft:
             case Undrain(name, weight):
                 self._undrain(name, weight)
             case Remove(name):
-                self.leaving.append(self.nodes[self._find(name)].number)
+                self.leaving.append(self.nodes[self._find(name, departing=True)].number)
             case Replace(old, node):
                 self._replace(old, node)
             case SetAddress(name, metadata, chunk):
@@ -262,10 +267,13 @@ class _Draft:
             case SetCopies(copies):
                 self.params = raised(self._map.params, copies)
 
-    def _find(self, name: str) -> int:
+    def _find(self, name: str, *, departing: bool = False) -> int:
+        """With `departing`, the node may be one that the change under way is removing."""
         for at, node in enumerate(self.nodes):
             if node.name == name:
-                if node.number in self.leaving:
+                if node.number in self.leaving and not (
+                    departing and node.number in self._map.leaving
+                ):
                     raise ConfigError(f"node {name} is to be removed by another change")
                 return at
         known = ", ".join(sorted(node.name for node in self.nodes))
@@ -284,8 +292,11 @@ class _Draft:
         return self._number - 1
 
     def _undrain(self, name: str, weight: float) -> None:
-        at = self._find(name)
+        at = self._find(name, departing=True)
         node = self.nodes[at]
+        if any(is_nowhere(node.address(role)) for role in ROLES):
+            raise ConfigError(f"node {name} was declared lost or replaced: add a new node instead")
+        self.leaving = [number for number in self.leaving if number != node.number]
         weights = [node.weight(role) for role in ROLES]
         if any(weights):
             if not any(node.number in out for out in self.out.values()):
@@ -298,7 +309,7 @@ class _Draft:
         self.nodes[at] = replace(node, metadata_weight=given[0], chunk_weight=given[1])
 
     def _replace(self, old: str, new: NewNode) -> None:
-        at = self._find(old)
+        at = self._find(old, departing=True)
         node = self.nodes[at]
         if node.name == new.name:
             node = replace(node, name=f"{node.name} (replaced {node.number})")
@@ -315,16 +326,16 @@ class _Draft:
         self.add(new)
 
     def _set_address(self, name: str, metadata: str, chunk: str) -> None:
-        at = self._find(name)
-        node = self.nodes[at]
-        if self._moved not in ("", name):
+        at = self._find(name, departing=True)
+        node, lost = self.nodes[at], is_nowhere(chunk)
+        if not lost and self._moved not in ("", name):
             # A node with the old map learns the new one from the nodes that did not move. If
             # several moved at once, the two groups might never reach each other again.
             raise ConfigError(
                 f"{self._moved} and {name} cannot change their addresses together: apply one"
                 " change, and stage the other when that node answers again"
             )
-        self._moved = name
+        self._moved = self._moved if lost else name
         for role, address in zip(ROLES, (metadata, chunk), strict=True):
             if address and not node.address(role):
                 raise ConfigError(f"node {name} has no role {role!r}")

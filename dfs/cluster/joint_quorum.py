@@ -30,6 +30,9 @@ therefore always waits for new homes that are up. It does not wait for one that 
 old home is being emptied and the stripe cannot spare that fragment. A stripe that can spare it
 depends on its other homes, which may be refilling a new disk, so those must then be complete too.
 
+An amended transition also waits for what it has left on abandoned replicas (`AmendmentMarks`). Each
+journal must be confirmed on its new replicas, and each interim chunkserver must have handed over.
+
 Every threshold is capped at the size of its set, which is below N while a cluster grows. Otherwise
 one dead member of A blocks nothing unless W = 1 or R = 1. Only copies on replicas count: a write
 that counted hints (PW < W) has no stronger guarantee than usual until its hints are delivered.
@@ -76,25 +79,30 @@ class MetadataProgress:
     # `journals` lists all of them, looked up after the fence, and of those that this node has
     # forgotten a majority of B knows
     complete: bool = True
+    # only after an amendment: the volumes for which this node has since had a config chosen
+    confirmed: tuple[bytes, ...] | None = None
 
     def fields(self) -> tuple[Any, ...]:
         """As a `dfs.base.codec` value."""
-        return (self.epoch, tuple(sorted(self.pushed.items())), self.journals, self.complete)
+        more = () if self.confirmed is None else (self.confirmed,)
+        return (self.epoch, tuple(sorted(self.pushed.items())), self.journals, self.complete, *more)
 
     @classmethod
     def from_fields(cls, value: Any) -> "MetadataProgress":
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         try:
-            epoch, pushed, journals, complete = value
+            epoch, pushed, journals, complete, *more = value
             found = cls(
                 epoch,
                 dict(pushed),
                 tuple((volume, tuple(m), version, held) for volume, m, version, held in journals),
                 complete,
+                *map(tuple, more),
             )
             good = (
                 type(epoch) is int
                 and type(complete) is bool
+                and all(type(volume) is bytes for volume in found.confirmed or ())
                 and all(type(b) is int and _is_bitmap(x) for b, x in found.pushed.items())
                 and all(
                     type(volume) is bytes
@@ -123,9 +131,13 @@ class ChunkProgress:
     complete: bytes  # bitmap
     # bitmap of the partitions whose incoming fragments, of all schemes, are here; b"" for none
     fragments: bytes = b""
+    # only after an amendment: the server is fenced, and has nothing left to hand over
+    handed_over: bool | None = None
 
     def fields(self) -> tuple[Any, ...]:
         """As a `dfs.base.codec` value."""
+        if self.handed_over is not None:
+            return (self.epoch, self.complete, self.fragments or bitmap(()), self.handed_over)
         return (self.epoch, self.complete, *filter(None, [self.fragments]))
 
     @classmethod
@@ -133,9 +145,10 @@ class ChunkProgress:
         """From a decoded value; raises `RemoteProtocolError` if it is not one."""
         if not (
             type(value) is tuple
-            and len(value) in (2, 3)
+            and len(value) in (2, 3, 4)
             and type(value[0]) is int
-            and all(map(_is_bitmap, value[1:]))
+            and all(map(_is_bitmap, value[1:3]))
+            and all(type(flag) is bool for flag in value[3:])
         ):
             raise RemoteProtocolError("malformed chunk progress report")
         return cls(*value)
@@ -195,6 +208,14 @@ class TransitionRules:
         """
         return down <= parity and len({m.node(x).host for x in emptied}) <= 1
 
+    def confirmed(self, volume: bytes, volumes: Collection[bytes]) -> bool:
+        """Whether no config from before an amendment can still be chosen in a journal."""
+        return volume in volumes
+
+    def handed_over(self, m: ClusterMap, report: ChunkProgress | None) -> bool:
+        """Whether an interim server has passed on the data that no new replica pulls from it."""
+        return report is not None and report.epoch >= m.epoch and bool(report.handed_over)
+
     def since(self, m: ClusterMap, role: str, partition: int) -> int:
         """The first epoch whose reports count for the partition."""
         return m.last_change(role, partition)
@@ -212,7 +233,7 @@ class Blockers:
     reasons: tuple[str, ...]  # messages for the operator
 
     def __bool__(self) -> bool:
-        return bool(self.partitions or self.journals)
+        return bool(self.partitions or self.journals or self.reasons)
 
 
 def blockers_of(
@@ -221,16 +242,20 @@ def blockers_of(
     reports: Mapping[int, Any],
     rules: TransitionRules = RULES,
     away: Collection[int] = (),
+    lost: Collection[int] = (),
 ) -> Blockers:
     """What the role's current phase waits for, which is exactly what a forced step would lose.
 
     `reports` has a `MetadataProgress` or a `ChunkProgress` per node number. `away` lists the
-    chunkservers that gossip considers dead. Raises `ConfigError` if the role is not in transition.
+    chunkservers that gossip considers dead, and `lost` the departing ones that are given up.
+    Raises `ConfigError` if the role is not in transition.
     """
     if not m.phase(role):
         raise ConfigError(f"no {role} replicas are moving in epoch {m.epoch}")
     if role == CHUNK:
-        return _chunks(m, reports, rules, away)
+        return _chunks(m, reports, rules, away, lost)
+    if m.marks.epoch:  # COMPAT(0.3): its reports omit the journals of redirected partitions
+        reports = {x: report for x, report in reports.items() if report.confirmed is not None}
     return (
         _phase_1_blockers(m, reports, rules)
         if m.phase(role) == 1
@@ -284,6 +309,7 @@ def _phase_1_blockers(
                 waits.push(p, gaps)
             if unlisted:
                 waits.listing(p, [a for a in fenced if not reports[a].complete])
+    _await_listings(m, reports, rules, waits)
     return waits.result(*_journals(m, reports, rules))
 
 
@@ -291,7 +317,9 @@ def _phase_2_blockers(
     m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules
 ) -> Blockers:
     waits = _Waits(m)
-    for p in m.changed(METADATA):
+    _await_listings(m, reports, rules, waits)
+    # The old replicas of a cancelled move were never read, so they need no fence.
+    for p in () if m.marks.epoch else m.changed(METADATA):
         old = m.old_replicas(METADATA, p)
         fenced = _fenced(m, METADATA, p, old, reports, rules)
         if len(fenced) < min(rules.read_fenced(m), len(old)):
@@ -300,11 +328,23 @@ def _phase_2_blockers(
     return waits.result(*_journals(m, reports, rules))
 
 
+def _await_listings(
+    m: ClusterMap, reports: Mapping[int, MetadataProgress], rules: TransitionRules, waits: "_Waits"
+) -> None:
+    """Wait until every journal of the redirected partitions is in some report."""
+    for p in filter(m.is_redirected, range(PARTITIONS if m.marks.epoch else 0)):
+        source = m.read_replicas(METADATA, p)
+        fenced = _fenced(m, METADATA, p, source, reports, rules)
+        if len(fenced) < min(rules.witnesses(m), len(source)):
+            waits.fence(p, [a for a in source if a not in fenced], reports)
+
+
 def _chunks(
     m: ClusterMap,
     reports: Mapping[int, ChunkProgress],
     rules: TransitionRules,
     away: Collection[int],
+    lost: Collection[int],
 ) -> Blockers:
     waits = _Waits(m)
     missed = set(away).difference(m.out(CHUNK))
@@ -317,6 +357,8 @@ def _chunks(
         if enough and (missed or any(x in away for x in old)) and rules.kept(m, losers):
             continue
         saved = enough and any(rules.saved(reports[x].complete, p) for x in fenced if x in old)
+        if enough and any(x in lost for x in losers):  # a lost server has nothing to save
+            saved = saved or rules.kept(m, (x for x in losers if x not in lost))
         for b in new:
             if b in old or (b in away and saved):
                 continue
@@ -327,16 +369,46 @@ def _chunks(
                 waits.fill(p, b)
     for scheme in m.schemes:
         for p in m.changed_stripes(scheme):
-            for b in _awaited_homes(m, scheme, p, rules, away):
+            for b in _awaited_homes(m, scheme, p, rules, away, lost):
                 if not _fenced(m, CHUNK, p, (b,), reports, rules):
                     waits.fence(p, [b], reports)
                 elif not rules.rebuilt(reports[b], p):
                     waits.fill(p, b)
-    return waits.result([], [])
+    words = list(_interim_blockers(m, reports, rules, away, lost))
+    down = [x for x in m.leaving if x in away and x not in lost]
+    if down and waits.result([], words):
+        words.append(
+            f"the removal waits up to an hour for {_names(m, down)}, which may have the last"
+            " replica of some data: start it, or repeat the removal with --lost"
+        )
+    return waits.result([], words)
+
+
+def _interim_blockers(
+    m: ClusterMap,
+    reports: Mapping[int, ChunkProgress],
+    rules: TransitionRules,
+    away: Collection[int],
+    lost: Collection[int],
+) -> Iterable[str]:
+    """Name the servers that must still hand over what an abandoned placement gave them.
+
+    A server that stays a member can do that later. It is not awaited while it is down, or, unless
+    it is being emptied, while a receiver may be down.
+    """
+    for x in sorted(m.interim_servers.difference(lost)):
+        excused = x not in m.leaving and (x in away or (away and rules.kept(m, [x])))
+        if not excused and not rules.handed_over(m, reports.get(x)):
+            yield f"node {m.name_of(x)} has not handed over all chunks"
 
 
 def _awaited_homes(
-    m: ClusterMap, scheme: Scheme, p: int, rules: TransitionRules, away: Collection[int]
+    m: ClusterMap,
+    scheme: Scheme,
+    p: int,
+    rules: TransitionRules,
+    away: Collection[int],
+    lost: Collection[int],
 ) -> list[int]:
     """The homes of a partition's fragments that must be complete."""
     old, new = m.old_fragment_homes(scheme, p), m.fragment_homes(scheme, p)
@@ -345,7 +417,7 @@ def _awaited_homes(
     spared = rules.spared(m, scheme.m, sum(b in away for b in new), emptied)
     if emptied and spared:
         return [b for b in new if b not in away]
-    return [b for a, b in moves if b not in away or a in emptied]
+    return [b for a, b in moves if b not in away or (a in emptied and a not in lost)]
 
 
 def _fenced(
@@ -369,9 +441,11 @@ def _journals(
         for volume, members, version, held in reports[number].journals:
             found.setdefault(volume, {})[number] = (members, version, held)
     volumes, reasons = [], []
+    fresh = (report for report in reports.values() if report.epoch >= m.marks.epoch)
+    confirmed = {volume for report in fresh for volume in report.confirmed or ()}
     for volume in sorted(found):
         partition = partition_of(digest(volume))
-        if not m.old_replicas(METADATA, partition):
+        if not m.old_replicas(METADATA, partition) and not m.is_redirected(partition):
             continue
         known = found[volume]
         replicas = m.replicas(METADATA, partition)
@@ -392,6 +466,9 @@ def _journals(
                 f" {len(holders)} of {needed} new replicas: waiting for"
                 f" {_names(m, [b for b in replicas if b not in holders])}"
             )
+        elif m.is_redirected(partition) and not rules.confirmed(volume, confirmed):
+            volumes.append(volume)
+            reasons.append(f"the journal of volume {volume.hex()} has not confirmed its replicas")
     return volumes, reasons
 
 

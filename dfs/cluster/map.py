@@ -7,7 +7,8 @@ erasure coding scheme adds a stripe table (`stripes.py`), which moves together w
 
 Replicas move from the old table A to the new table B in a `Transition` of a few epochs: `begin`,
 then `advance` twice for metadata and `finish_chunks` for chunks. `joint_quorum.py` decides when
-each step is safe, and `mapformat.py` defines the encoding.
+each step is safe, and `mapformat.py` defines the encoding. Another `begin` amends a transition
+(`amendments.py`).
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -17,6 +18,7 @@ from itertools import chain
 from dfs.base.hashing import DIGEST_SIZE, PARTITIONS, digest, partition_of
 from dfs.base.ids import NODE_BITS, Scheme
 from dfs.cluster.address import nowhere
+from dfs.cluster.amendments import AmendmentMarks, move_chunks, move_metadata
 from dfs.cluster.mapformat import MAX_SCHEMES, MapContent, decode, encode, validate
 from dfs.cluster.node import (
     CHUNK,
@@ -30,7 +32,7 @@ from dfs.cluster.node import (
     Transition,
 )
 from dfs.cluster.placement import Calibrated, Placer
-from dfs.cluster.stripes import first_table, next_table, refusal, refusal_of_change
+from dfs.cluster.stripes import first_table, irreplaceable, next_table, refusal, refusal_of_change
 from dfs.cluster.tables import candidates, differing, in_order, kept_weights, named_in, place, touch
 from dfs.cluster.voting import first_voters, next_voters
 from dfs.errors import ConfigError, Corrupt
@@ -58,6 +60,7 @@ class ClusterMap(MapContent):
     n: int = field(init=False)
     w: int = field(init=False)
     digest: bytes = field(init=False, repr=False)
+    marks: AmendmentMarks = field(init=False, repr=False)
     _encoded: bytes = field(init=False, repr=False)
     _by_number: dict[int, ClusterNode] = field(init=False, repr=False)
     _by_scheme: dict[Scheme, StripeTable] = field(init=False, repr=False)
@@ -78,6 +81,7 @@ class ClusterMap(MapContent):
         set_(self, "w", self.params.w)
         set_(self, "_by_number", {node.number: node for node in self.nodes})
         validate(self)
+        set_(self, "marks", AmendmentMarks.read(self.banned))
         set_(self, "_by_scheme", {table.scheme: table for table in self.stripes})
         set_(self, "_changed_stripes", {table.scheme: table.changed() for table in self.stripes})
         set_(self, "_encoded", encode(self))
@@ -150,7 +154,7 @@ class ClusterMap(MapContent):
             prev_hash=self.digest,
             nodes=members,
             voters=first_voters(members, voters),
-            banned=tuple(sorted(self.banned + gone)),
+            banned=AmendmentMarks().written_to(self.banned + gone),
             tables=tables,
             changes=(
                 touch(self.changes[0], moved[0], self.epoch + 1),
@@ -185,7 +189,7 @@ class ClusterMap(MapContent):
 
     def check_scheme(self, scheme: Scheme) -> None:
         """Raise `ConfigError` if the failure domains cannot carry the scheme."""
-        if reason := refusal(self.chunkservers(), scheme):
+        if reason := refusal(self.stripe_servers(scheme), scheme):
             out = ", ".join(map(self.name_of, self.out(CHUNK)))
             raise ConfigError(
                 f"{reason}: {out and f'bring {out} back in, '}add hosts or disks, or choose a"
@@ -216,35 +220,38 @@ class ClusterMap(MapContent):
         self,
         nodes: Iterable[ClusterNode],
         *,
-        leaving: Iterable[int] = (),
+        leaving: Iterable[int] | None = None,
         voters: Sequence[int] | None = None,
         out: tuple[Collection[int], Collection[int]] | None = None,
         bend: bool = True,
         params: ReplicationParams | None = None,
+        origin: "ClusterMap | None" = None,
     ) -> "ClusterMap":
-        """The next map, which starts the transition to the placement for `nodes`.
+        """The next map, which starts or redirects the transition to the placement for `nodes`.
 
         `nodes` are all future members. The nodes in `leaving` get weight 0, and the last step
         removes and bans them. A role whose replicas do not change is done at once. `voters` may
         differ from the current voters by one node, and defaults to `next_voters`. `out` lists the
-        nodes that are out in each role, and defaults to the current ones. For `bend`, see
-        `tables.place`. New `params` come from `growth.raised`. Raises `ConfigError` if a transition
-        is in progress or the change is invalid.
+        nodes that are out in each role. Like `leaving`, it defaults to the current ones. For
+        `bend`, see `tables.place`. New `params` come from `growth.raised`. The placement stays
+        close to that of `origin`, by default this map. Raises `ConfigError` for an invalid change.
         """
-        self._require_stable()
-        going = tuple(sorted(set(leaving)))
+        if params not in (None, self.params):
+            self._require_stable()
+        origin = origin or self
+        going = self.leaving if leaving is None else tuple(sorted(set(leaving)))
         members = self._members(nodes, going)
         if out is None:
             out = self.out(METADATA), self.out(CHUNK)
-        kept = kept_weights(self.nodes, self.calibrated, members)
+        kept = kept_weights(origin.nodes, origin.calibrated, members)
         widths = self.copies(METADATA), self.copies(CHUNK)
         params = params or self.params
         tables, calibrated = place(members, params, kept, out, bend=bend, narrowest=widths)
-        stripes = self._next_stripes(members, tables[1])
-        moved = [set(differing(a, b)) for a, b in zip(self.tables, tables, strict=True)]
-        moved[1].update(*(table.changed() for table in stripes))
-        old = [rows if some else None for rows, some in zip(self.tables, moved, strict=True)]
-        at_once = old[0] is None and old[1] is None
+        if self.transition is not None and self._keeps_metadata(members, out[0]):
+            # Recalibration alone must not restart the move of the metadata.
+            weights = kept_weights(self.nodes, self.calibrated, members)[0]
+            tables, calibrated = (self.tables[0], tables[1]), (weights, calibrated[1])
+        stripes = self._next_stripes(members, tables[1], origin)
         if voters is None:
             voters = next_voters(members, self.voters, going, out[0])
         elif len(set(voters) ^ set(self.voters)) > 1:
@@ -252,22 +259,47 @@ class ClusterMap(MapContent):
                 f"voters change one per epoch: {sorted(voters)} differ from "
                 f"{list(self.voters)} in more than one node; add or remove one"
             )
-        still = [v for v in self.voters if v in going]
-        if still and at_once:  # it would end with this very map; see `shift_voters`
+        return self.moved_to(
+            members, going, tuple(sorted(voters)), tables, calibrated, stripes, params=params
+        )
+
+    def moved_to(
+        self,
+        nodes: tuple[ClusterNode, ...],
+        leaving: Row,
+        voters: Row,
+        tables: tuple[Table, Table],
+        calibrated: tuple[Calibrated, Calibrated],
+        stripes: tuple[StripeTable, ...],
+        *,
+        params: ReplicationParams | None = None,
+    ) -> "ClusterMap":
+        """The second half of `begin`, for a given placement. Voters repeat it to check a map."""
+        metadata = move_metadata(self, tables[0])
+        chunks = move_chunks(self, tables[1], stripes, leaving)
+        still = [v for v in self.voters if v in leaving]
+        if still and not (metadata.old or chunks.old):  # it would end at once; see `shift_voters`
             names = ", ".join(self.node(v).name for v in still)
             raise ConfigError(
                 f"{names} still vote on the cluster map: drain these nodes first, then remove them"
             )
         return self._step(
             params=params,
-            nodes=members,
-            voters=tuple(sorted(voters)),
+            nodes=nodes,
+            voters=voters,
             tables=tables,
             calibrated=calibrated,
-            transition=Transition(1 if old[0] is not None else 2, old[0], old[1], going),
-            moved=moved,
-            stripes=stripes,
+            transition=Transition(metadata.phase, metadata.old, chunks.old, leaving),
+            moved=[metadata.fenced, chunks.fenced],
+            stripes=chunks.stripes,
+            marks=AmendmentMarks(metadata.amended, chunks.interim),
         )
+
+    def _keeps_metadata(self, members: Sequence[ClusterNode], out: Collection[int]) -> bool:
+        """Whether the same nodes, with the same weights and domains, will store the metadata."""
+        after = [x for x in members if x.weight(METADATA) > 0 and x.number not in out]
+        before = named_in(self.tables[0], self.nodes)
+        return candidates(after, METADATA) == candidates(before, METADATA)
 
     def _require_stable(self) -> None:
         if self.transition is not None:
@@ -276,18 +308,25 @@ class ClusterMap(MapContent):
                 "`dfs cluster status` shows no transition, then try again"
             )
 
-    def _next_stripes(self, members: Sequence[ClusterNode], rows: Table) -> tuple[StripeTable, ...]:
+    def _next_stripes(
+        self, members: Sequence[ClusterNode], rows: Table, origin: "ClusterMap | None" = None
+    ) -> tuple[StripeTable, ...]:
         """The stripe tables for the servers of the next chunk table, `rows`."""
-        before, after = self.chunkservers(), named_in(rows, members)
+        servers, tables = named_in(rows, members), []
+        out = [x for x in members if x.weight(CHUNK) > 0 and x not in servers]
         for scheme in self.schemes:
+            start = origin if origin and scheme in origin.schemes else self
+            table, before = start.stripes[start.schemes.index(scheme)], start.stripe_servers(scheme)
+            kept = irreplaceable(table, servers, out)
+            after = in_order([*servers, *(x for x in out if x.number in kept)])
             if reason := refusal_of_change(before, after, scheme):
                 raise ConfigError(
                     f"this change would leave too few chunkservers: {reason}. Add a replacement in"
                     " the same change, or convert the volumes and run"
                     f" `dfs cluster erasure --disable {scheme}`"
                 )
-        out = {x.number for x in members if x.weight(CHUNK) > 0} - {x.number for x in after}
-        return tuple(next_table(table, before, after, out) for table in self.stripes)
+            tables.append(next_table(table, before, after, {x.number for x in out} - kept.keys()))
+        return tuple(tables)
 
     def advance(self) -> "ClusterMap":
         """The next map, with the metadata side one phase on: 1 -> 2 -> done.
@@ -339,6 +378,20 @@ class ClusterMap(MapContent):
         return self.advance() if role == METADATA else self.finish_chunks()
 
     @property
+    def leaving(self) -> Row:
+        """The members that the present transition removes."""
+        return () if self.transition is None else self.transition.leaving
+
+    @property
+    def interim_servers(self) -> frozenset[int]:
+        """The chunkservers that may have data from a placement that an amendment has abandoned."""
+        return self.marks.servers
+
+    def is_redirected(self, partition: int) -> bool:
+        """Whether a partition's journals may be on, or on their way to, abandoned replicas."""
+        return 0 < self.marks.epoch <= self.last_change(METADATA, partition)
+
+    @property
     def leaving_voters(self) -> Row:
         """Voters that the present transition drops."""
         if self.transition is None:
@@ -368,6 +421,9 @@ class ClusterMap(MapContent):
             calibrated=self.calibrated,
             transition=after,
             moved=[self.moving(r) if r == role else () for r in ROLES],
+            marks=AmendmentMarks(0, self.marks.servers)
+            if role == METADATA
+            else AmendmentMarks(self.marks.epoch),
         )
 
     def _step(
@@ -381,10 +437,11 @@ class ClusterMap(MapContent):
         moved: Sequence[Iterable[int]],
         params: ReplicationParams | None = None,
         stripes: tuple[StripeTable, ...] = (),
+        marks: AmendmentMarks | None = None,
     ) -> "ClusterMap":
         """The map of the next epoch; it removes and bans departing nodes if both roles are done."""
         epoch = self.epoch + 1
-        banned = self.banned
+        banned = self.banned if marks is None else marks.written_to(self.banned)
         stripes = stripes or self.stripes
         later: Transition | None = transition
         if transition.metadata is None and transition.chunk is None:
@@ -463,7 +520,7 @@ class ClusterMap(MapContent):
     @property
     def removed(self) -> tuple[tuple[int, bytes], ...]:
         """(number, node id) of the nodes that were removed."""
-        return tuple(entry for entry in self.banned if entry[0] != OPERATOR)
+        return tuple(entry for entry in self.banned if entry[0] >= 0)
 
     @property
     def operators(self) -> frozenset[bytes]:
@@ -579,6 +636,11 @@ class ClusterMap(MapContent):
     def chunkservers(self) -> tuple[ClusterNode, ...]:
         """The members that accept chunks: those that are neither drained nor out."""
         return named_in(self.tables[1], self.nodes)
+
+    def stripe_servers(self, scheme: Scheme) -> tuple[ClusterNode, ...]:
+        """The `chunkservers`, and the servers that are out but that the scheme cannot spare."""
+        table = self._by_scheme.get(scheme)
+        return named_in(self.tables[1] + (table.rows if table else ()), self.nodes)
 
     @property
     def schemes(self) -> tuple[Scheme, ...]:

@@ -64,7 +64,7 @@ class MapContent:
     nodes: tuple[ClusterNode, ...]  # in the order of their numbers
     voters: tuple[int, ...]  # the nodes that agree on the next map
     banned: tuple[tuple[int, bytes], ...]  # (number, node id) of nodes that were removed
-    # and (OPERATOR, id), see `ClusterMap.with_operators`
+    # and (OPERATOR, id), see `ClusterMap.with_operators`, and the `AmendmentMarks`
     tables: tuple[Table, Table] = field(repr=False)  # metadata, chunk; B during a transition
     changes: tuple[tuple[int, ...], tuple[int, ...]] = field(repr=False)
     transition: Transition | None = field(default=None, repr=False)

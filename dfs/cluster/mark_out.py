@@ -7,7 +7,8 @@ full redundancy cannot be restored.
 Moving data is useless after a switch failure, a power cut or a network partition. No node is
 therefore marked out when more than a quarter of the nodes and of the hosts are down, when a whole
 zone or rack of several hosts is down (Ceph's `mon_osd_down_out_subtree_limit`), or when replicas
-would end up in fewer failure domains. The same holds for the fragments of erasure-coded chunks.
+would end up in fewer failure domains. A server that a scheme cannot spare is marked out for
+its replicas, and stays the home of its fragments.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -16,9 +17,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from dfs.base.formatting import count
-from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode
-from dfs.cluster.stripe_domains import DomainTree
-from dfs.cluster.stripes import refusal_of_change
+from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
+from dfs.cluster.stripes import irreplaceable
 
 Member = tuple[int, str]  # number, role
 GONE, HERE = frozenset({"dead", "left"}), frozenset({"alive"})
@@ -155,21 +155,23 @@ def decide(
             else:
                 shall[role].update(away[role])
     return MarkOutDecision(
-        (frozenset(shall[METADATA]), frozenset(shall[CHUNK])), _merge_reasons(waits)
+        (frozenset(shall[METADATA]), frozenset(shall[CHUNK])),
+        (*_merge_reasons(waits), *_unrebuilt_fragments(m, shall[CHUNK])),
     )
 
 
 def obstacles(
     m: ClusterMap, away: Mapping[Member, float], rules: MarkOutRules = RULES
 ) -> tuple[str, ...]:
-    """The reasons why these members will not be marked out, however long they stay down."""
+    """The reasons why the data of these members will not be restored while they stay down."""
     waits: dict[str, str] = {}
     for role in ROLES:
         members = [x.number for x in m.nodes if x.weight(role) > 0 and x.number not in m.out(role)]
         gone = {x: away[x, role] for x in members if (x, role) in away}
         if gone and (problem := _problem(m, role, members, gone, rules)):
             waits[role] = problem
-    return _merge_reasons(waits)
+    out = [] if CHUNK in waits else [number for number, role in away if role == CHUNK]
+    return (*_merge_reasons(waits), *_unrebuilt_fragments(m, out))
 
 
 def _merge_reasons(waits: Mapping[str, str]) -> tuple[str, ...]:
@@ -250,38 +252,23 @@ def _problem(
     if role == METADATA:
         # A transition needs the read, write and journal quorums of the old replicas.
         needed = max(m.w, m.params.r, m.n - m.w + 1, m.n // 2 + 1)
-        lost = sum(len(set(row) - away.keys()) < min(needed, len(row)) for row in m.tables[0])
+        rows = m.transition.metadata if m.transition and m.phase(role) == 1 else None
+        lost = sum(len(set(x) - away.keys()) < min(needed, len(x)) for x in rows or m.tables[0])
         if lost:
             return (
                 f"{count(lost, 'metadata partition')} have no quorum without {names}, and cannot "
                 "move: bring one of them back"
             )
-    return _stripe_problem(m, stay, away, names) if role == CHUNK else ""
-
-
-def _stripe_problem(
-    m: ClusterMap, stay: Sequence[ClusterNode], away: Collection[int], names: str
-) -> str:
-    """Return why the fragments of the chunkservers that are down cannot be rebuilt, or ""."""
-    before = m.chunkservers()
-    for table in m.stripes:
-        scheme = table.scheme
-        if reason := refusal_of_change(before, stay, scheme):
-            return f"without {names}, {reason}: bring it back or replace it"
-        old, new = DomainTree(before, scheme).spread, DomainTree(stay, scheme).spread
-        for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
-            if now <= scheme.m < then:
-                return (
-                    f"without {names}, erasure coding {scheme} would not survive the loss of a"
-                    f" {what}: bring it back, replace it, or accept that and take the node out"
-                    " permanently with `dfs cluster node drain`"
-                )
-        if lost := sum(sum(x in away for x in row) > scheme.m for row in table.rows):
-            return (
-                f"without {names}, the {scheme} fragments of {count(lost, 'partition')} cannot be"
-                " rebuilt: bring one of them back"
-            )
     return ""
+
+
+def _unrebuilt_fragments(m: ClusterMap, out: Collection[int]) -> Iterable[str]:
+    """Say why the fragments of chunkservers that are out cannot be rebuilt elsewhere."""
+    for table in m.stripes:
+        stay = [node for node in m.chunkservers() if node.number not in out]
+        if kept := irreplaceable(table, stay, [m.node(number) for number in sorted(out)]):
+            names = ", ".join(map(m.name_of, kept))
+            yield f"without {names}, {next(iter(kept.values()))}: bring it back or replace it"
 
 
 def _in_grace_period(m: ClusterMap, away: Mapping[int, float], moment: float) -> str:

@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import SYSTEM_VOLUME
+from dfs.cluster.amendments import AmendmentMarks
 from dfs.cluster.eras import ERA, era_of
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap, ClusterNode, Row, Transition
 from dfs.cluster.node import same_replicas
@@ -48,7 +49,7 @@ def recovered(
         prev_hash=m.digest,
         nodes=nodes,
         voters=(leader,),
-        banned=tuple(sorted(m.banned + gone)),
+        banned=AmendmentMarks().written_to(m.banned + gone),
         tables=tables,
         changes=((epoch,) * PARTITIONS, (epoch,) * PARTITIONS),
         transition=Transition(1 if old[0] else 2, old[0], old[1], ()) if any(old) else None,
@@ -60,6 +61,8 @@ def recovered(
 def holders(m: ClusterMap, role: str, partition: int, among: Collection[int]) -> Row:
     """The nodes in `among` that hold a partition, excluding new replicas that are incomplete."""
     replicas = (*m.old_replicas(role, partition), *m.read_replicas(role, partition))
+    if role == METADATA and m.is_redirected(partition):  # a cancelled move never filled its target
+        replicas = m.read_replicas(role, partition)
     return tuple(number for number in dict.fromkeys(replicas) if number in among)[: m.n]
 
 

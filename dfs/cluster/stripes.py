@@ -1,6 +1,7 @@
 """The stripe tables of erasure coding schemes: which servers can carry one, and how it changes.
 
-`servers` are always the chunkservers that store data: those that have a weight and are not out.
+`servers` are always the chunkservers that store data: those that have a weight and are not out,
+and those that are out but `irreplaceable`.
 """
 
 from collections import Counter
@@ -13,6 +14,7 @@ from dfs.base.ids import Scheme
 from dfs.cluster.node import ClusterNode, StripeTable, Table
 from dfs.cluster.stripe_domains import DomainTree
 from dfs.cluster.stripe_placement import StripePlacer
+from dfs.cluster.tables import named_in
 
 
 def refusal(servers: Sequence[ClusterNode], scheme: Scheme) -> str:
@@ -43,6 +45,34 @@ def refusal_of_change(
         if new.host <= max(scheme.m, old.host) and new.server <= old.server:
             return ""
     return reason
+
+
+def irreplaceable(
+    table: StripeTable, servers: Sequence[ClusterNode], out: Sequence[ClusterNode]
+) -> dict[int, str]:
+    """The numbers of the servers that keep their positions although they are `out`, and why."""
+    if not (down := named_in(table.rows, out) if out else ()):
+        return {}
+    scheme, numbers = table.scheme, {x.number for x in down}
+    if lost := sum(sum(x in numbers for x in row) > scheme.m for row in table.rows):
+        reason = f"the {scheme} fragments of {count(lost, 'partition')} cannot be rebuilt"
+        return dict.fromkeys(sorted(numbers), reason)
+    found, before = {}, [*servers, *down]
+    for node in down:
+        after = [x for x in before if x is not node]
+        if reason := refusal_of_change(before, after, scheme) or _weakening(before, after, scheme):
+            found[node.number] = reason
+        else:
+            before = after
+    return found
+
+
+def _weakening(before: Sequence[ClusterNode], after: Sequence[ClusterNode], scheme: Scheme) -> str:
+    old, new = DomainTree(before, scheme).spread, DomainTree(after, scheme).spread
+    for what, now, then in (("zone", old.zone, new.zone), ("rack", old.rack, new.rack)):
+        if now <= scheme.m < then:
+            return f"erasure coding {scheme} would not survive the loss of a {what}"
+    return ""
 
 
 @lru_cache(maxsize=8)

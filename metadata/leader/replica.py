@@ -297,15 +297,15 @@ class VolumeReplica:
         self.tail = JournalTail()
         self._wake_watchers()
 
-    async def configure(self, members: tuple[int, ...]) -> None:
-        """Change the journal's members, and return when that is chosen.
+    async def configure(self, members: tuple[int, ...], *, confirm: bool = False) -> bool:
+        """Change the journal's members, and return whether an entry was chosen for that.
 
         Raises the errors of a commit. The journal then prepares at the new members, and this node
-        stops leading if it is not among them.
+        stops leading if it is not among them. With `confirm`, unchanged members get an entry too.
         """
         term, journal = self.current_term(), self.journal
-        if self._configuring or set(journal.members) == set(members):
-            return
+        if self._configuring or (set(journal.members) == set(members) and not confirm):
+            return False
         self._configuring = True
         try:
             added = tuple(member for member in members if member not in journal.members)
@@ -315,3 +315,4 @@ class VolumeReplica:
             await term.execute(Configure(journal.config_version + 1, members, keeps))
         finally:
             self._configuring = False
+        return True

@@ -841,10 +841,10 @@ class VolumeDispatcher:
         user: RestrictedUser | None,
     ) -> Reply:
         """Serve a request for a volume that has no journal here: it is moving here, or absent."""
-        new = self._get_map().volume_replicas(volume)
-        # No volume is created while replicas move, so a majority of the old replicas decides.
-        deciding = self._get_map().old_replicas(METADATA, partition_of(digest(volume))) or new
-        replicas = tuple(dict.fromkeys((*deciding, *new)))
+        current, partition = self._get_map(), partition_of(digest(volume))
+        # No volume is created while replicas move, so the replicas that are read know all volumes.
+        deciding = current.read_replicas(METADATA, partition)
+        replicas = tuple(dict.fromkeys(sum(current.write_sets(METADATA, partition), ())))
         if self._number not in replicas:
             raise NotHome(
                 f"node {self._number} is not a replica of volume {volume.hex()}:"

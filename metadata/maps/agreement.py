@@ -201,8 +201,10 @@ class MapService:
         if self._number not in journal.members:
             journal.hand_over()
             return
-        if len(self._counted) > KEPT:
-            self._counted = self._counted[-KEPT:]
+        # A change can be cancelled only while the map before it is kept.
+        stable = [at for at, (*_, m) in enumerate(self._counted) if m.transition is None]
+        if (first := min([len(self._counted) - KEPT, *stable[-1:]])) > 0:
+            self._counted = self._counted[first:]
             # the entry that the journal then begins with is one that counts
             await journal.trim(self._counted[0][0])
         if set(journal.members) == set(newest.voters):

@@ -20,6 +20,7 @@ from dfs.cluster.joint_quorum import (
     TransitionRules,
     blockers_of,
 )
+from dfs.cluster.lost_nodes import LostNodes
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import ClusterNode
 from dfs.env import Env, Handler, Priority, Reply, RequestContext
@@ -65,6 +66,7 @@ class MapDriver:
         self._logged: tuple[str, float] = ("", 0.0)
         self.waiting: tuple[str, ...] = ()  # messages that say what blocks the transition
         self.steps = 0
+        self._silence = LostNodes()
 
     def handlers(self) -> dict[str, Handler]:
         """`map.progress() -> MetadataProgress`, `map.waiting() -> (epoch, phases, reasons)`."""
@@ -91,6 +93,7 @@ class MapDriver:
         """Drive transitions until cancelled."""
         while True:
             current = self._keeper()
+            self._silence.note(filter(self.is_gone, current.leaving), self._env.clock.monotonic())
             if current.transition is None:
                 self.waiting = ()
                 await self._keeper.wait_for(current.epoch + 1)
@@ -128,7 +131,8 @@ class MapDriver:
                 continue
             reports = await self._ask_all(current, role)
             gone = frozenset(node.number for node in current.nodes if self.is_gone(node.number))
-            missing = blockers_of(current, role, reports, self.rules, gone)
+            lost = self._silence.lost(current, CHUNK, self._env.clock.monotonic())
+            missing = blockers_of(current, role, reports, self.rules, gone, lost)
             if missing:
                 reasons += missing.reasons
                 continue

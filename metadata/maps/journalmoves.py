@@ -5,6 +5,11 @@ from the map. If it does not, the other members take over after staggered delays
 proposed only when a majority of the new members responds and has the map, because the volume would
 otherwise be unavailable until they arrive.
 
+After an amendment, a config entry for the abandoned replicas may still be undecided, or a node with
+the old map may be about to propose one. Each affected journal is therefore *confirmed* by a new
+entry, even if its members are right. That entry takes the version that earlier proposals need. A
+later proposal is prevented because it first asks a majority of the members for their epochs.
+
 A former member announces its last entry until all new members acknowledge it, and redirects clients
 to them. `progress` reports this node's journals during a transition.
 
@@ -13,6 +18,8 @@ or whose move is unfinished (`VolumeSchedule`).
 """
 
 import logging
+import operator
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -21,7 +28,7 @@ from dfs.base.hashing import digest, partition_of
 from dfs.cluster.joint_quorum import JournalReport as JournalReport
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Env, Priority
-from dfs.errors import ConfigError, DfsError
+from dfs.errors import ConfigError, DfsError, NoQuorum
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.journal.schedule import VolumeSchedule
 from dfs.metadata.leader.routing import VolumeDispatcher
@@ -57,6 +64,7 @@ class JournalMoves:
         self._due: dict[bytes, float] = {}
         self._pause: dict[bytes, float] = {}
         self._moving: set[bytes] = set()
+        self._confirmed: dict[bytes, int] = {}  # volume -> epoch of the amendment
         self._handed = 0.0
         self.moved = 0
         self.waiting: dict[bytes, str] = {}
@@ -69,6 +77,8 @@ class JournalMoves:
                 if self._keeper().epoch != seen:
                     seen = self._keeper().epoch
                     schedule.visit_all()
+                    if not self._keeper().marks.epoch:
+                        self._confirmed.clear()
                 self._look(nursery, schedule)
                 with trio.move_on_after(POLL_INTERVAL):
                     await self._keeper.wait_for(seen + 1)
@@ -90,7 +100,8 @@ class JournalMoves:
                 if not journal.handed_over:
                     schedule.visit_soon(volume)
                 continue
-            if set(journal.members) == set(current.volume_replicas(volume)):
+            placed = set(journal.members) == set(current.volume_replicas(volume))
+            if placed and not self._is_unconfirmed(volume, current):
                 continue
             schedule.visit_soon(volume)
             since = wrong[volume] = self._since.get(volume, now)
@@ -112,18 +123,25 @@ class JournalMoves:
     async def _move(self, volume: bytes, current: ClusterMap) -> None:
         try:
             target = current.volume_replicas(volume)
-            unready = await self._unready(current, target)
-            if len(target) - len(unready) <= len(target) // 2:
-                self._later(volume, f"new replicas {unready} do not answer with this map yet")
-                return
             replica = self._volumes.find(volume)
             if replica is None:
                 return
+            members, version = replica.journal.members, replica.journal.config_version
+            epochs = {self._number: current.epoch}
+            if unready := await self._dissent(current, target, epochs, operator.ge):
+                self._later(volume, f"new replicas {unready} do not answer with this map yet")
+                return
+            if ahead := await self._dissent(current, members, epochs, self.rule_not_ahead):
+                raise NoQuorum(f"members {ahead} do not answer or have a newer map")
             if not replica.is_leader():
                 await replica.take_over()
             if self._keeper().volume_replicas(volume) != target:
                 return  # the map has changed, and the next check uses the new one
-            await replica.configure(target)
+            if replica.journal.config_version != version:
+                return  # the answers were about an older config
+            confirm = self._is_unconfirmed(volume, current)
+            if await replica.configure(target, confirm=confirm) and confirm:
+                self._confirmed[volume] = current.marks.epoch
             self.moved += 1
             log.info("volume %s moved to nodes %s", volume.hex(), target)
         except DfsError as e:
@@ -134,6 +152,19 @@ class JournalMoves:
         finally:
             self._moving.discard(volume)
 
+    def rule_not_ahead(self, theirs: int, ours: int) -> bool:
+        """A member with a newer map may have confirmed the journal on other replicas."""
+        return theirs <= ours
+
+    def _is_unconfirmed(self, volume: bytes, current: ClusterMap) -> bool:
+        pending = self._confirmed.get(volume, 0) < current.marks.epoch
+        return pending and current.is_redirected(partition_of(digest(volume)))
+
+    def confirmed(self) -> tuple[bytes, ...] | None:
+        """The volumes that this node has confirmed since the amendment; None without one."""
+        amended = self._keeper().marks.epoch
+        return tuple(v for v, at in self._confirmed.items() if at == amended) if amended else None
+
     def _later(self, volume: bytes, why: str) -> None:
         self.waiting[volume] = why
         pause = self._pause.get(volume, RETRY_DELAY[0])
@@ -141,27 +172,39 @@ class JournalMoves:
         self._due[volume] = self._env.clock.monotonic() + pause
         log.info("volume %s cannot move yet: %s", volume.hex(), why)
 
-    async def _unready(self, current: ClusterMap, target: tuple[int, ...]) -> list[int]:
-        """The new replicas that were not ready with this map, polled until a majority is."""
-        ready = {self._number} & set(target)
+    async def _dissent(
+        self,
+        current: ClusterMap,
+        nodes: tuple[int, ...],
+        epochs: dict[int, int],
+        agrees: Callable[[int, int], bool],
+    ) -> list[int]:
+        """Return [] once the epochs of a majority agree with ours, or else the other nodes.
+
+        `epochs` collects the answers, so that no node is asked twice.
+        """
+
+        def others() -> list[int]:
+            found = [x for x in nodes if x not in epochs or not agrees(epochs[x], current.epoch)]
+            return found if 2 * len(found) >= len(nodes) else []
 
         async def ask(number: int) -> None:
             try:
                 (_, _, node_id, epoch), _ = await self._env.rpc.call(
                     current.address(METADATA, number), "ping", timeout=PING, priority=Priority.HIGH
                 )
-                if epoch >= current.epoch and node_id == current.node(number).node_id:
-                    ready.add(number)
-                if len(ready) > len(target) // 2:
+                if node_id == current.node(number).node_id:
+                    epochs[number] = epoch
+                if not others():
                     nursery.cancel_scope.cancel()
             except (DfsError, ConfigError) as e:
                 log.debug("node %d: %s", number, e)
 
-        async with trio.open_nursery() as nursery:
-            for number in target:
-                if number != self._number:
+        if unasked := [number for number in others() if number not in epochs]:
+            async with trio.open_nursery() as nursery:
+                for number in unasked:
                     nursery.start_soon(ask, number)
-        return [number for number in target if number not in ready]
+        return others()
 
     async def progress(self) -> tuple[JournalReport, ...]:
         """Return (volume, members, version, held) for each local journal whose partition moves.
@@ -172,7 +215,10 @@ class JournalMoves:
         found: list[JournalReport] = []
         for volume in self._journals.volumes():
             journal = self._journals.get(volume)
-            if journal is None or not current.old_replicas(METADATA, partition_of(digest(volume))):
+            p = partition_of(digest(volume))
+            if journal is None or not (
+                current.old_replicas(METADATA, p) or current.is_redirected(p)
+            ):
                 continue
             found.append((volume, journal.members, journal.config_version, True))
         await self._journals.sync()

@@ -69,8 +69,9 @@ class NodeMembership:
         """This node's progress in a transition. The fence is read before what it must cover."""
         fenced = self.keeper.fenced
         pushed = self.rebalance.pushed
+        confirmed = self.moves.confirmed()
         journals = await self.moves.progress()
-        return MetadataProgress(fenced, pushed, journals, self.endings.complete())
+        return MetadataProgress(fenced, pushed, journals, self.endings.complete(), confirmed)
 
     def handlers(self) -> dict[str, Handler]:
         """`map.*`."""

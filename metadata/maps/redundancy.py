@@ -12,12 +12,14 @@ restart begins the waiting time again.
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any
 
 import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
 from dfs.base.ids import CLUSTER_SPACE
+from dfs.cluster.amendments import ChangeMustWait, can_redirect_metadata
 from dfs.cluster.change_plan import fragment_bytes
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import (
@@ -38,6 +40,7 @@ from dfs.env import Env, Priority
 from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
 from dfs.metadata.maps.agreement import MapService
+from dfs.rpc.amendment_support import require_amendments
 from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
@@ -121,9 +124,8 @@ class Redundancy(Worker):
             (*m, max(0.0, self._past.steady(m, after, now) - seconds))
             for m, seconds in back.items()
         )
-        if current.transition is not None:
-            self.progress = "waiting for the current cluster change to finish"
-            return 0
+        if not can_redirect_metadata(current):
+            decision = replace(decision, out=(frozenset(current.out(METADATA)), decision.out[1]))
         if decision.out == tuple(frozenset(current.out(role)) for role in ROLES):
             return 0
         return await self._change(current, decision)
@@ -189,6 +191,12 @@ class Redundancy(Worker):
     async def _change(self, current: ClusterMap, decision: MarkOutDecision) -> int:
         """Propose the map for a decision, and return the number of proposed maps."""
         if self._idle == (current.epoch, decision):
+            return 0
+        try:
+            await require_amendments(self._env.rpc, current)
+        except ChangeMustWait as e:
+            self._report["waits"] += (str(e),)
+            self.progress = str(e)
             return 0
         made = await self._env.processes.run(
             MAKE, current.encode(), *(tuple(sorted(out)) for out in decision.out)

@@ -2,8 +2,8 @@
 
 Placement is not recomputed: the tables are already validated, machines may round a logarithm
 differently, and partitions may be pinned. The checks cover what safety needs: the hash chain, one
-transition at a time with its steps in order, the epoch of each row's last change, one voter change
-at a time, and a permanent ban of removed IDs.
+transition with its steps and amendments in order, the epoch of each row's last change, one voter
+change at a time, and a permanent ban of removed IDs.
 """
 
 from dfs.cluster.eras import ERA
@@ -37,14 +37,13 @@ def check_step(old: ClusterMap, new: ClusterMap) -> None:
         _check_schemes(old, new)
         return
     if old.transition is not None:
-        _require(_onward(old, new), "a transition is in progress and the map is not its next step")
+        if not _onward(old, new):
+            _check_amendment(old, new)
         return
     _require(
         new.params == old.params or _is_raised(old, new),
         "the replication parameters cannot change, except to more replicas with majority quorums",
     )
-    differ = set(new.voters) ^ set(old.voters)
-    _require(len(differ) <= 1, f"voters change one per epoch, not {sorted(differ)} at once")
     _check_members(old, new)
     _check_rows(old, new)
 
@@ -86,12 +85,31 @@ def _onward(old: ClusterMap, new: ClusterMap) -> bool:
     return False
 
 
+def _check_amendment(old: ClusterMap, new: ClusterMap) -> None:
+    refusal = "a transition is in progress and the map is not its next step or an amendment"
+    try:
+        expected = old.moved_to(
+            new.nodes, new.leaving, new.voters, new.tables, new.calibrated, new.stripes
+        )
+    except ConfigError as e:
+        raise InvalidArgument(f"{refusal}: {e}") from e
+    _require(new == expected, refusal)
+    _check_members(old, new)
+
+
 def _check_members(old: ClusterMap, new: ClusterMap) -> None:
+    differ = set(new.voters) ^ set(old.voters)
+    _require(len(differ) <= 1, f"voters change one per epoch, not {sorted(differ)} at once")
+    for role in ROLES:
+        _require(
+            new.copies(role) >= old.copies(role), f"the number of {role} replicas cannot shrink"
+        )
     there = {node.number: node for node in new.nodes}
     gone = tuple((x.number, x.node_id) for x in old.nodes if x.number not in there)
     _require(new.transition is None or not gone, "nodes are dropped when the transition ends")
+    marks = new.marks if old.transition else old.marks
     _require(
-        new.banned == tuple(sorted(old.banned + gone)), "the banned nodes are not those removed"
+        new.banned == marks.written_to(old.banned + gone), "the banned nodes are not those removed"
     )
     used = {number for number, _ in old.banned}
     for before in old.nodes:
@@ -112,7 +130,6 @@ def _check_rows(old: ClusterMap, new: ClusterMap) -> None:
     moving = []
     for at, role in enumerate(ROLES):
         before, after = old.tables[at], new.tables[at]
-        _require(len(after[0]) >= len(before[0]), f"the number of {role} replicas cannot shrink")
         differ = [not same_replicas(a, b) for a, b in zip(before, after, strict=True)]
         if role == CHUNK:
             for p in _moving_stripes(old, new):

@@ -26,6 +26,12 @@ PINS = {
         "never": (0, "nobody takes over"),
         "nocalm": (0, "have no power, as many others"),
     },
+    "amendments": {
+        "no_hand_over": (1, "a synced chunk is lost"),
+        "journals_left": (1, "waited in vain"),
+        "unfilled_source": (1, "is lost"),
+        "dead_source": (3, "has not received all chunks"),
+    },
     "appends": {
         "again": (1, "A2:"),
         "fixed": (0, "A1:"),

@@ -552,15 +552,17 @@ def plan(
     type=SecondsType(),
     help="How long to wait for new nodes to start. [default: 30s; 10m on other machines]",
 )
+@click.option("-f", "--force", is_flag=True, help="Begin even if the data does not seem to fit.")
 def apply(
-    cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None
+    cluster_path: str | None, epoch: int, wait: float, start_timeout: float | None, force: bool
 ) -> JsonObject:
     """Apply the staged membership changes.
 
     The command refuses to run if the cluster map has changed since the plan was shown. New
     nodes join first, without data. The command starts those on this machine, and prints the
     command to run for each of the others. When they all answer, data moves in the background
-    while reads and writes continue. `dfs cluster status` shows the progress.
+    while reads and writes continue. `dfs cluster status` shows the progress. If another change is
+    under way, the staged changes amend it.
 
     \b
     Example:
@@ -577,8 +579,31 @@ def apply(
             timeout=quorum_timeout(),
             wait=wait,
             start_timeout=start_timeout,
+            force=force,
         )
     )
+
+
+@cluster.command()
+@cluster_option
+@json_result
+@click.option(
+    "--wait",
+    type=SecondsType(),
+    default=0.0,
+    help="Wait up to this long for the data to move back. [default: do not wait]",
+)
+def cancel(cluster_path: str | None, wait: float) -> JsonObject:
+    """Cancel the membership change that is under way.
+
+    All nodes get back the weights and failure domains that they had before the change and its
+    amendments, and no node is removed. New nodes stay members without data. Data that was
+    written meanwhile moves back in the background.
+    """
+    from dfs.admin.changes import cancel as cancel_change
+
+    file = cluster_file(cluster_path)
+    return _follow_change(partial(cancel_change, file, timeout=quorum_timeout(), wait=wait))
 
 
 @cluster.command("wait")

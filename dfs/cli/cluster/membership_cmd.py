@@ -188,8 +188,13 @@ def undrain(cluster_path: str | None, machine: bool, name: str, weight: float) -
 @cluster_option
 @json_result
 @_MACHINE
+@click.option(
+    "--lost",
+    is_flag=True,
+    help="Do not wait for its chunkserver to return. Data that has no other replica is lost.",
+)
 @click.argument("name", shell_complete=node_names)
-def remove(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
+def remove(cluster_path: str | None, machine: bool, lost: bool, name: str) -> JsonObject:
     """Stage the permanent removal (decommissioning) of node NAME.
 
     The node may be up or down. The other nodes re-replicate its data from the remaining
@@ -197,7 +202,7 @@ def remove(cluster_path: str | None, machine: bool, name: str) -> JsonObject:
     """
     from dfs.cluster.edits import Remove
 
-    return _stage_each(cluster_path, name, machine, Remove, lambda _: True)
+    return _stage_each(cluster_path, name, machine, Remove, lambda _: True, lost=lost)
 
 
 @node.command()
@@ -401,18 +406,23 @@ def _stage_each(
     machine: bool,
     edit: "Callable[[str], Edit]",
     applies: "Callable[[ClusterNode], bool]",
+    *,
+    lost: bool = False,
 ) -> JsonObject:
     """Stage an edit for one member, or for all members of its machine to which it applies."""
     from dfs.cluster.disks import disks_of, machine_of
+    from dfs.cluster.edits import declare_lost
 
     def make(cluster: "ClusterMap", staged: "Sequence[Edit]") -> "list[Edit]":
+        named = [member for member in cluster.nodes if member.name == name]
+        members = machine_of(cluster.nodes, name) if machine else named
+        edits: list[Edit] = [declare_lost(x) for x in members if lost and x.chunk_addr]
         if not machine:
             if disks_of(cluster.nodes, name):
                 click.echo(f"the disks of {name} are included only with --machine", err=True)
-            return [edit(name)]
-        members = machine_of(cluster.nodes, name)
+            return [*edits, edit(name)]
         # If the edit applies to no member, its refusal explains why.
-        edits = [edit(member.name) for member in list(filter(applies, members)) or members]
+        edits += [edit(member.name) for member in list(filter(applies, members)) or members]
         return [new for new in edits if new not in staged]
 
     return _stage(cluster_file(cluster_path), make)

@@ -43,7 +43,7 @@ def warn_if_too_small(receiver: "Cluster") -> None:
 
     current = receiver.get_map()
     for scheme in current.schemes:
-        if reason := refusal(current.chunkservers(), scheme):
+        if reason := refusal(current.stripe_servers(scheme), scheme):
             warn(
                 f"{reason}; the receiving cluster stores such data anyway, but may lose it with one"
                 " host: add hosts or disks, or convert it with `dfs volume set --copies N`"

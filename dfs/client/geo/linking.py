@@ -169,7 +169,9 @@ async def _create_copy(volumes: Registry, info: VolumeInfo, there: LinkEnd) -> V
     params |= {FOREIGN: True, COPY_OF: info.volume_id.hex()}
     settings, cluster = await read_settings(state), there.volumes.cluster
     await admit_class(cluster, settings.copies)
-    if (scheme := scheme_in(settings.copies)) and refusal(cluster.get_map().chunkservers(), scheme):
+    if (scheme := scheme_in(settings.copies)) and refusal(
+        cluster.get_map().stripe_servers(scheme), scheme
+    ):
         settings = settings._replace(copies=0)  # a small site's own writes are safer as replicas
     return await there.volumes.create_prepared(there.volume, settings.in_params(params))
 

@@ -63,13 +63,13 @@ _RULES: dict[str, tuple[object, str, Any]] = {
 }
 
 
-def _machine(number: int) -> ClusterNode:
+def whole_machine(number: int) -> ClusterNode:
     return replace(member(number), chunk_addr=f"tcp://chunks{number}:1")
 
 
 @cache
 def _first_map(nodes: int, grow: bool) -> ClusterMap:
-    return ClusterMap.create(CLUSTER_ID, map(_machine, range(1, nodes + 1)), grow=grow)
+    return ClusterMap.create(CLUSTER_ID, map(whole_machine, range(1, nodes + 1)), grow=grow)
 
 
 class _ChunkserverHost(SimHost):
@@ -77,7 +77,7 @@ class _ChunkserverHost(SimHost):
 
     def __init__(self, cluster: MapCluster, number: int) -> None:
         super().__init__(cluster, number)
-        self.name, self.address = f"chunks{number}", _machine(number).chunk_addr
+        self.name, self.address = f"chunks{number}", whole_machine(number).chunk_addr
         self._nursery = cluster.nursery
         self._saved = [cluster.newest.encode()]
 
@@ -103,18 +103,19 @@ class _ChunkserverHost(SimHost):
         await self._nursery.start(run)
 
 
-class _GrowthClient(LoadClient):
+class DataClient(LoadClient):
     """Also writes chunks and KV entries."""
 
     pace = 1.0
 
-    def __init__(self, run: MapsRun, number: int) -> None:
+    def __init__(self, run: MapsRun, number: int, copies: int = 0) -> None:
         super().__init__(run, number)
         self.chunks = ChunkClient(
             self.endpoint,
             self.keeper,
             self.cluster.clock,
             salt=SALT,
+            copies=lambda: copies,
             random=self.random,
             offload=inline,
         )
@@ -143,11 +144,11 @@ class _GrowthClient(LoadClient):
             await trio.sleep(self.random.uniform(0, self.pace))
 
     async def check_data(self) -> None:
-        for key in self.keys:
+        for key in list(self.keys):
             values, *_ = await self.kv("kv.get", 0, key)
             if set(values) != {key}:
                 raise Violation(f"an acknowledged KV entry is lost: {key.hex()}")
-        for chunk_id, data in self.synced.items():
+        for chunk_id, data in list(self.synced.items()):
             try:
                 found = await self.chunks.read(chunk_id, 0, len(data))
             except DfsError as e:
@@ -155,7 +156,7 @@ class _GrowthClient(LoadClient):
             if bytes(found) != data:
                 raise Violation(f"chunk {chunk_id.hex()} has other content")
         try:
-            await self.blobs.get_many(self.stored, timeout=20)
+            await self.blobs.get_many(list(self.stored), timeout=20)
         except DfsError as e:
             raise Violation(f"an acknowledged blob is lost: {e}") from e
 
@@ -176,7 +177,7 @@ class GrowthRun(MapsRun):
         )
         async with network, trio.open_nursery() as nursery:
             await self.found(nursery)
-            stale, *writers = clients = [_GrowthClient(self, n) for n in range(len(VOLUMES))]
+            stale, *writers = clients = [DataClient(self, n) for n in range(len(VOLUMES))]
             self.clients = [*clients]
             await stale.kv("kv.put", CLUSTER_SPACE, KEY, ClusterSettings(60.0).encode(), None)
             async with trio.open_nursery() as load:
@@ -201,6 +202,9 @@ class GrowthRun(MapsRun):
             await self.propose(lambda m: m.with_operators([b"another operator"]))
             nursery.cancel_scope.cancel()
 
+    def first_map(self) -> ClusterMap:
+        return _first_map(self.nodes, self.automatic)
+
     async def found(self, nursery: trio.Nursery) -> None:
         """Start the first machines and create the volumes."""
         self.cluster = cluster = MapCluster(
@@ -208,7 +212,7 @@ class GrowthRun(MapsRun):
             self.network,
             nursery,
             nodes=self.nodes,
-            initial=_first_map(self.nodes, self.automatic),
+            initial=self.first_map(),
         )
         await cluster.start()
         for number in cluster.machines:
@@ -236,7 +240,7 @@ class GrowthRun(MapsRun):
 
     async def join(self, number: int) -> None:
         """Start a machine as a member without data."""
-        new = NewNode(*astuple(_machine(number))[1:])
+        new = NewNode(*astuple(whole_machine(number))[1:])
         if not self.automatic:
             new = replace(new, metadata_weight=0.0, chunk_weight=0.0)
         await self.propose(lambda m: admit_node(m, new))
@@ -279,7 +283,7 @@ class GrowthRun(MapsRun):
             if self.cluster.maps.get(new.epoch) == new:
                 return
 
-    async def progress(self, clients: list[_GrowthClient]) -> None:
+    async def progress(self, clients: list[DataClient]) -> None:
         """Wait until each client has made one more write of each kind."""
         logs = [(log, len(log)) for c in clients for log in (c.acked, c.stored, c.keys, c.synced)]
         await self.until(lambda: all(len(log) > before for log, before in logs), "writes")

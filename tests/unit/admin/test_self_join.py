@@ -97,7 +97,15 @@ def test_a_node_that_left_does_not_return_with_its_old_disk_but_with_a_new_one(
     assert [n.number for n in cluster.map.nodes if n.name == "node4"] == [5]
 
 
-def test_a_node_joins_after_the_change_in_progress(cluster, format_):
+def test_a_node_joins_during_a_change(cluster, format_):
+    cluster.moves = False
+    cluster.map = apply_edits(cluster.map, [Remove("node4")])
+    assert "chunks-4 has joined" in format_("chunks-4")
+    assert cluster.map.leaving == (4,)
+
+
+def test_a_node_joins_after_the_change_while_release_0_3_runs(cluster, format_):
+    cluster.answers["node.status"] = ({"version": "0.3.0"},)
     stable = cluster.map
     cluster.map = apply_edits(stable, [Remove("node4")])
     looks = []

@@ -44,6 +44,18 @@ async def test_a_new_replica_reports_completion_and_old_replicas_drop_their_chun
 
 
 @pytest.mark.full
+async def test_a_server_without_room_hands_over_before_the_change_ends(monkeypatch):
+    async with kept_cluster() as (cluster, client):
+        ids = await put_some(cluster, client)
+        monkeypatch.setattr(cluster.nodes[1].store.disk_watch, "move_room", lambda: 0)
+        cluster.publish(cluster.weights(n5=1.0))
+        assert cluster.nodes[1].hand_over.foreign()
+        await trio.sleep(20)
+        assert not cluster.nodes[1].hand_over.foreign()
+        assert all(sum(n.store.has(i) for n in cluster.nodes.values()) >= 3 for i in ids)
+
+
+@pytest.mark.full
 async def test_a_drained_server_empties_itself():
     async with kept_cluster() as (cluster, client):
         ids = await put_some(cluster, client)

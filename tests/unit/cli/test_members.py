@@ -304,7 +304,41 @@ def test_apply_begins_a_change_that_continues_by_itself(cluster):
     )
     assert cluster.map.transition is not None
     assert cluster.proposed[0][0] == "drain node1"
-    assert "changing already" in node("drain", "node2", fails=ConfigError)
+
+
+def test_a_change_is_amended_and_then_cancelled(cluster):
+    assert "no change is under way" in run("cluster", "cancel", fails=ConfigError)
+    cluster.moves, maps = False, {1: cluster.map}
+    cluster.answers["map.get"] = lambda _, args: (
+        (maps[args[0]] if args else cluster.map).encode(),
+    )
+    for epoch, edit in ((2, ("remove", "node1")), (3, ("weight", "--role", "chunk", "node2", 2))):
+        node(*edit)
+        run("cluster", "apply", "--epoch", epoch)
+        maps[epoch] = cluster.map
+    assert cluster.map.leaving == (1,)
+    assert "the change is cancelled" in run("cluster", "cancel")
+    assert (cluster.map.nodes, cluster.map.tables) == (maps[1].nodes, maps[1].tables)
+    assert not cluster.map.leaving
+
+
+@pytest.mark.full
+def test_a_move_that_would_reach_backfill_is_refused(cluster):
+    disk = {"used": 9 << 30, "disk_total": 100 << 30, "disk_free": 11 << 30}
+    cluster.answers["node.status"] = (disk,)
+    node("drain", "node1")
+    assert "has room for 1.0 GiB" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
+    assert cluster.map.epoch == 1
+    assert "has begun" in run("cluster", "apply", "--force", "--epoch", 2)
+
+
+@pytest.mark.full
+def test_only_a_node_that_does_not_answer_can_be_declared_lost(cluster):
+    cluster.answers["node.status"] = ({"number": 4},)
+    assert "declare node4 lost; remove node4" in node("remove", "--lost", "node4")
+    assert "is not lost" in run("cluster", "apply", "--epoch", 2, fails=ConfigError)
+    cluster.answers["node.status"] = Unreachable("down")
+    assert "has begun" in run("cluster", "apply", "--epoch", 2)
 
 
 def test_apply_waits_if_asked(cluster):

@@ -272,14 +272,15 @@ async def test_nothing_joins_if_the_second_step_could_not_follow(cluster):
     assert (await members.staged()).edits == edits
 
 
-async def test_no_change_begins_while_another_is_under_way(cluster):
+async def test_no_change_is_amended_while_release_0_3_runs(cluster):
+    cluster.answers["node.status"] = ({"version": "0.3.0"},)
     cluster.moves = False
     members = members_of(cluster)
     await members.stage([Drain("node1")])
     await members.begin(2)
     assert cluster.map.transition is not None
     with pytest.raises(ConfigError, match="the cluster is changing already"):
-        await members.stage([Drain("node2")])
+        await members.stage([Undrain("node1")])
     cluster.registers[REGISTER] = (written(Add(new("node5"))),)
     for step in (members.join, members.begin):
         with pytest.raises(ConfigError, match="the cluster is changing already"):

@@ -3,10 +3,11 @@
 import pytest
 
 from dfs.admin import schemes
-from dfs.base.ids import Scheme
+from dfs.base.ids import Scheme, stored_ids, with_scheme
 from dfs.client.data.replication import prepare_erasure
 from dfs.client.membership import Membership
 from dfs.client.schemes import enable_scheme
+from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.edits import Drain, Remove
 from dfs.errors import Busy, ConfigError, Forbidden, InUse, StaleEpoch, Unreachable
 from dfs.rpc.mapkeeper import MapKeeper
@@ -114,17 +115,21 @@ async def test_a_client_with_an_old_map_enables_a_disabled_scheme_again(cluster)
 
 @pytest.mark.full
 async def test_a_server_does_not_leave_with_fragments_that_their_assigned_servers_may_lack(cluster):
-    members, replica = Membership(cluster.client()), cluster.map.node(1).chunk_addr
-    answers = {cluster.map.node(4).chunk_addr: ({"number": 4, "fragments_foreign": 2},)}
+    """The status of the homes reports nothing missing, as it does until their next pass."""
+    await enable_scheme(cluster.client(), SCHEME)
+    members = Membership(cluster.client())
+    fragments = stored_ids(with_scheme(bytes(32), SCHEME, 1))
+    fragment = next(x for x in fragments if replicas_of(cluster.map, x) != (4,))
+    (home,) = replicas_of(cluster.map, fragment)
+    answers = {cluster.map.node(4).chunk_addr: ({"number": 4, "fragments_foreign": 1},)}
     cluster.answers["node.status"] = lambda address, _: answers.get(address, (CURRENT,))
-    for answer in (
-        Unreachable("down"),
-        ({"fragments_waiting": 1},),
-        ({"fragments_unobtainable": 1},),
-    ):
-        answers[replica] = answer
-        with pytest.raises(ConfigError, match=r"node4 has yet to hand over 2 fragments.*node1"):
+    cluster.answers["chunk.list"] = (((fragment, 1, 1, 1),),)
+    for answer in (Unreachable("down"), (0, (None,))):
+        cluster.answers["chunk.locate"] = answer
+        with pytest.raises(
+            ConfigError, match=rf"node4 has yet to hand over 1 fragment.*node{home}"
+        ):
             await members.change(cluster.map, [Remove("node4")])
-    del answers[replica]
+    cluster.answers["chunk.locate"] = (0, ((1, 0, 1, 1),))
     await members.change(cluster.map, [Remove("node4")])
     assert len(cluster.map.nodes) == 3

@@ -159,8 +159,8 @@ def test_numbers_are_never_reused():
 
 def test_one_transition_at_a_time():
     for m in (ONE, TWO, DONE):
-        with pytest.raises(ConfigError, match="wait"):
-            m.begin(m.nodes)
+        amended = m.begin(m.nodes)
+        assert (amended.transition, amended.changes) == (m.transition, m.changes)
     for m in (MAP, DONE, END):
         with pytest.raises(ConfigError, match="nothing to advance"):
             m.advance()

@@ -17,6 +17,7 @@ class FakeReplica:
     def __init__(self, meanwhile):
         self.meanwhile = meanwhile
         self.asked = []
+        self.journal = SimpleNamespace(members=(1, 2, 3), config_version=1)
 
     def is_leader(self):
         return False
@@ -25,7 +26,7 @@ class FakeReplica:
         self.meanwhile()
         await trio.lowlevel.checkpoint()
 
-    async def configure(self, members):
+    async def configure(self, members, **_):
         self.asked.append(members)
 
 
