@@ -1,5 +1,6 @@
 """Creates, finds and removes the access keys of users. All of this requires operator access."""
 
+from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.access_keys import KEY_ID, PREFIX, AccessKey, KeyState
 from dfs.auth.grants import PREFIX as USER_PREFIX
 from dfs.auth.grants import Grants, check_name, merge_siblings
@@ -56,6 +57,7 @@ class AccessKeyStore:
         key = await self.find(key_id)
         if key is None:
             raise NotFound(f"there is no access key {key_id!r}: `dfs user key list` lists the keys")
+        await prevent_revival(self._kv, PREFIX + key.id.encode())
         while (entry := await self._kv.get(PREFIX + key.id.encode())).values:
             await self._kv.delete(entry.key, context=entry.context)
         return key

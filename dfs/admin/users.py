@@ -14,6 +14,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.restore_marks import prevent_revival
 from dfs.auth.authority import new_key
 from dfs.auth.grants import PREFIX, Grants, check_name, merge_siblings
 from dfs.base.ids import CLUSTER_SPACE
@@ -90,6 +91,22 @@ class UserAdmin:
         await self._change(name, change)
         return file
 
+    async def reissue(self, name: str) -> bytes:
+        """Return another file for a user's current credential. Nothing is revoked."""
+        grants = _existing(name, _merge_siblings((await self._kv.get(_key(name))).values))
+        if not grants.credential:
+            raise NotFound(f"user {name} has no valid credential: run `dfs user rotate {name}`")
+        return await self._file(name, grants.credential)
+
+    async def move_grants(self, name: str, new_ids: dict[bytes, bytes]) -> None:
+        """Make a user's grants follow volumes that were restored under new IDs."""
+
+        def change(there: Grants | None) -> Grants:
+            old = _existing(name, there)
+            return replace(old, volumes={new_ids.get(v, v): g for v, g in old.volumes.items()})
+
+        await self._change(name, change)
+
     async def grant(
         self, name: str, volumes: dict[str, bool], keys: tuple[str, ...], until: int | None = None
     ) -> Grants:
@@ -115,6 +132,7 @@ class UserAdmin:
         if not volumes and not keys:
             entry = await self._kv.get(_key(name))
             _existing(name, _merge_siblings(entry.values))
+            await prevent_revival(self._kv, entry.key)
             while entry.values:  # also delete concurrently written values
                 await self._kv.delete(entry.key, context=entry.context)
                 entry = await self._kv.get(entry.key)

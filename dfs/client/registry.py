@@ -275,7 +275,11 @@ class Registry:
     async def check_deletable(self, info: VolumeInfo) -> None:
         """Raise `InUse` if a volume has links or snapshots, or a client reads its history."""
         _check_unlinked(info)
-        snapshots = partial(states.snapshots, volume_id=info.volume_id)
+
+        def snapshots(txn: Txn) -> list[states.State]:
+            every = states.snapshots(txn, info.volume_id)
+            return [state for state in every if not states.is_backup_base(state)]
+
         found = await self.session.read(snapshots)
         read = {state.name for state in found if states.is_readers(state.name)}
         if kept := len(found) - len(read):

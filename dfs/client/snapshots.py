@@ -27,6 +27,7 @@ from dfs.client.settings import current_settings_for, read_settings
 from dfs.client.states import State
 from dfs.errors import AlreadyExists, InvalidArgument, NotFound, UnknownMethod
 from dfs.volume import items
+from dfs.volume.lineage import RESTORED
 from dfs.volume.parameters import parse_params
 from dfs.volume.view import Txn
 
@@ -43,6 +44,7 @@ _NOT_CLONED = frozenset(
         "created",
         RECEIVED,
         PENDING,
+        RESTORED,
         "csi",
         "docker",
         links.PARAMETER,

@@ -20,6 +20,7 @@ _PIN = re.compile(r"(?:sending|reading|discarded)-until-(\d{8}T\d{6}Z)-[0-9a-f]+
 READING = "reading"  # prefix of readers' pins
 DISCARDED = "discarded"  # prefix of the pins that hold versions which lost a conflict
 INTERNAL = "."  # prefix of the rows that retain the trees of `dfs.client.geo`
+CLUSTER_BACKUP = "cluster backup policy "  # and its name: the creator of its snapshots
 
 
 class State(NamedTuple):
@@ -45,6 +46,11 @@ def until(name: str) -> int | None:
 def is_readers(name: str) -> bool:
     """Whether a snapshot name is that of a reader's pin."""
     return name.startswith(f"{READING}-") and until(name) is not None
+
+
+def is_backup_base(state: State) -> bool:
+    """Whether a backup of the cluster made a snapshot, which must not keep its volume alive."""
+    return any(creator.startswith(CLUSTER_BACKUP) for creator in state.made_by)
 
 
 def is_partial(name: str) -> bool:

@@ -13,9 +13,11 @@ from typing import Any, NamedTuple
 
 from dfs.base.hashing import digest
 from dfs.errors import VolumeNotFound
+from dfs.volume.lineage import VolumeLineage
 
 RECORD = "csi"  # the volume parameter that records the CreateVolume request
 LINKS = "links"  # a key of `RECORD`: the `RequestedLinks`
+ACCESS_MODES = "modes"  # a key of `RECORD`: the names of the requested CSI access modes
 CREATOR = "the CSI driver"  # the author of a snapshot, as `dfs snapshot list` shows
 DELETED_PREFIX = "csi-deleted-"  # for deleted volumes that still have snapshots
 _PLAIN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")  # valid for both volumes and snapshots
@@ -65,6 +67,11 @@ class VolumeId(NamedTuple):
         if found is None:
             raise VolumeNotFound(f"no volume has the id {text!r}")
         return cls(found[1], found[2] or "")
+
+    def matches(self, volume_id: bytes, params: Mapping[str, Any]) -> bool:
+        """Whether the volume of this name is the one that is meant, or was restored from it."""
+        former = VolumeLineage.of(self.name, params).former_ids
+        return not self.id or bytes.fromhex(self.id) in (volume_id, *former)
 
     def __str__(self) -> str:
         return f"{self.name}@{self.id}" if self.id else self.name

@@ -137,7 +137,7 @@ class NodeService:
         async with self._locks.hold(f"mount of {wanted.name}"):
             async with connect_as_caller(self._file, request.secrets) as cluster:
                 info, _ = await find_volume(cluster, wanted.name)
-            if wanted.id not in ("", info.volume_id.hex()):
+            if not wanted.matches(info.volume_id, info.params):
                 raise VolumeNotFound(
                     f"volume {wanted.name} was deleted, and a different volume now has its name"
                 )

@@ -82,6 +82,11 @@ class VolumeAccess:
         )
 
 
+def access_modes(capabilities: Sequence[Any]) -> tuple[str, ...]:
+    """Return the names of the requested access modes."""
+    return tuple(map(_mode, capabilities))
+
+
 def needs_sharing(capabilities: Sequence[Any]) -> bool:
     """Whether a new volume must be mounted shared although its access mode says one node.
 

@@ -21,6 +21,7 @@ from dfs.csi.requests import page, require_fields
 from dfs.csi.sizes import record_size, snapshot_size
 from dfs.csi.volumes import find, find_snapshot, flush_mounts, is_deleted, lasting_snapshots
 from dfs.errors import AlreadyExists, NotFound
+from dfs.volume.lineage import VolumeLineage
 from dfs.volume.view import Txn
 
 Found = list[tuple[VolumeInfo, State]]
@@ -30,6 +31,12 @@ def volume_of(info: VolumeInfo) -> str:
     """The id of a snapshot's volume, which may have been deleted since."""
     name = info.params.get(RECORD, {}).get("was", info.name) if is_deleted(info) else info.name
     return str(VolumeId(name, info.volume_id.hex()))
+
+
+def _former(info: VolumeInfo) -> list[str]:
+    """The ids that a volume had before its cluster was restored."""
+    former = VolumeLineage.of(info.name, info.params).former_ids
+    return [str(VolumeId(info.name, old.hex())) for old in former]
 
 
 def snapshot_message(info: VolumeInfo, state: State) -> dict[str, Any]:
@@ -59,7 +66,7 @@ async def find_snapshots(volumes: Registry, name: str = "") -> Found:
             else:
                 every = states.snapshots(txn, info.volume_id)
                 found += [(info, state) for state in every if not states.until(state.name)]
-        return found
+        return [(info, state) for info, state in found if not states.is_backup_base(state)]
 
     return await volumes.session.read(look)
 
@@ -88,7 +95,7 @@ class SnapshotController:
             for info, state in await find_snapshots(volumes, name):
                 if state.made_by != (CREATOR,):
                     continue
-                if request.source_volume_id not in (volume_of(info), info.name):
+                if request.source_volume_id not in (volume_of(info), info.name, *_former(info)):
                     raise AlreadyExists(f"snapshot {request.name} exists, of volume {info.name}")
                 return {"snapshot": snapshot_message(info, state)}
             info = await find(volumes, request.source_volume_id)

@@ -20,13 +20,14 @@ from dfs.client.registry import CREATED, SEALED_KEY, Registry, VolumeInfo, prepa
 from dfs.client.session.naming import make_session_name
 from dfs.client.session.session import open_session
 from dfs.client.snapshots import clone_volume, flush_volume, list_snapshots
-from dfs.client.states import State, until
+from dfs.client.states import State, is_backup_base, until
 from dfs.client.usage import change_limits
 from dfs.csi.connection import KEY, connect_as_caller
 from dfs.csi.connection import registry_as_caller as registry
 from dfs.csi.links import lookup, open_linker, unlink
 from dfs.csi.named_locks import NamedLocks
 from dfs.csi.names import (
+    ACCESS_MODES,
     LINKS,
     RECORD,
     SnapshotId,
@@ -42,6 +43,7 @@ from dfs.csi.requests import (
     RequestedLinks,
     RequestedSize,
     VolumeAccess,
+    access_modes,
     check_site_access,
     claim,
     needs_sharing,
@@ -73,6 +75,7 @@ class CsiVolumeSpec:
     claim: str
     shared: bool = False  # see `needs_sharing`
     links: RequestedLinks = field(default_factory=RequestedLinks)
+    modes: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, request: Any) -> "CsiVolumeSpec":
@@ -105,6 +108,7 @@ class CsiVolumeSpec:
             claimed,
             shared,
             links,
+            access_modes(request.volume_capabilities),
         )
 
     def check(self, there: VolumeInfo) -> None:
@@ -137,6 +141,8 @@ class CsiVolumeSpec:
     def registered(self) -> dict[str, Any]:
         """Return the parameters to store in the volume registry."""
         record: dict[str, Any] = {"name": self.given, "source": self.source, "claim": self.claim}
+        if self.claim and self.modes:
+            record[ACCESS_MODES] = self.modes
         if self.shared:
             record[SHARED] = True
         if any(self.links):
@@ -192,7 +198,7 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
     """Look up a CSI ID; raises `VolumeNotFound`, also if another volume now has the name."""
     wanted = VolumeId.parse(text)
     info = await volumes.find(wanted.name)
-    if wanted.id not in ("", info.volume_id.hex()):
+    if not wanted.matches(info.volume_id, info.params):
         raise VolumeNotFound(
             f"volume {wanted.name} was deleted, and a different volume now has its name"
         )
@@ -200,8 +206,9 @@ async def find(volumes: Registry, text: str) -> VolumeInfo:
 
 
 async def lasting_snapshots(volumes: Registry, info: VolumeInfo) -> list[State]:
-    """Return the snapshots of a volume, except the temporary ones that pin data for readers."""
-    return [state for state in await list_snapshots(volumes, info.name) if not until(state.name)]
+    """Return the snapshots of a volume, except those of readers and cluster backups."""
+    found = await list_snapshots(volumes, info.name)
+    return [state for state in found if not (until(state.name) or is_backup_base(state))]
 
 
 async def find_snapshot(volumes: Registry, text: str) -> tuple[VolumeInfo, State]:
@@ -241,6 +248,8 @@ class VolumeController:
     async def _create(
         self, volumes: Registry, wanted: CsiVolumeSpec, there: VolumeInfo | None
     ) -> VolumeInfo:
+        if there is not None and ACCESS_MODES not in there.params.get(RECORD, {}):
+            wanted = replace(wanted, modes=())  # COMPAT(0.3): resume its interrupted call
         if there is not None and there.state == CREATED:
             wanted.check(there)
         elif wanted.source:
@@ -311,6 +320,8 @@ class VolumeController:
             return {}
         async with self._locks.hold(wanted.name), registry(self._file, request.secrets) as volumes:
             there = await lookup(volumes, wanted.name)
+            # A former ID does not count: removing a stale PersistentVolume must not delete the
+            # restored volume.
             if there is None or wanted.id not in ("", there.volume_id.hex()):
                 return {}
             await unlink(volumes, there, _session_name(volumes))

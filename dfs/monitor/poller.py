@@ -9,11 +9,13 @@ from pathlib import Path
 import trio
 
 from dfs.admin import machine
+from dfs.admin.backups.documents import ALL_VOLUMES
 from dfs.admin.backups.policies import PolicyWatcher
 from dfs.admin.status import ask_daemons
 from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
+from dfs.client.states import CLUSTER_BACKUP
 from dfs.errors import DeadlineExceeded, DfsError, Forbidden
 from dfs.monitor.checks import evaluate, movements
 from dfs.monitor.disk_locations import DiskLocations
@@ -70,6 +72,10 @@ class ClusterMonitor:
             policies[backup.volume].append(backup)
         for volume in seen.volumes:
             volume.backups = policies[volume.name]
+            for backup in policies[ALL_VOLUMES]:  # A new volume waits for the next run.
+                reached = self._volumes.has_snapshot_by(volume, CLUSTER_BACKUP + backup.policy)
+                last = backup.last_success if reached else None
+                volume.backups.append(replace(backup, volume=volume.name, last_success=last))
         if listed := has_quorum and "volumes" not in seen.failures:
             await self._name_lost_files(seen)
         checks = self._track(evaluate(seen), now)

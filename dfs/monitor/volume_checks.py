@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from dfs.admin.backups.policies import subject_of
 from dfs.admin.schemes import describe_scheme, stored_schemes
 from dfs.base.formatting import count, human_duration, human_size
 from dfs.client.capacity import is_full
@@ -173,4 +174,8 @@ def _backups(seen: ClusterObservation) -> Iterator[Finding]:
         if backup.late_at and seen.time > backup.late_at:
             last = backup.last_success
             when = "never" if last is None else f"{human_duration(seen.time - last)} ago"
-            yield "BACKUP_LATE", backup.policy, f"last backup of volume {backup.volume}: {when}"
+            yield (
+                "BACKUP_LATE",
+                backup.policy,
+                f"last backup of {subject_of(backup.volume)}: {when}",
+            )

@@ -38,8 +38,13 @@ class VolumeTracker:
         self._listed = (-1, -1)  # the era and the registry's seq, as of `_volumes`
         self._volumes: dict[bytes, VolumeSummary] = {}
         self._links: dict[bytes, tuple[VolumeLinks, ReportReader]] = {}
+        self._creators: dict[bytes, set[str]] = {}  # of the snapshots of each volume
         self._idle: dict[bytes, ReplicaPosition] = {}  # where a volume without sessions was read
         self._copies = 0  # the cluster's default, as of `_idle`
+
+    def has_snapshot_by(self, volume: VolumeSummary, creator: str) -> bool:
+        """Whether `creator` has made one of the volume's snapshots."""
+        return creator in self._creators.get(bytes.fromhex(volume.id), ())
 
     def summaries(self) -> list[VolumeSummary]:
         """Return copies of the summaries, by name."""
@@ -80,12 +85,14 @@ class VolumeTracker:
             volume.encrypted = bool(info.params.get(SEALED_KEY))
             volume.invalid_settings = [*stored_problems(info.name, info.params)]
             snapshots = await session.read(partial(states.snapshots, volume_id=key))
+            self._creators[key] = {name for snapshot in snapshots for name in snapshot.made_by}
             volume.snapshots = sum(states.until(snapshot.name) is None for snapshot in snapshots)
             if info.state == CREATED and (settings := VolumeLinks.of(key, info.params)):
                 links[key] = settings, ReportReader(self._cluster, key)
             else:
                 volume.peers, volume.paused, volume.conflicts, volume.site_actors = [], False, 0, 0
         self._volumes, self._links, self._listed = volumes, links, (era, replica.seq)
+        self._creators = {key: self._creators[key] for key in volumes}
         self._idle = {key: position for key, position in self._idle.items() if key in volumes}
 
     async def _read_usage(

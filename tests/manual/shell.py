@@ -27,7 +27,8 @@ class Shell:
         home = self._base / "home"
         home.mkdir()
         env = {name: value for name, value in os.environ.items() if name != "DFS_CLUSTER"}
-        env |= {"PATH": f"{Path(sys.executable).parent}:{env['PATH']}", "HOME": str(home)}
+        programs = f"{Path(sys.executable).parent}:{sys.prefix}/minio/bin"
+        env |= {"PATH": f"{programs}:{env['PATH']}", "HOME": str(home)}
         self._bash = subprocess.Popen(
             [*UNSHARE, "bash"],
             cwd=ROOT,

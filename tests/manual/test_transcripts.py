@@ -10,6 +10,7 @@ from manual.pages import ROOT, Step, all_pages, steps_of
 from manual.shell import Shell
 
 from tests.support.plugins.tiers import tiered
+from tests.support.services.objectstores import require_minio
 
 REPEAT_SECONDS = 120
 MANUAL = [page for page in all_pages() if page == "README.md" or page.startswith("docs/")]
@@ -17,6 +18,8 @@ PAGES = [page for page in MANUAL if steps_of((ROOT / page).read_text())]
 
 
 def replay(steps):
+    if any("minio server" in step.command for step in steps):
+        require_minio()
     with Shell() as shell:
         for step in steps:
             deadline = time.monotonic() + (REPEAT_SECONDS if step.repeats else 0)

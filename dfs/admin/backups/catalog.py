@@ -7,6 +7,7 @@ every object contains the generation that wrote it, so no object is ever overwri
     catalog/GENERATION.STEP.{a,b}.json     two copies of a `BackupCatalog`; the highest name counts
     data/ID/NUMBER.GENERATION.dfs[.age]    a part of a `dfs send` stream
     data/ID/ID.damaged                     empty; the last check could not verify this backup
+    volumes/NAME.ID/                       of a cluster policy: the same layout for each volume
 
 The ID of a backup is the generation that began it. README.md explains why the protocol is safe.
 """
@@ -22,6 +23,7 @@ from dfs.errors import Corrupt, DfsError, InUse, InvalidArgument, NotFound, Stor
 
 CATALOG, DATA = "catalog", "data"
 GENERATION = re.compile(r"\d{10}-[0-9a-f]{8}")
+VOLUME_FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}\.[0-9a-f]{32}")
 MAX_PARTS = 10**7
 _COPY = re.compile(rf"({GENERATION.pattern}\.\d{{8}})\.[ab]\.json")
 
@@ -39,8 +41,27 @@ class PartRun:
 
 
 @dataclass(frozen=True, slots=True)
+class IncludedVolume:
+    """A volume in a backup of the cluster."""
+
+    name: str
+    volume_id: str
+    backup: str = ""  # the ID of a backup in the volume's folder
+    error: str = ""  # why that backup is an older one, or why there is none
+
+    def __post_init__(self) -> None:
+        if not VOLUME_FOLDER.fullmatch(self.folder):
+            raise InvalidArgument(f"{self.folder!r} is not the name and the ID of a volume")
+
+    @property
+    def folder(self) -> str:
+        """The name of the volume's folder."""
+        return f"{self.name}.{self.volume_id}"
+
+
+@dataclass(frozen=True, slots=True)
 class StoredBackup:
-    """A backup, or the beginning of one."""
+    """A backup, or the beginning of one. That of a cluster has records instead of a snapshot."""
 
     id: str
     name: str  # of the snapshot that it contains
@@ -52,6 +73,7 @@ class StoredBackup:
     items: int = 0  # of the tree, in these parts
     size: int = 0  # stored bytes
     checksum: str = ""  # BLAKE3 of the hex checksum of the earlier parts, and then the last part
+    volumes: tuple[IncludedVolume, ...] = ()  # of a backup of the cluster
 
     def __post_init__(self) -> None:
         check_snapshot_name(self.name)
@@ -61,6 +83,16 @@ class StoredBackup:
             and self.part_count <= MAX_PARTS
         ):
             raise InvalidArgument(f"backup {self.name} has an invalid list of parts")
+
+    @property
+    def whole_cluster(self) -> bool:
+        """Whether this is a backup of a cluster."""
+        return not self.root
+
+    @property
+    def failed_volumes(self) -> list[IncludedVolume]:
+        """The volumes whose current state a backup of the cluster lacks."""
+        return [volume for volume in self.volumes if volume.error]
 
     @property
     def folder(self) -> str:
@@ -104,6 +136,11 @@ class BackupCatalog:
         for chain in self.chains:
             if [backup.base for backup in chain] != ["", *(backup.id for backup in chain[:-1])]:
                 raise InvalidArgument("an incremental backup does not follow its base")
+
+    @property
+    def whole_cluster(self) -> bool:
+        """Whether the catalog belongs to a cluster policy."""
+        return self.volume == documents.ALL_VOLUMES
 
     @property
     def backups(self) -> list[StoredBackup]:
@@ -194,6 +231,10 @@ class CatalogWriter:
                 kept = {*backup.part_names(), backup.damage_marker} if backup else set()
                 names = filter(self._may_delete, (await self.store.list(folder)).objects)
                 await self.store.delete(folder, [name for name in names if name not in kept])
+
+    async def check_current(self) -> None:
+        """Raise `RunnerSuperseded` if a later generation has begun."""
+        self._check_newest([*filter(GENERATION.match, (await self.store.list(CATALOG)).objects)])
 
     def _check_newest(self, names: list[str]) -> None:
         if any(generation_of(name) > self.generation for name in names):

@@ -1,6 +1,6 @@
 """Writes, reads and verifies the parts of a stored backup."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -113,6 +113,10 @@ class BackupReader:
 
     def stream(self, identities: age.AgeIdentities) -> StreamReader:
         """Return the decrypted stream. Raises `Forbidden` without a matching key."""
+        return read_parts(self.parts(identities), self._what)
+
+    def parts(self, identities: age.AgeIdentities) -> Callable[[], Awaitable[bytes]]:
+        """Return a function that reads the next decrypted part, or b"" after the last one."""
         identities.check(self._backup.recipients, f"backup {self._backup.name}")
 
         async def fetch() -> bytes:
@@ -121,7 +125,7 @@ class BackupReader:
             part = await self._next_part()
             return await identities.decrypt(part, self._what) if self._backup.recipients else part
 
-        return read_parts(fetch, self._what)
+        return fetch
 
     async def _next_part(self) -> bytes:
         name = self._unread.pop()

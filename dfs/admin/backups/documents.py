@@ -4,7 +4,8 @@
 
 `content` has the fields of a dataclass. CHECKSUM is the hash of `content` as ASCII JSON with sorted
 keys and without white space. A writer would drop the fields that it does not know, so a new field
-needs a new version.
+needs a new version. Version 2 is that of the policy and the catalog of a whole cluster. Their
+`volume` is "*", and their backups have the field `volumes` unless it is empty.
 """
 
 import json
@@ -17,13 +18,17 @@ from blake3 import blake3
 from dfs.errors import Corrupt, InvalidArgument, WrongVersion
 
 T = TypeVar("T")
-VERSION = 1
+VERSION, CLUSTER_VERSION = 1, 2
+ALL_VOLUMES = "*"
 
 
 def encode(kind: str, value: Any) -> bytes:
     """Encode a dataclass of strings, integers, tuples, optional values and other dataclasses."""
-    content = asdict(value)
-    envelope = {"format": f"dfs backup {kind}", "version": VERSION, "blake3": _checksum(content)}
+    content = asdict(
+        value, dict_factory=lambda pairs: dict(p for p in pairs if p != ("volumes", ()))
+    )
+    version = CLUSTER_VERSION if _is_of_cluster(content) else VERSION
+    envelope = {"format": f"dfs backup {kind}", "version": version, "blake3": _checksum(content)}
     return json.dumps(envelope | {"content": content}, indent=1).encode() + b"\n"
 
 
@@ -33,17 +38,23 @@ def decode(kind: str, cls: type[T], data: bytes, name: str) -> T:
         envelope = json.loads(data)
         if envelope["format"] != f"dfs backup {kind}":
             raise Corrupt(f"{name} is not a backup {kind}")
-        if envelope["version"] != VERSION:
+        known = CLUSTER_VERSION if _is_of_cluster(envelope.get("content")) else VERSION
+        intact = envelope.get("blake3") == _checksum(envelope.get("content"))
+        if envelope["version"] not in ((known,) if intact else (VERSION, CLUSTER_VERSION)):
             raise WrongVersion(
                 f"{name} has format version {envelope['version']!r:.20}, but this program reads"
-                f" version {VERSION}: upgrade dfs on this machine"
+                f" version {known}: upgrade dfs on this machine"
             )
-        if envelope["blake3"] != _checksum(envelope["content"]):
+        if not intact:
             raise Corrupt(f"{name} is damaged: its checksum does not match")
         value: T = _typed(cls, envelope["content"])
     except (ValueError, TypeError, KeyError, RecursionError, InvalidArgument) as e:
         raise Corrupt(f"{name} is damaged: {e}") from e
     return value
+
+
+def _is_of_cluster(content: Any) -> bool:
+    return isinstance(content, dict) and content.get("volume") == ALL_VOLUMES
 
 
 def _checksum(content: Any) -> str:
@@ -59,5 +70,6 @@ def _typed(wanted: Any, value: Any) -> Any:
     if get_origin(wanted) is tuple and type(value) is list:
         return tuple(_typed(get_args(wanted)[0], item) for item in value)
     if isinstance(wanted, type) and is_dataclass(wanted):
+        value = {"volumes": [], **value}
         return wanted(**{f.name: _typed(f.type, value[f.name]) for f in fields(wanted)})
     raise TypeError(f"{value!r:.40} has the wrong type")

@@ -1,16 +1,22 @@
 """Lists, selects and checks stored backups. This needs no cluster."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import CATALOG, BackupCatalog, Chain, StoredBackup
-from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, known_damage
-from dfs.admin.backups.policies import NAME
+from dfs.admin.backups.contents import (
+    SILENT,
+    BackupReader,
+    ByteProgress,
+    known_damage,
+    record_check,
+)
+from dfs.admin.backups.policies import NAME, subject_of
 from dfs.base.formatting import local_time
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.history import timespec
-from dfs.errors import Corrupt, NotFound, StoreFailed
+from dfs.errors import Corrupt, DfsError, NotFound, StoreFailed
 
 
 class BackupVerdict(NamedTuple):
@@ -39,7 +45,9 @@ def select_chain(catalog: BackupCatalog, at: str | None, now: int) -> Chain:
     """
     found = backups = catalog.backups
     if not backups:
-        raise NotFound(f"volume {catalog.volume} has no complete backup yet: run `dfs backup run`")
+        raise NotFound(
+            f"{subject_of(catalog.volume)} has no complete backup yet: run `dfs backup run`"
+        )
     if at is not None:
         found = [backup for backup in backups if backup.name == at.strip()]
         if not found and (moment := timespec.parse(at, now)) is not None:
@@ -80,6 +88,17 @@ async def check_backups(
             problem = str(e)
         verdicts.append(BackupVerdict(backup, problem))
     return _with_dependents(verdicts)
+
+
+async def record_verdicts(
+    store: ObjectStore, verdicts: Sequence[BackupVerdict], warn: Callable[[str], None]
+) -> None:
+    """Mark the damaged backups in the target, which may be read-only, and unmark the others."""
+    try:
+        for backup, problem in verdicts:
+            await record_check(store, backup, damaged=bool(problem))
+    except DfsError as e:
+        warn(f"cannot record the result in the target: {e}")
 
 
 def _with_dependents(verdicts: list[BackupVerdict]) -> list[BackupVerdict]:

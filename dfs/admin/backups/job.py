@@ -8,10 +8,12 @@ from typing import Protocol
 import trio
 
 from dfs.admin.backups.catalog import (
+    DATA,
     BackupCatalog,
     CatalogWriter,
     Chain,
     StoredBackup,
+    find_catalog,
     read_catalog,
 )
 from dfs.admin.backups.contents import (
@@ -21,12 +23,14 @@ from dfs.admin.backups.contents import (
     missing_data,
     usable_length,
 )
-from dfs.admin.backups.policies import BackupPolicy
+from dfs.admin.backups.policies import BackupPolicy, subject_of
+from dfs.base.formatting import printable
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.states import State
-from dfs.errors import Corrupt, NotFound, WrongCluster
+from dfs.errors import Corrupt, DfsError, NotFound, WrongCluster, leaves
 
 CHECKPOINT_INTERVAL = 30.0  # seconds of uploading that a crash may lose
+MAX_ERROR = 1000  # characters in a run record
 BEHIND = "-behind"  # ends the name of a backup of a mirror or site that lacked changes
 
 # Receives a part, the number of items up to its end, and whether it is the last part.
@@ -60,7 +64,7 @@ class RunOutcome:
     """What a run did for one policy. It is filled in step by step, so an error loses nothing."""
 
     policy: str
-    result: str = "failed"  # or "full", "incremental", "snapshot" or "busy"
+    result: str = "failed"  # or "full", "incremental", "snapshot", "cluster" or "busy"
     name: str = ""  # of the new backup or snapshot
     root: str = ""
     time: int = 0  # ns, of the snapshot
@@ -71,15 +75,57 @@ class RunOutcome:
     error: str = ""
 
 
+def describe_error(error: Exception) -> str:
+    """Return the text under which a failure is recorded."""
+    causes = (str(e) if isinstance(e, DfsError) else f"unexpected {e!r}" for e in leaves(error))
+    return printable("; ".join(dict.fromkeys(causes)))[:MAX_ERROR]
+
+
 def check_owner(catalog: BackupCatalog, cluster_id: str, policy: BackupPolicy) -> None:
     """Raise `WrongCluster` if retention would expire the backups of some other volume."""
     if (catalog.cluster_id, catalog.volume_id) != (cluster_id, policy.volume_id):
         cluster = "this" if catalog.cluster_id == cluster_id else "another"
+        owner = f"a different volume, {catalog.volume} of {cluster} cluster"
         raise WrongCluster(
-            f"{policy.target}/{policy.name} belongs to a different volume, {catalog.volume} of"
-            f" {cluster} cluster: choose another target or --name, or take it over with `dfs backup"
-            " add --adopt`, after which retention expires its backups"
+            f"{policy.target}/{policy.name} belongs to"
+            f" {'another cluster' if catalog.whole_cluster else owner}: choose another target or"
+            f" --name, or take it over with `dfs backup adopt {policy.name}` (for a new policy,"
+            " `dfs backup add --adopt`), after which retention expires its backups"
         )
+
+
+async def owned_catalog(
+    store: ObjectStore, cluster_id: str, policy: BackupPolicy, *, adopt: bool = False
+) -> BackupCatalog:
+    """Return the catalog that makes a policy own a folder. Raises `Corrupt` or `WrongCluster`."""
+    empty = BackupCatalog(cluster_id, policy.volume_id, policy.volume)
+    if (found := await find_catalog(store)) is None:
+        if (await store.list(DATA)).folders:
+            raise Corrupt(
+                f"{store.location} has data but no backup catalog: move it away, or choose"
+                " another target or --name"
+            )
+        return empty
+    if found.whole_cluster != policy.whole_cluster:
+        raise WrongCluster(
+            f"{store.location} has backups of {subject_of(found.volume)}: choose another target or"
+            " --name"
+        )
+    if not adopt:
+        check_owner(found, cluster_id, policy)
+    return replace(empty, chains=found.chains, pending=found.pending)
+
+
+async def claim_catalog(
+    store: ObjectStore, cluster_id: str, policy: BackupPolicy, random: Random
+) -> tuple[CatalogWriter, BackupCatalog]:
+    """Begin a generation in the policy's own folder. Raises `WrongCluster` for any other."""
+    # The first check keeps a former owner from fencing the runners of the current one.
+    check_owner(await read_catalog(store), cluster_id, policy)
+    writer = await CatalogWriter.claim(store, random)
+    catalog = await read_catalog(store)
+    check_owner(catalog, cluster_id, policy)
+    return writer, catalog
 
 
 async def retained(store: ObjectStore, chains: tuple[Chain, ...], keep: int) -> tuple[Chain, ...]:
@@ -112,17 +158,16 @@ async def back_up(
     random: Random,
     progress: ByteProgress,
     full: bool = False,
-) -> None:
+    pinned: Callable[[BackupCatalog], Awaitable[Collection[str]]] | None = None,
+) -> StoredBackup:
     """Complete an interrupted backup or make a new one, and expire old ones.
 
+    `pinned` is called after the claim, and returns the IDs of backups that must not expire.
     Raises `RunnerSuperseded`, `WrongCluster`, and the errors of the source and the store.
     """
-    # The first check keeps a former owner from fencing the runners of the current one.
-    check_owner(await read_catalog(store), source.cluster_id, policy)
-    writer = await CatalogWriter.claim(store, random)
-    catalog = await read_catalog(store)
-    check_owner(catalog, source.cluster_id, policy)
-    await _Job(policy, source, writer, catalog, outcome, progress).run(full=full)
+    writer, catalog = await claim_catalog(store, source.cluster_id, policy, random)
+    pins = await pinned(catalog) if pinned else ()
+    return await _Job(policy, source, writer, catalog, outcome, progress, pins).run(full=full)
 
 
 @dataclass(slots=True)
@@ -133,8 +178,9 @@ class _Job:
     catalog: BackupCatalog
     outcome: RunOutcome
     progress: ByteProgress
+    pinned: Collection[str]
 
-    async def run(self, *, full: bool) -> None:
+    async def run(self, *, full: bool) -> StoredBackup:
         snapshots = {(state.name, state.root.hex()) for state in await self.source.existing()}
         base = None if full else await self._base(snapshots)
         backup = None if full else await self._resumable(snapshots, base)
@@ -161,6 +207,7 @@ class _Job:
         outcome.result = "incremental" if backup.base else "full"
         outcome.name, outcome.root, outcome.time = backup.name, backup.root, backup.time
         outcome.bytes_stored = backup.size
+        return backup
 
     async def _base(self, snapshots: set[tuple[str, str]]) -> StoredBackup | None:
         """Return the backup that an increment can continue, or None to begin a new chain."""
@@ -220,6 +267,7 @@ class _Job:
     async def _settle(self, chains: tuple[Chain, ...], pending: StoredBackup | None) -> None:
         """Commit what retention keeps of these chains, and delete all other data and snapshots."""
         kept = await retained(self.writer.store, chains, self.policy.keep)
+        kept = tuple(c for c in chains if c in kept or any(b.id in self.pinned for b in c))
         self.catalog = replace(self.catalog, chains=kept, pending=pending)
         await self.writer.commit_and_sweep(self.catalog)
         self.outcome.expired += [b.name for chain in chains if chain not in kept for b in chain]

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from dfs.admin.backups.catalog import CATALOG
+from dfs.admin.backups.documents import ALL_VOLUMES
 from dfs.admin.backups.policies import BackupPolicy
 from dfs.base.ids import ROOT_INO
 from dfs.client.backup.s3 import BucketStore, split_url
@@ -37,7 +38,7 @@ async def check_target(
     elif isinstance(store, DirectoryStore):
         holder = await _volume_of_directory(volumes, policy)
     advice = "choose a target outside the cluster"
-    if holder == policy.volume:
+    if holder == policy.volume or (holder and policy.whole_cluster):
         raise InvalidArgument(
             f"{policy.target} is in volume {holder} itself, so each backup would contain the"
             f" earlier ones and be lost with the volume: {advice}"
@@ -113,7 +114,8 @@ def _create_probe(folder: Path, mtime: int) -> tuple[Path, int]:
 
 
 async def _named(volumes: Registry, *names: str) -> list[VolumeInfo]:
-    return [info for info in await volumes.list() if info.name in names and info.state == CREATED]
+    found = [info for info in await volumes.list() if info.state == CREATED]
+    return [info for info in found if info.name in names or ALL_VOLUMES in names]
 
 
 async def _first_with(

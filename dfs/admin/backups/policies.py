@@ -6,12 +6,13 @@ they cannot undo a change to a policy. After each write, `backup-version` gets a
 """
 
 import re
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from math import inf
 
 import trio
 
 from dfs.admin.backups import documents
+from dfs.admin.restore_marks import is_done, restore_once
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
 from dfs.client.kv import KV
@@ -25,6 +26,11 @@ VERSION_KEY = b"backup-version"
 RESCAN = 300.0  # seconds; a writer may have died before it changed the version
 POLICY, RUN = "policy", "run"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+
+
+def subject_of(volume: str) -> str:
+    """Describe the `volume` of a policy or a catalog."""
+    return "the whole cluster" if volume == documents.ALL_VOLUMES else f"volume {volume}"
 
 
 def check_policy_name(name: str) -> None:
@@ -51,7 +57,7 @@ class BackupPolicy:
     """What to back up, where to and how often. Invalid values raise `InvalidArgument`."""
 
     name: str
-    volume: str
+    volume: str  # or `ALL_VOLUMES`, and then `volume_id` is the cluster's origin ID
     volume_id: str  # hex; a new volume of the same name is not backed up
     created: int  # ns
     start: int  # ns; periods begin at this time plus any multiple of `every`
@@ -71,6 +77,17 @@ class BackupPolicy:
                 raise InvalidArgument(f"{option} must be between 1 and {MAX_KEEP}, not {value}")
         if self.recipients and not self.target:
             raise InvalidArgument("--encrypt-to needs --to, because only backups are encrypted")
+        if self.whole_cluster and not self.target:
+            raise InvalidArgument("--all needs --to, because snapshots are lost with the cluster")
+
+    @property
+    def whole_cluster(self) -> bool:
+        """Whether the policy covers all volumes and the cluster's own records."""
+        return self.volume == documents.ALL_VOLUMES
+
+    def for_volume(self, name: str, volume_id: str) -> "DerivedPolicy":
+        """Apply a cluster policy to one volume."""
+        return DerivedPolicy(**asdict(self) | {"volume": name, "volume_id": volume_id})
 
     def due_at(self, record: RunRecord) -> int:
         """Return the start of the first period that has no backup yet, in ns."""
@@ -90,6 +107,10 @@ class BackupPolicy:
         """Return the time from which the next backup counts as late, in ns."""
         grace = max(self.every // 2, MIN_GRACE) if self.grace is None else self.grace
         return self.due_at(record) + grace * SECOND
+
+
+class DerivedPolicy(BackupPolicy):
+    """The share of one volume in a cluster policy. It is never stored."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +194,16 @@ class PolicyTable:
         """Store a policy."""
         await self._replace(_key(policy.name, POLICY), documents.encode(POLICY, policy))
         await self._changed()
+
+    async def restore(self, policy: BackupPolicy) -> bool:
+        """Store the policy of a lost cluster, once. Return False if its name is taken."""
+        name, key = policy.name, _key(policy.name, POLICY)
+        if policy.target and not (await self.get(name) or await is_done(self._kv, key)):
+            error = f"it is restored, and makes no backups until you run `dfs backup adopt {name}`"
+            await self.record(name, RunRecord(error=error))
+        restored = await restore_once(self._kv, key, documents.encode(POLICY, policy))
+        await self._changed()
+        return restored
 
     async def record(self, name: str, record: RunRecord) -> None:
         """Store the run record of a policy."""

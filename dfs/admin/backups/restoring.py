@@ -4,6 +4,8 @@ The chain is received into a staging volume, which gets the requested name at th
 that name therefore never holds an intermediate state, and an existing volume is never changed.
 """
 
+from typing import Any
+
 from dfs.admin.backups.age import AgeIdentities
 from dfs.admin.backups.catalog import Chain, read_catalog
 from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, missing_data
@@ -29,9 +31,11 @@ async def restore_chain(
     *,
     by: str = "",
     progress: ByteProgress = SILENT,
+    params: dict[str, Any] | None = None,
 ) -> None:
     """Create the volume `name` from the last backup of `chain`, or resume doing so.
 
+    The volume gets the registry parameters `params` together with its name.
     Raises `AlreadyExists`, `Corrupt`, `Forbidden` without the key, `NotFound` if the chain
     expires in the meantime, and the errors of `receive`.
     """
@@ -64,7 +68,7 @@ async def restore_chain(
         for state in await list_snapshots(volumes, staging):
             if state.name != chain[-1].name:
                 await delete_snapshot(volumes, staging, state.name)
-        await volumes.rename(staging, name, {})
+        await volumes.rename(staging, name, params or {})
 
 
 def _resume_at(staging: VolumeInfo | None, chain: Chain) -> int:

@@ -3,32 +3,43 @@
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
 
 import trio
 
 from dfs.admin.backups import targets
 from dfs.admin.backups.catalog import (
-    DATA,
-    BackupCatalog,
     CatalogWriter,
     StoredBackup,
-    find_catalog,
     read_catalog,
 )
+from dfs.admin.backups.cluster.job import ClusterBackupJob
 from dfs.admin.backups.contents import SILENT, ByteProgress
-from dfs.admin.backups.job import BEHIND, RunOutcome, back_up, check_owner
+from dfs.admin.backups.job import (
+    BEHIND,
+    RunOutcome,
+    back_up,
+    claim_catalog,
+    describe_error,
+    owned_catalog,
+)
 from dfs.admin.backups.locking import locked
 from dfs.admin.backups.own_storage import check_target
 from dfs.admin.backups.policies import BackupPolicy, PolicyTable, RunRecord
 from dfs.admin.backups.snapshots import PolicySnapshots, delete_own_snapshots
-from dfs.base.formatting import printable
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.registry import Registry
-from dfs.errors import AlreadyExists, Corrupt, DfsError, InUse, leaves
+from dfs.errors import AlreadyExists, DfsError, InUse
 
-MAX_ERROR = 1000  # characters in a run record
 log = logging.getLogger("dfs.backup")  # Commands always print the log of `dfs.admin`.
+
+
+class _RunOptions(NamedTuple):
+    force: bool
+    full: bool
+    jobs: int
 
 
 class BackupRunner:
@@ -85,25 +96,25 @@ class BackupRunner:
         """Make the policy the owner of its folder. Return whether the folder has backups."""
         store = self._open_store(policy.target, policy.name)
         cluster_id = self._cluster.get_map().cluster_id.hex()
-        empty = BackupCatalog(cluster_id, policy.volume_id, policy.volume)
-
-        async def owned() -> BackupCatalog:
-            found = await find_catalog(store)
-            if found is None and (await store.list(DATA)).folders:
-                raise Corrupt(
-                    f"{store.location} has data but no backup catalog: move it away, or choose"
-                    " another target or --name"
-                )
-            if found is not None and not adopt:
-                check_owner(found, cluster_id, policy)
-            return replace(empty, chains=found.chains, pending=found.pending) if found else empty
-
+        owned = partial(owned_catalog, store, cluster_id, policy, adopt=adopt)
         await owned()  # A refused command must not fence the owner's runner.
         await check_target(self._volumes, policy, store, warn)
         await store.create()
         writer = await CatalogWriter.claim(store, self._cluster.random)
         await writer.commit(catalog := await owned())
         return bool(catalog.chains)
+
+    async def adopt(self, name: str, warn: Callable[[str], None] = log.warning) -> BackupPolicy:
+        """Let a restored policy take over its folder, and make it due. Raises `NotFound`."""
+        async with locked(self._volumes, f"policy {name}"):
+            policy = (await self._table.find(name)).readable()
+            if policy.target:
+                await read_catalog(self._open_store(policy.target, name))  # Is its disk mounted?
+                await self._prepare(policy, warn, adopt=True)
+                policy = replace(policy, created=self._cluster.clock.time_ns())
+                await self._table.put(policy)
+                await self._table.record(name, RunRecord())
+            return policy
 
     async def remove(self, name: str) -> None:
         """Remove a policy. Its backups or scheduled snapshots stay. Raises `NotFound`, `InUse`."""
@@ -114,7 +125,10 @@ class BackupRunner:
 
     async def _release(self, policy: BackupPolicy) -> None:
         """Delete the snapshots that exist only for the sake of the next backup."""
-        if policy.target:
+        if policy.whole_cluster:
+            for info in await self._volumes.list():
+                await self._release(policy.for_volume(info.name, info.volume_id.hex()))
+        elif policy.target:
             await delete_own_snapshots(self._volumes, policy)
 
     async def report_damage(self, name: str, backup: StoredBackup) -> None:
@@ -128,11 +142,12 @@ class BackupRunner:
             if not policy.target:
                 return
             catalog = await read_catalog(self._open_store(policy.target, name))
-            if not (catalog.chains and backup in catalog.chains[-1]):
+            if not (catalog.chains and any(b.id == backup.id for b in catalog.chains[-1])):
                 return
-            # The chain ends without its base, even if the target has refused the damage marker.
-            pending = [catalog.pending.name] if catalog.pending else []
-            await delete_own_snapshots(self._volumes, policy, keep=pending)
+            if not policy.whole_cluster:
+                # The chain ends without its base, even if the target has refused the marker.
+                pending = [catalog.pending.name] if catalog.pending else []
+                await delete_own_snapshots(self._volumes, policy, keep=pending)
             error = f"backup {backup.name} failed a check, so the next run makes a full backup"
             await self._table.record(name, replace(status.record, error=error))
 
@@ -163,7 +178,7 @@ class BackupRunner:
 
         async def work() -> None:
             for status in queue:
-                while outcome := await self._run_one(status.name, force=force, full=full):
+                while outcome := await self._run_one(status.name, _RunOptions(force, full, jobs)):
                     outcomes.append(outcome)
                     report(outcome)
                     # A resumed backup holds an old snapshot, so a new one may still be wanted.
@@ -175,41 +190,63 @@ class BackupRunner:
                 nursery.start_soon(work)
         return outcomes
 
-    async def _run_one(self, name: str, *, force: bool, full: bool) -> RunOutcome | None:
+    async def _run_one(self, name: str, how: _RunOptions) -> RunOutcome | None:
         outcome = RunOutcome(name)
         try:
             async with locked(self._volumes, f"policy {name}"):
                 # Another command may have run, changed or removed the policy in the meantime.
                 status, now = await self._table.get(name), self._cluster.clock.time_ns()
-                if status is None or not (force or status.readable().is_due(status.record, now)):
+                if status is None or not (
+                    how.force or status.readable().is_due(status.record, now)
+                ):
                     return None
                 record = replace(status.record, attempted=now)
-                await self._attempt(status.readable(), record, outcome, full=full)
+                await self._attempt(status.readable(), record, outcome, how)
         except InUse as e:
             outcome.result, outcome.error = "busy", str(e)
         except DfsError as e:
-            outcome.result, outcome.error = "failed", outcome.error or _describe(e)
+            outcome.result, outcome.error = "failed", outcome.error or describe_error(e)
         return outcome
 
     async def _attempt(
-        self, policy: BackupPolicy, record: RunRecord, outcome: RunOutcome, *, full: bool
+        self, policy: BackupPolicy, record: RunRecord, outcome: RunOutcome, how: _RunOptions
     ) -> None:
         """Execute a policy, and record the attempt and its result."""
         await self._table.record(policy.name, record)
         try:
-            await self._execute(policy, outcome, full=full)
+            execute = self._back_up_cluster if policy.whole_cluster else self._execute
+            await execute(policy, outcome, how)
         except InUse:  # The runner that has taken over records its own result.
             raise
         except Exception as e:  # Even a bug must show as a failure, and not stop other policies.
             log.exception("backup policy %s failed", policy.name)
-            outcome.error = _describe(e)
+            outcome.error = describe_error(e)
             record = replace(record, error=outcome.error)
         else:
             started = min(outcome.time, record.attempted)
             record = RunRecord(record.attempted, started, self._cluster.clock.time_ns())
         await self._table.record(policy.name, record)
 
-    async def _execute(self, policy: BackupPolicy, outcome: RunOutcome, *, full: bool) -> None:
+    async def _back_up_cluster(
+        self, policy: BackupPolicy, outcome: RunOutcome, how: _RunOptions
+    ) -> None:
+        store = self._open_store(policy.target, policy.name)
+        cluster_id = self._cluster.get_map().cluster_id.hex()
+        await check_target(self._volumes, policy, store, outcome.warnings.append)
+        writer, catalog = await claim_catalog(store, cluster_id, policy, self._cluster.random)
+        await ClusterBackupJob(
+            self._volumes,
+            policy,
+            writer,
+            catalog,
+            self._make_chunks,
+            outcome,
+            self._progress,
+            force=how.force,
+            full=how.full,
+        ).run(how.jobs)
+
+    async def _execute(self, policy: BackupPolicy, outcome: RunOutcome, how: _RunOptions) -> None:
         progress = self._progress
         store = self._open_store(policy.target, policy.name) if policy.target else None
         source = PolicySnapshots(
@@ -220,7 +257,7 @@ class BackupRunner:
             random = self._cluster.random
             await check_target(self._volumes, policy, store, outcome.warnings.append)
             await back_up(
-                policy, source, store, outcome, random=random, progress=progress, full=full
+                policy, source, store, outcome, random=random, progress=progress, full=how.full
             )
             return
         older = [state.name for state in await source.existing()]
@@ -230,8 +267,3 @@ class BackupRunner:
         outcome.expired = await source.keep_only({*names[-policy.keep :], *current[-policy.keep :]})
         outcome.result = "snapshot"
         outcome.name, outcome.root, outcome.time = new.name, new.root.hex(), new.time
-
-
-def _describe(error: Exception) -> str:
-    causes = (str(e) if isinstance(e, DfsError) else f"unexpected {e!r}" for e in leaves(error))
-    return printable("; ".join(causes))[:MAX_ERROR]

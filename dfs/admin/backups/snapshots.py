@@ -9,7 +9,7 @@ from itertools import chain, count
 from dfs.admin.backups.catalog import StoredBackup, read_catalog
 from dfs.admin.backups.contents import ByteProgress, usable_length
 from dfs.admin.backups.job import BEHIND, StorePart
-from dfs.admin.backups.policies import SECOND, BackupPolicy
+from dfs.admin.backups.policies import SECOND, BackupPolicy, DerivedPolicy
 from dfs.client import states
 from dfs.client.backup import parts
 from dfs.client.backup.sending import StreamSender, differences
@@ -31,7 +31,16 @@ BATCH = 200  # snapshots deleted in one transaction
 
 def _creator(policy: BackupPolicy) -> str:
     """Return the mark on a policy's snapshots. A user's snapshot lacks it, whatever its name."""
+    if isinstance(policy, DerivedPolicy):
+        return states.CLUSTER_BACKUP + policy.name
     return f"{'backup' if policy.target else 'snapshot'} policy {policy.name}"
+
+
+def backup_name(policy: BackupPolicy, now: int, used: Collection[str], suffix: str = "") -> str:
+    """Return an unused name for a backup or snapshot that is made at `now` (ns)."""
+    first = f"{policy.name}-{datetime.fromtimestamp(now // SECOND, UTC):%Y%m%dT%H%M%SZ}"
+    names = chain((first,), (f"{first}-{number}" for number in count(2)))
+    return next(name + suffix for name in names if name + suffix not in used)
 
 
 async def _all_snapshots(volumes: Registry, policy: BackupPolicy) -> list[State]:
@@ -114,11 +123,7 @@ class PolicySnapshots:
         for mount in await flush_volume(volumes, policy.volume):
             self._warn(f"a mount did not sync in time, so its last writes may be missing: {mount}")
         used = {*taken, *(state.name for state in await _all_snapshots(volumes, policy))}
-        now = datetime.fromtimestamp(volumes.cluster.clock.time_ns() // SECOND, UTC)
-        first = f"{policy.name}-{now:%Y%m%dT%H%M%SZ}"
-        names = chain((first,), (f"{first}-{number}" for number in count(2)))
-        suffix = BEHIND if stale else ""
-        name = next(name + suffix for name in names if name + suffix not in used)
+        name = backup_name(policy, volumes.cluster.clock.time_ns(), used, BEHIND if stale else "")
         state = await create_snapshot(volumes, policy.volume, name, by=_creator(policy))
         await self.check_volume()
         return state

@@ -336,3 +336,23 @@ def rotate(cluster_path: str | None, output: Path | None, name: str) -> JsonObje
     _check_writable(path)
     _write(path, _admin(cluster_path, "rotate", name))
     return {"name": name, "file": str(path)}
+
+
+@user.command()
+@cluster_option
+@json_result
+@_FILE
+@_NAME
+def reissue(cluster_path: str | None, output: Path | None, name: str) -> JsonObject:
+    """Write another credential file, and revoke nothing.
+
+    Use it after a cluster was restored or its addresses have changed. The user's access keys stay
+    valid. If a file has leaked, use `dfs user rotate` instead.
+    """
+    from dfs.auth.grants import check_name
+
+    path = output or Path(f"{name}.dfs")
+    check_name(name)
+    _check_writable(path)
+    _write(path, _admin(cluster_path, "reissue", name))
+    return {"name": name, "file": str(path)}

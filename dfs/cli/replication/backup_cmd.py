@@ -29,7 +29,8 @@ from dfs.errors import Corrupt, DfsError, InUse, NotFound, WrongVersion
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from dfs.admin.backups.catalog import Chain, StoredBackup
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.admin.backups.catalog import BackupCatalog, Chain, StoredBackup
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
     from dfs.admin.backups.runner import BackupRunner
@@ -61,6 +62,10 @@ def _seconds(text: str) -> int:
     if (seconds := duration(text)) < 1:
         raise click.BadParameter(f"{text!r} is not a duration of at least one second")
     return round(seconds)
+
+
+def _warn(text: str) -> None:
+    warn(printable(text))
 
 
 def _with_runner(
@@ -110,7 +115,7 @@ async def _store(cluster_path: str | None, target: str | None, name: str) -> "Ob
 def backup() -> None:
     """Schedule snapshots and backups, and restore volumes from backups.
 
-    A policy says which volume to back up, how often and where to. The cluster stores the
+    A policy backs up one volume or the whole cluster at regular times. The cluster stores the
     policies, and `dfs backup run` does what is due. Start that command every few minutes from a
     systemd timer or a Kubernetes CronJob.
 
@@ -128,7 +133,16 @@ def backup() -> None:
 @backup.command()
 @cluster_option
 @json_option
-@click.option("--name", metavar="POLICY", help="Name of the policy. [default: VOLUME]")
+@click.option(
+    "--all",
+    "whole_cluster",
+    is_flag=True,
+    help="Back up the whole cluster: all present and future volumes with their claims, and users, "
+    "settings, policies and key-value data. S3 access keys are included only with --encrypt-to.",
+)
+@click.option(
+    "--name", metavar="POLICY", help="Name of the policy. [default: VOLUME, or cluster with --all]"
+)
 @click.option(
     "--to",
     "target",
@@ -193,7 +207,7 @@ def backup() -> None:
     help="Take over the backups that another volume or cluster has in the folder. This policy's "
     "retention will expire them.",
 )
-@click.argument("volume", shell_complete=volume_names)
+@click.argument("volume", required=False, shell_complete=volume_names)
 def add(
     cluster_path: str | None,
     as_json: bool,
@@ -207,9 +221,10 @@ def add(
     recipients: tuple[str, ...],
     replace: bool,
     adopt: bool,
-    volume: str,
+    whole_cluster: bool,
+    volume: str | None,
 ) -> None:
-    """Add a policy that backs up VOLUME, or makes snapshots of it.
+    """Add a policy that backs up VOLUME or the cluster, or makes snapshots.
 
     The command prepares the target, so run it on a machine that can write there. The policy
     contains no secrets.
@@ -218,20 +233,27 @@ def add(
     Examples:
       dfs backup add photos --start 02:00 --to s3://backups/dfs
       dfs backup add photos --name photos-hourly --every 1h --keep 48
+      dfs backup add --all --to s3://backups/dfs --encrypt-to age1...
     """
     from dfs.admin.backups.age import normalize_recipients
+    from dfs.admin.backups.cluster.capture import origin_id
+    from dfs.admin.backups.documents import ALL_VOLUMES
     from dfs.admin.backups.policies import SECOND, BackupPolicy
     from dfs.admin.backups.targets import normalize_target
     from dfs.client.history import timespec
+
+    if whole_cluster == (volume is not None):
+        raise click.UsageError("give either VOLUME or --all")
 
     async def work(runner: "BackupRunner", volumes: "Registry") -> "BackupPolicy":
         now = volumes.cluster.clock.time_ns()
         if (moment := timespec.parse(start, now)) is None:
             raise click.BadParameter(f"{start!r} is not a time such as 02:00", param_hint="--start")
+        info = None if volume is None else await volumes.find(volume)
         policy = BackupPolicy(
-            name=volume if name is None else name,
-            volume=volume,
-            volume_id=(await volumes.find(volume)).volume_id.hex(),
+            name=(volume or "cluster") if name is None else name,
+            volume=volume or ALL_VOLUMES,
+            volume_id=info.volume_id.hex() if info else await origin_id(volumes),
             created=now,
             start=moment - moment % SECOND,
             every=every,
@@ -245,11 +267,36 @@ def add(
         return policy
 
     policy = _with_runner(cluster_path, work)
+    if whole_cluster and not recipients:
+        warn("without --encrypt-to, the backups leave out S3 access keys, which are secrets")
     if as_json:
         echo_json(asdict(policy))
     else:
         click.echo(output.describe_policy(policy))
         click.echo("`dfs backup run` does the work: start it every few minutes from a timer")
+
+
+@backup.command("adopt")
+@cluster_option
+@json_option
+@click.argument(
+    "policies", metavar="POLICY...", nargs=-1, required=True, shell_complete=policy_names
+)
+def adopt_(cluster_path: str | None, as_json: bool, policies: tuple[str, ...]) -> None:
+    """Let restored policies continue in the folders of the lost cluster.
+
+    Retention then expires the old backups as new ones arrive, and the runs of the old cluster
+    fail. Check the restored data first, and do not use this command in a rehearsal.
+    """
+
+    async def work(runner: "BackupRunner", _: "Registry") -> "list[BackupPolicy]":
+        return [await runner.adopt(name, warn) for name in policies]
+
+    adopted = _with_runner(cluster_path, work)
+    if as_json:
+        echo_json([asdict(policy) for policy in adopted])
+    else:
+        click.echo("\n".join(map(output.describe_policy, adopted)))
 
 
 @backup.command()
@@ -280,7 +327,7 @@ def remove(cluster_path: str | None, as_json: bool, policy: str) -> None:
     default=2,
     show_default=True,
     metavar="N",
-    help="Number of policies that run at the same time.",
+    help="Number of policies, and of volumes in a cluster policy, that run at the same time.",
 )
 @click.argument("policies", metavar="[POLICY]...", nargs=-1, shell_complete=policy_names)
 def run(
@@ -325,11 +372,15 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
     and needs no cluster.
     """
     from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.cluster.inspection import list_cluster_backups
     from dfs.admin.backups.inspection import list_backups, stored_policies
     from dfs.admin.backups.targets import normalize_target, open_target
 
     if policy is None and target is None:
-        output.print_policies(run_async(_policies, cluster_path, None), as_json=as_json)
+        statuses = run_async(_policies, cluster_path, None)
+        output.print_policies(statuses, as_json=as_json)
+        if not as_json and not any(s.policy and s.policy.whole_cluster for s in statuses):
+            warn("no policy covers all volumes, users and keys: see `dfs backup add --all`")
         return
     found: dict[str, list[BackupVerdict]] = {}
 
@@ -341,7 +392,9 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
         for name in names:
             store = await _store(cluster_path, target, name)
             try:
-                found[name] = await list_backups(store, (await read_catalog(store)).chains)
+                catalog = await read_catalog(store)
+                judge = list_cluster_backups if catalog.whole_cluster else list_backups
+                found[name] = await judge(store, catalog.chains)
             except (Corrupt, NotFound, WrongVersion) as e:
                 warn(printable(str(e)))
         return names
@@ -376,15 +429,16 @@ def check(
 
     Encrypted backups are verified by their checksums, and with --identity they are decrypted
     too. With --from, the command needs no cluster. The exit status is 1 if a backup cannot be
-    restored, or if there is none.
+    restored, if there is none, or if the newest backup of a cluster is incomplete.
 
     Damaged backups are marked in the target, so that no run continues their chain. Without
     --from, damage in the newest chain also fails the policy until its next run.
     """
     from dfs.admin.backups.age import AgeIdentities
     from dfs.admin.backups.catalog import read_catalog
-    from dfs.admin.backups.contents import ByteProgress, record_check
-    from dfs.admin.backups.inspection import check_backups, select_chain
+    from dfs.admin.backups.cluster.inspection import check_cluster_backups
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.inspection import check_backups, record_verdicts, select_chain
     from dfs.base.clock import SystemClock
     from dfs.cli.display.progress import ProgressMeter
 
@@ -397,20 +451,24 @@ def check(
         chains = catalog.chains if at is None else (chosen,)
         with ProgressMeter("check") as meter:
             progress = ByteProgress(meter.expect, meter.done)
-            verdicts = await check_backups(store, chains, identities, progress)
-        try:
-            for stored, problem in verdicts:
-                await record_check(store, stored, damaged=bool(problem))
-        except DfsError as e:
-            warn(printable(f"cannot record the result in the target: {e}"))
+            if catalog.whole_cluster:
+                verdicts = await check_cluster_backups(store, chains, identities, _warn, progress)
+            else:
+                verdicts = await check_backups(store, chains, identities, progress)
+                await record_verdicts(store, verdicts, _warn)
         return verdicts, catalog.chains[-1]
 
     verdicts, newest = run_async(work)
     output.print_backups({policy: verdicts}, "verified", as_json=as_json)
-    if not (damaged := [verdict.backup for verdict in verdicts if verdict.problem]):
+    if not (damaged := [verdict.backup.id for verdict in verdicts if verdict.problem]):
+        if verdicts[-1].backup.failed_volumes:
+            raise NotFound(
+                f"backup {verdicts[-1].backup.name} is incomplete: remove the cause that"
+                f" `dfs backup list` shows, and run `dfs backup run {policy}`"
+            )
         return
     advice = "; the newest chain does not depend on the damaged data"
-    if first := next((stored for stored in newest if stored in damaged), None):
+    if first := next((stored for stored in newest if stored.id in damaged), None):
         advice = f", and begin a new chain with `dfs backup run --full {policy}`"
         if target is None:
             _with_runner(cluster_path, lambda runner, _: _report_damage(runner, policy, first))
@@ -446,8 +504,18 @@ async def _report_damage(runner: "BackupRunner", policy: str, damaged: "StoredBa
     help="Restore the backup with this name, or the newest one that is not later than a time such "
     'as "2 days ago" or "2026-12-23 14:30". [default: the newest backup]',
 )
+@click.option(
+    "--all", "whole_cluster", is_flag=True, help="Restore a whole cluster into this new one."
+)
+@click.option("--volume", metavar="VOLUME", help="Restore this volume from a backup of a cluster.")
+@click.option(
+    "--old-access",
+    is_flag=True,
+    help="With --all and --at, take users, grants and access keys from that backup instead of the "
+    "newest. This brings back access that was revoked in between.",
+)
 @click.argument("policy", shell_complete=policy_names)
-@click.argument("new_volume")
+@click.argument("new_volume", required=False)
 def restore(
     cluster_path: str | None,
     as_json: bool,
@@ -455,20 +523,27 @@ def restore(
     identity_files: tuple[Path, ...],
     at: str | None,
     policy: str,
-    new_volume: str,
+    new_volume: str | None,
+    whole_cluster: bool,
+    volume: str | None,
+    old_access: bool,
 ) -> None:
-    """Create NEW_VOLUME from a backup of POLICY.
+    """Create NEW_VOLUME from a backup of POLICY, or restore a whole cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume.
+
+    --all overwrites nothing. It continues after a failed volume, and then exits with 1.
 
     \b
     Examples:
       dfs backup restore photos photos-old --at "3 days ago"
       dfs backup restore photos photos --from s3://backups/dfs --identity backup.key
+      dfs backup restore cluster --all --from s3://backups/dfs --identity backup.key
     """
     from dfs.admin.backups.age import AgeIdentities
     from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.cluster.inspection import select_volume
     from dfs.admin.backups.contents import ByteProgress
     from dfs.admin.backups.inspection import select_chain
     from dfs.admin.backups.restoring import restore_chain
@@ -476,24 +551,144 @@ def restore(
     from dfs.cli.display.progress import ProgressMeter
     from dfs.client.backup.target import chunk_client
 
+    if whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
+        raise click.UsageError("give either NEW_VOLUME, with or without --volume, or --all")
+    if old_access and not (whole_cluster and at):
+        raise click.UsageError("--old-access needs --all and --at")
     identities = AgeIdentities(identity_files)
+    store = run_async(_store, cluster_path, target, policy)
+    catalog = run_async(read_catalog, store)
+    if catalog.whole_cluster != (whole_cluster or volume is not None):
+        raise click.UsageError(
+            f"policy {policy} backs up a whole cluster: give --all, or --volume with NEW_VOLUME"
+            if catalog.whole_cluster
+            else f"policy {policy} backs up only volume {catalog.volume}: give only NEW_VOLUME"
+        )
+    if new_volume is None:
+        _restore_cluster(
+            cluster_path,
+            policy,
+            store,
+            catalog,
+            identities,
+            at,
+            old_access=old_access,
+            as_json=as_json,
+        )
+        return
 
-    async def work() -> "StoredBackup":
-        store = await _store(cluster_path, target, policy)
-        catalog = await read_catalog(store)
+    async def work() -> "tuple[ObjectStore, StoredBackup]":
         async with connect_registry(cluster_file(cluster_path)) as volumes:
-            chain = select_chain(catalog, at, volumes.cluster.clock.time_ns())
+            now = volumes.cluster.clock.time_ns()
+            if volume is None:
+                folder, chain = store, select_chain(catalog, at, now)
+            else:
+                folder, chain = await select_volume(store, catalog, volume, at, now)
             chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
             with ProgressMeter("restore") as meter:
                 progress = ByteProgress(meter.expect, meter.done)
                 await restore_chain(
-                    volumes, new_volume, store, chain, chunks, identities, by=by, progress=progress
+                    volumes, new_volume, folder, chain, chunks, identities, by=by, progress=progress
                 )
             warn_if_too_small(volumes.cluster)
-        return chain[-1]
+        return folder, chain[-1]
 
-    done = run_async(work)
+    folder, done = run_async(work)
     if as_json:
-        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done))
+        path = f"{policy}{folder.location.removeprefix(store.location)}/{done.folder}"
+        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | {"folder": path})
     else:
         click.echo(f"restored backup {done.name} of {local_time(done.time)} as volume {new_volume}")
+
+
+def _restore_cluster(
+    cluster_path: str | None,
+    policy: str,
+    store: "ObjectStore",
+    catalog: "BackupCatalog",
+    identities: "AgeIdentities",
+    at: str | None,
+    *,
+    old_access: bool,
+    as_json: bool,
+) -> None:
+    from dfs.admin.backups.cluster.restoring import ClusterRestore, ClusterRestoreReport
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.inspection import select_chain
+    from dfs.base.clock import SystemClock
+    from dfs.cli.common.client import connect_registry
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.backup.target import chunk_client
+
+    chosen = select_chain(catalog, at, SystemClock().time_ns())[-1]
+    access = chosen if old_access else catalog.backups[-1]
+
+    async def work() -> ClusterRestoreReport:
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            chunks = partial(chunk_client, volumes.cluster)
+            with ProgressMeter("restore") as meter:
+                progress = ByteProgress(meter.expect, meter.done)
+                attempt = ClusterRestore(volumes, policy, store, chunks, identities, progress)
+                report = await attempt.run(chosen, access)
+            warn_if_too_small(volumes.cluster)
+        return report
+
+    report = run_async(work)
+    if as_json:
+        echo_json({"policy": policy, "name": chosen.name, "time": chosen.time} | asdict(report))
+    else:
+        output.print_cluster_restore(report, chosen, access)
+    for problem in (*report.warnings, *report.errors):
+        _warn(problem)
+    if report.errors:
+        raise DfsError("the restore is incomplete: remove the causes above, and repeat the command")
+
+
+@backup.command()
+@cluster_option
+@json_option
+@click.option(
+    "--storage-class",
+    default="dfs",
+    show_default=True,
+    metavar="NAME",
+    help="The StorageClass that the claims ask for.",
+)
+@click.option(
+    "--key-secret",
+    default="",
+    metavar="NAME",
+    help="The Secret, in the namespace of each claim, with the `key` of an encrypted volume.",
+)
+@click.argument("names", metavar="[VOLUME]...", nargs=-1, shell_complete=volume_names)
+def claims(
+    cluster_path: str | None,
+    as_json: bool,
+    storage_class: str,
+    key_secret: str,
+    names: tuple[str, ...],
+) -> None:
+    """Print PersistentVolumes that bind restored volumes to their claims.
+
+    Apply them before the claims exist, because Kubernetes otherwise creates empty volumes.
+    Without VOLUME, all volumes that have a claim are printed.
+
+    \b
+    Example:
+      dfs backup claims | kubectl apply -f -
+    """
+    import yaml
+
+    from dfs.cli.common.registry import with_registry
+    from dfs.csi.claims import persistent_volumes
+
+    async def work(volumes: "Registry") -> list[dict[str, object]]:
+        named = [await volumes.find(name) for name in dict.fromkeys(names)]
+        return persistent_volumes(named or await volumes.list(), storage_class, key_secret, _warn)
+
+    if not (manifests := with_registry(cluster_path, work, mode="ro")):
+        warn("none of the volumes was created for a Kubernetes claim")
+    if as_json:
+        echo_json({"apiVersion": "v1", "kind": "List", "items": manifests})
+    else:
+        click.echo(yaml.safe_dump_all(manifests, sort_keys=False), nl=False)

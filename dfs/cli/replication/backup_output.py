@@ -13,6 +13,7 @@ from dfs.cli.display.tables import table_lines
 
 if TYPE_CHECKING:
     from dfs.admin.backups.catalog import StoredBackup
+    from dfs.admin.backups.cluster.restoring import ClusterRestoreReport
     from dfs.admin.backups.inspection import BackupVerdict
     from dfs.admin.backups.job import RunOutcome
     from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
@@ -20,10 +21,13 @@ if TYPE_CHECKING:
 
 def describe_policy(policy: "BackupPolicy") -> str:
     """Return a policy as one sentence."""
+    from dfs.admin.backups.policies import subject_of
+
     what = f"makes a snapshot of volume {policy.volume}"
     if policy.target:
         how = " with encryption" if policy.recipients else " without encryption"
-        what = f"backs up volume {policy.volume}{how} to {printable(policy.target)}/{policy.name}"
+        folder = f"{printable(policy.target)}/{policy.name}"
+        what = f"backs up {subject_of(policy.volume)}{how} to {folder}"
     every = format_duration(policy.every)
     return f"policy {policy.name} {what} every {every} and keeps the last {policy.keep}"
 
@@ -58,7 +62,7 @@ def print_policies(found: "list[PolicyStatus]", *, as_json: bool) -> None:
     rows += [
         [
             policy.name,
-            policy.volume,
+            "(all)" if policy.whole_cluster else policy.volume,
             format_duration(policy.every),
             str(policy.keep),
             local_time(status.record.finished) if status.record.finished else "never",
@@ -116,16 +120,46 @@ def print_backups(found: "dict[str, list[BackupVerdict]]", good: str, *, as_json
             backup["kind"],
             human_size(backup["bytes_stored"]),
             "yes" if backup["recipients"] else "no",
-            "DAMAGED" if backup["problem"] else good,
+            "DAMAGED" if backup["problem"] else "INCOMPLETE" if _failures(backup) else good,
         ]
         for backup in backups
     ]
     problems = [printable(f"{b['name']}: {b['problem']}") for b in backups if b["problem"]]
+    problems += [printable(f"{b['name']}: {text}") for b in backups for text in _failures(b)]
     click.echo("\n".join([*table_lines(rows), *problems]))
+
+
+def _failures(backup: dict[str, Any]) -> list[str]:
+    return [
+        f"volume {v['name']} {'has an older state' if v['backup'] else 'is missing'}: {v['error']}"
+        for v in backup.get("volumes", ())
+        if v["error"]
+    ]
+
+
+def print_cluster_restore(
+    report: "ClusterRestoreReport", backup: "StoredBackup", access: "StoredBackup"
+) -> None:
+    """Print what a restore of the cluster has achieved, and the next steps."""
+    what = "a part of backup" if report.errors else "backup"
+    click.echo(f"restored {what} {backup.name} of {local_time(backup.time)}")
+    click.echo(
+        f"{count(len(report.volumes), 'volume')}, {count(len(report.users), 'user')},"
+        f" {count(len(report.access_keys), 'access key')}; wrote"
+        f" {count(report.keys_written, 'key')} to the key-value store"
+    )
+    if report.users:
+        click.echo(
+            f"access rights are those of {local_time(access.time)}: repeat later revocations"
+        )
+        click.echo("`dfs user reissue NAME` writes a user's credential file for this cluster")
+    if report.policies and not report.errors:
+        click.echo(f"to resume backups, run `dfs backup adopt {' '.join(report.policies)}`")
 
 
 def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
     """Return the JSON form of a stored backup."""
+    of_cluster = {"kind": "cluster", "volumes": [asdict(volume) for volume in backup.volumes]}
     return {
         "policy": policy,
         "name": backup.name,
@@ -135,4 +169,4 @@ def backup_as_dict(policy: str, backup: "StoredBackup") -> dict[str, Any]:
         "bytes_stored": backup.size,
         "recipients": backup.recipients,
         "folder": f"{policy}/{backup.folder}",
-    }
+    } | (of_cluster if backup.whole_cluster else {})

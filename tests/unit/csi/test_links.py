@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from dfs.client.registry import CREATED, VolumeInfo, check_name
+from dfs.csi.claims import persistent_volumes
 from dfs.csi.connection import registry_of_peer
 from dfs.csi.names import linked_name
 from dfs.csi.protocol import CLASSES
@@ -40,6 +41,25 @@ def test_only_linked_volumes_are_named_after_their_claim():
 def test_a_mirrored_claim_for_one_node_and_for_many_is_shared():
     wanted = spec({"mirror": "busan"}, (ONE, MANY))
     assert is_shared(VolumeInfo(wanted.name, b"id", CREATED, wanted.registered()))
+
+
+def test_a_claim_is_bound_again_to_its_newest_volume_with_the_requested_access():
+    wanted, warnings = spec({"mirror": "busan"}, (ONE, MANY)), []
+    params = wanted.registered() | {"created": 2, "secret": b"sealed"}
+    new = VolumeInfo(wanted.name, b"\1", CREATED, params)
+    old = VolumeInfo("pvc-0", b"\0", CREATED, {"csi": {"name": "pvc-0", "claim": "shop/data"}})
+    (manifest,) = persistent_volumes([new, old], "fast", "key", warnings.append)
+    assert warnings == ["claim shop/data gets volume shop.data, and not the older pvc-0"]
+    assert manifest["metadata"]["name"] == "pvc-1"
+    assert manifest["spec"]["accessModes"] == ["ReadWriteOnce", "ReadWriteMany"]
+    assert manifest["spec"]["csi"] == {
+        "driver": "csi.dfs",
+        "volumeHandle": "shop.data@01",
+        "volumeAttributes": {"shared": "true"},
+        "nodeStageSecretRef": {"namespace": "shop", "name": "key"},
+    }
+    (manifest,) = persistent_volumes([old], "fast", "", pytest.fail)
+    assert manifest["spec"]["accessModes"][0] == "ReadWriteMany"
 
 
 @pytest.mark.parametrize(

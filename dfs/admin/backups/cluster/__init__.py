@@ -1,0 +1,1 @@
+"""Backups of a whole cluster: all volumes, and the records that belong to no volume."""

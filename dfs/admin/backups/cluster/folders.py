@@ -1,0 +1,57 @@
+"""The folders `volumes/NAME.ID` of a cluster policy, each laid out like that of a volume policy."""
+
+from collections.abc import Sequence
+
+from dfs.admin.backups.catalog import CATALOG, DATA, Chain, IncludedVolume, find_catalog
+from dfs.client.backup.stores import ObjectStore, StoreListing
+from dfs.errors import Corrupt
+
+VOLUMES = "volumes"
+
+
+class VolumeFolder:
+    """The `ObjectStore` with the backups of one volume."""
+
+    def __init__(self, parent: ObjectStore, folder: str) -> None:
+        self._parent = parent
+        self._path = f"{VOLUMES}/{folder}"
+        self.location = f"{parent.location}/{self._path}"
+
+    async def create(self) -> None:
+        """Do nothing, because the first object creates the folder."""
+
+    async def put(self, name: str, data: bytes) -> None:
+        """See `ObjectStore`."""
+        await self._parent.put(f"{self._path}/{name}", data)
+
+    async def get(self, name: str) -> bytes:
+        """See `ObjectStore`."""
+        return await self._parent.get(f"{self._path}/{name}")
+
+    async def list(self, folder: str) -> StoreListing:
+        """See `ObjectStore`."""
+        return await self._parent.list(f"{self._path}/{folder}".rstrip("/"))
+
+    async def delete(self, folder: str, names: Sequence[str]) -> None:
+        """See `ObjectStore`."""
+        await self._parent.delete(f"{self._path}/{folder}".rstrip("/"), names)
+
+    async def erase(self) -> None:
+        """Delete all backups and the catalog."""
+        backups = [f"{DATA}/{name}" for name in (await self.list(DATA)).folders]
+        for folder in (*backups, DATA, CATALOG):
+            await self.delete(folder, [*(await self.list(folder)).objects])
+        await self.delete("", [])
+
+
+async def volume_chain(store: ObjectStore, volume: IncludedVolume) -> tuple[VolumeFolder, Chain]:
+    """Return the backups that restore a volume of a cluster backup. Raises `Corrupt`."""
+    if not volume.backup:
+        raise Corrupt(f"the volume has no backup: {volume.error}")
+    folder = VolumeFolder(store, volume.folder)
+    catalog = await find_catalog(folder)
+    for chain in catalog.chains if catalog else ():
+        for length, backup in enumerate(chain, 1):
+            if backup.id == volume.backup:
+                return folder, chain[:length]
+    raise Corrupt(f"a backup is missing from {folder.location}: choose another one with --at")

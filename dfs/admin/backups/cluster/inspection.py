@@ -1,0 +1,113 @@
+"""Lists, selects and checks the backups of a cluster policy. This needs no cluster."""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from dfs.admin.backups.age import AgeIdentities
+from dfs.admin.backups.catalog import BackupCatalog, Chain, StoredBackup, find_catalog, read_catalog
+from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder, volume_chain
+from dfs.admin.backups.cluster.records import read_index
+from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress
+from dfs.admin.backups.inspection import (
+    BackupVerdict,
+    check_backups,
+    list_backups,
+    record_verdicts,
+    select_chain,
+)
+from dfs.client.backup.stores import ObjectStore
+from dfs.errors import Corrupt, NotFound, StoreFailed
+
+_Judge = Callable[[ObjectStore, Sequence[Chain]], Awaitable[list[BackupVerdict]]]
+
+
+async def list_cluster_backups(store: ObjectStore, chains: Sequence[Chain]) -> list[BackupVerdict]:
+    """Like `list_backups`. The size and the problem of a backup include those of its volumes."""
+    return await _with_volumes(store, await list_backups(store, chains), list_backups)
+
+
+async def check_cluster_backups(
+    store: ObjectStore,
+    chains: Sequence[Chain],
+    identities: AgeIdentities,
+    warn: Callable[[str], None],
+    progress: ByteProgress = SILENT,
+) -> list[BackupVerdict]:
+    """Read all that these backups need, and mark the damaged records and volume backups."""
+
+    async def judge(folder: ObjectStore, needed: Sequence[Chain]) -> list[BackupVerdict]:
+        verdicts = await check_backups(folder, needed, identities, progress)
+        await record_verdicts(folder, verdicts, warn)
+        return verdicts
+
+    own = [BackupVerdict(c[0], await _check_records(store, c[0], identities)) for c in chains]
+    await record_verdicts(store, own, warn)
+    return await _with_volumes(store, own, judge)
+
+
+async def _check_records(store: ObjectStore, backup: StoredBackup, keys: AgeIdentities) -> str:
+    try:
+        await BackupReader(store, backup, SILENT).verify_checksum()
+        if keys or not backup.recipients:
+            await read_index(store, backup, keys)
+    except (Corrupt, StoreFailed) as e:
+        return str(e)
+    return ""
+
+
+async def _with_volumes(
+    store: ObjectStore, own: list[BackupVerdict], judge: _Judge
+) -> list[BackupVerdict]:
+    needed = defaultdict(set)
+    for volume in (v for verdict in own for v in verdict.backup.volumes if v.backup):
+        needed[volume.folder].add(volume.backup)
+    judged = {f: await _judge_folder(VolumeFolder(store, f), needed[f], judge) for f in needed}
+    verdicts = []
+    for backup, problem in own:
+        found = [(v.name, *judged[v.folder][v.backup]) for v in backup.volumes if v.backup]
+        problems = [problem, *(f"volume {name}: {text}" for name, _, text in found if text)]
+        whole = replace(backup, size=backup.size + sum(size for _, size, _ in found))
+        verdicts.append(BackupVerdict(whole, "; ".join(filter(None, problems))))
+    return verdicts
+
+
+async def _judge_folder(
+    folder: VolumeFolder, ids: set[str], judge: _Judge
+) -> dict[str, tuple[int, str]]:
+    """Return the size and the problem of each of these backups."""
+    try:
+        catalog = await find_catalog(folder)
+    except Corrupt as e:
+        return dict.fromkeys(ids, (0, str(e)))
+    chains = [
+        chain[: max((n for n, backup in enumerate(chain, 1) if backup.id in ids), default=0)]
+        for chain in (catalog.chains if catalog else ())
+    ]
+    missing = dict.fromkeys(ids, (0, f"its backup is missing from {folder.location}"))
+    return missing | {b.id: (b.size, problem) for b, problem in await judge(folder, chains)}
+
+
+async def select_volume(
+    store: ObjectStore, catalog: BackupCatalog, name: str, at: str | None, now: int
+) -> tuple[ObjectStore, Chain]:
+    """Select a backup of one volume. Raises `NotFound` or `Corrupt`.
+
+    `at` names a backup of the cluster, or is as in `select_chain`. The volume's own catalog then
+    decides, because it also has the backups of runs that failed later.
+    """
+    found: list[tuple[ObjectStore, Chain]] = []
+    if named := [backup for backup in catalog.backups if backup.name == at]:
+        found += [await volume_chain(store, v) for v in named[0].volumes if v.name == name]
+    else:
+        folders = (await store.list(VOLUMES)).folders
+        for folder in (VolumeFolder(store, f) for f in folders if f.rpartition(".")[0] == name):
+            with suppress(NotFound):  # Another volume may have had the name at that time.
+                found.append((folder, select_chain(await read_catalog(folder), at, now)))
+    if not found:
+        raise NotFound(
+            f"{store.location} has no such backup of volume {name!r}: `dfs backup list POLICY"
+            " --json` shows the volumes of each backup"
+        )
+    return max(found, key=lambda choice: choice[1][-1].time)

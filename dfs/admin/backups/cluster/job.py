@@ -1,0 +1,186 @@
+"""Makes one backup of the cluster: first of each volume, and then of the cluster's records."""
+
+import logging
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+
+import trio
+
+from dfs.admin.backups.catalog import (
+    VOLUME_FOLDER,
+    BackupCatalog,
+    CatalogWriter,
+    Chain,
+    IncludedVolume,
+    StoredBackup,
+    find_catalog,
+)
+from dfs.admin.backups.cluster.capture import capture, is_covered
+from dfs.admin.backups.cluster.folders import VOLUMES, VolumeFolder
+from dfs.admin.backups.cluster.records import RecordWriter
+from dfs.admin.backups.contents import SILENT, BackupReader, ByteProgress, usable_length
+from dfs.admin.backups.job import RunOutcome, back_up, describe_error, owned_catalog, retained
+from dfs.admin.backups.policies import BackupPolicy, RunRecord
+from dfs.admin.backups.snapshots import PolicySnapshots, backup_name, delete_own_snapshots
+from dfs.base.formatting import count
+from dfs.client.backup.target import MakeChunks
+from dfs.client.registry import Registry
+from dfs.errors import DfsError
+
+log = logging.getLogger("dfs.backup")
+
+
+class BackupIncomplete(DfsError):
+    """A backup of the cluster was stored, but it lacks the current state of some volumes."""
+
+
+@dataclass(slots=True)
+class ClusterBackupJob:
+    """One run of a cluster policy. `force` and `full` are as in `BackupRunner.run`."""
+
+    volumes: Registry
+    policy: BackupPolicy
+    writer: CatalogWriter
+    catalog: BackupCatalog
+    make_chunks: MakeChunks
+    outcome: RunOutcome
+    progress: ByteProgress
+    force: bool
+    full: bool
+
+    async def run(self, jobs: int) -> None:
+        """Back up `jobs` volumes at a time. Raises `BackupIncomplete` at the end if any failed."""
+        await self._settle(self.catalog.chains)
+        last = self.catalog.backups[-1] if self.catalog.chains else None
+        before = {volume.folder: volume for volume in last.volumes} if last else {}
+        # A failed policy runs every few minutes. Its retries amend the backup of the period,
+        # because new backups would soon expire all older ones.
+        amends = last is not None and bool(last.failed_volumes) and self._is_current(last)
+        existing = await self._existing()
+        wanted = before if amends else {f: before.get(f, new) for f, new in existing.items()}
+        included = await self._back_up_volumes(wanted.values(), jobs)
+        failed = [volume for volume in included if volume.error]
+        if not (amends and failed and _results(included) == _results(before.values())):
+            backup = await self._store_records(included)
+            await self._settle((*self.catalog.chains[: -1 if amends else None], (backup,)))
+        if failed:
+            causes = "; ".join(f"{volume.name}: {volume.error}" for volume in failed)
+            raise BackupIncomplete(
+                f"{len(failed)} of {count(len(included), 'volume')} could not be backed up:"
+                f" {causes}"
+            )
+        self.outcome.result = "cluster"
+
+    def _is_current(self, backup: StoredBackup) -> bool:
+        """Whether this cluster has made the backup in the present period, with the present keys."""
+        record = RunRecord(started=backup.time, finished=backup.time)
+        return not (
+            self.force
+            or backup.time < self.policy.created
+            or backup.recipients != self.policy.recipients
+            or self.policy.is_due(record, self.volumes.cluster.clock.time_ns())
+        )
+
+    async def _existing(self) -> dict[str, IncludedVolume]:
+        infos = filter(is_covered, await self.volumes.list())
+        return {v.folder: v for v in (IncludedVolume(i.name, i.volume_id.hex()) for i in infos)}
+
+    async def _back_up_volumes(
+        self, wanted: Collection[IncludedVolume], jobs: int
+    ) -> tuple[IncludedVolume, ...]:
+        # Volumes that failed before go last, because each of them may wait for a timeout.
+        queue = iter(sorted(wanted, key=lambda volume: bool(volume.error)))
+        done: list[IncludedVolume] = []
+
+        async def work() -> None:
+            for volume in queue:
+                try:
+                    done.append(replace(volume, backup=await self._back_up(volume), error=""))
+                except Exception as e:  # Even a bug must not stop the other volumes.
+                    log.exception("the backup of volume %s failed", volume.name)
+                    done.append(replace(volume, error=describe_error(e)))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(jobs):
+                nursery.start_soon(work)
+        existing = await self._existing()  # A volume that was deleted meanwhile has not failed.
+        kept = [v for v in done if v.folder in existing]
+        kept += [replace(v, error="") for v in done if v.folder not in existing and v.backup]
+        return tuple(sorted(kept, key=lambda volume: volume.name))
+
+    async def _back_up(self, volume: IncludedVolume) -> str:
+        """Give a volume an intact backup of this period, and return its ID."""
+        policy = self.policy.for_volume(volume.name, volume.volume_id)
+        store, random = VolumeFolder(self.writer.store, volume.folder), self.volumes.cluster.random
+
+        def warn(text: str) -> None:
+            self.outcome.warnings.append(f"volume {volume.name}: {text}")
+
+        async def pinned(catalog: BackupCatalog) -> set[str]:
+            await self.writer.check_current()  # A successor may need other backups.
+            named = (v for backup in self.catalog.backups for v in backup.volumes)
+            newest = {backup.id for backup in catalog.backups[-1:]}
+            return newest | {v.backup for v in named if v.volume_id == volume.volume_id}
+
+        source = PolicySnapshots(self.volumes, policy, self.make_chunks, self.progress, warn, store)
+        await source.check_volume()
+        await self.writer.check_current()
+        if (catalog := await find_catalog(store)) is None:
+            writer = await CatalogWriter.claim(store, random)
+            await writer.commit(await owned_catalog(store, source.cluster_id, policy))
+        elif catalog.chains and not volume.error:
+            chain = catalog.chains[-1]
+            if self._is_current(chain[-1]) and await usable_length(store, chain) == len(chain):
+                return chain[-1].id
+        while True:
+            outcome = RunOutcome(policy.name)
+            backup = await back_up(
+                policy,
+                source,
+                store,
+                outcome,
+                random=random,
+                progress=self.progress,
+                full=self.full,
+                pinned=pinned,
+            )
+            for warning in outcome.warnings:
+                warn(warning)
+            self.outcome.bytes_stored += backup.size
+            if not outcome.resumed or self._is_current(backup):
+                return backup.id
+
+    async def _store_records(self, included: tuple[IncludedVolume, ...]) -> StoredBackup:
+        policy, outcome, now = self.policy, self.outcome, self.volumes.cluster.clock.time_ns()
+        if policy.recipients:  # The catalog is not encrypted, and an error can name a file.
+            included = tuple(replace(v, error=v.error and "its backup failed") for v in included)
+        name = backup_name(policy, now, {backup.name for backup in self.catalog.backups})
+        backup = StoredBackup(
+            self.writer.generation, name, now, "", recipients=policy.recipients, volumes=included
+        )
+        out = RecordWriter(self.writer, backup)
+        await capture(self.volumes, policy, out, outcome.warnings.append)
+        backup = await out.finish()
+        await BackupReader(self.writer.store, backup, SILENT).verify_checksum()
+        outcome.name, outcome.time = name, now
+        outcome.bytes_stored += backup.size
+        return backup
+
+    async def _settle(self, chains: tuple[Chain, ...]) -> None:
+        """Commit what retention keeps, and erase the deleted volumes that no backup includes."""
+        store = self.writer.store
+        # The folders are listed first, so that a new volume cannot look like a deleted one.
+        folders = {*filter(VOLUME_FOLDER.fullmatch, (await store.list(VOLUMES)).folders)}
+        deleted = folders - (await self._existing()).keys()
+        kept = await retained(store, chains, self.policy.keep)
+        self.catalog = replace(self.catalog, chains=kept)
+        await self.writer.commit_and_sweep(self.catalog)
+        self.outcome.expired += [chain[0].name for chain in chains if chain not in kept]
+        for folder in sorted(deleted - {v.folder for b in self.catalog.backups for v in b.volumes}):
+            name, _, volume_id = folder.rpartition(".")
+            await delete_own_snapshots(self.volumes, self.policy.for_volume(name, volume_id))
+            await VolumeFolder(store, folder).erase()
+
+
+def _results(volumes: Collection[IncludedVolume]) -> set[tuple[str, str, bool]]:
+    return {(volume.folder, volume.backup, bool(volume.error)) for volume in volumes}

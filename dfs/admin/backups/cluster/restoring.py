@@ -1,0 +1,299 @@
+"""Restores a backup of a whole cluster. Every step can be repeated, and none replaces anything."""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+
+import trio
+
+from dfs.admin import restore_marks
+from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.backups import documents
+from dfs.admin.backups.age import AgeIdentities
+from dfs.admin.backups.catalog import IncludedVolume, StoredBackup
+from dfs.admin.backups.cluster import records
+from dfs.admin.backups.cluster.capture import origin_id
+from dfs.admin.backups.cluster.folders import volume_chain
+from dfs.admin.backups.cluster.records import ClusterRecord, RecordIndex, RecordReader, read_index
+from dfs.admin.backups.contents import SILENT, ByteProgress
+from dfs.admin.backups.job import BEHIND, describe_error
+from dfs.admin.backups.locking import locked
+from dfs.admin.backups.policies import POLICY, BackupPolicy, PolicyTable
+from dfs.admin.backups.restoring import restore_chain
+from dfs.admin.users import UserAdmin
+from dfs.auth import access_keys, grants
+from dfs.base.codec import unpack
+from dfs.base.formatting import count, local_time
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.client import links
+from dfs.client.backup.stores import ObjectStore
+from dfs.client.backup.target import MakeChunks
+from dfs.client.kv import BLIND, KV
+from dfs.client.registry import Registry
+from dfs.client.states import CLUSTER_BACKUP
+from dfs.cluster import settings
+from dfs.errors import AlreadyExists, Corrupt, DfsError, TooManySiblings, WrongCluster
+from dfs.volume.lineage import VolumeLineage
+
+KV_WRITERS = 32
+
+
+@dataclass(slots=True)
+class ClusterRestoreReport:
+    """What this restore and its earlier attempts have achieved."""
+
+    volumes: list[str] = field(default_factory=list)
+    users: list[str] = field(default_factory=list)
+    access_keys: list[str] = field(default_factory=list)
+    policies: list[str] = field(default_factory=list)
+    keys_written: int = 0  # to the KV store, by this attempt
+    warnings: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)  # each names something that is not restored
+
+
+class ClusterRestore:
+    """One attempt to restore a backup of the cluster policy `policy`, whose folder is `store`."""
+
+    def __init__(
+        self,
+        volumes: Registry,
+        policy: str,
+        store: ObjectStore,
+        make_chunks: MakeChunks,
+        identities: AgeIdentities,
+        progress: ByteProgress = SILENT,
+    ) -> None:
+        self._volumes = volumes
+        self._policy = policy
+        self._store = store
+        self._make_chunks = make_chunks
+        self._identities = identities
+        self._progress = progress
+        self._cluster, self._timeout = volumes.cluster, volumes.session.deadline
+        self._kv = KV(self._cluster, space=CLUSTER_SPACE, timeout=self._timeout)
+        self._report = ClusterRestoreReport()
+
+    async def run(self, backup: StoredBackup, access: StoredBackup) -> ClusterRestoreReport:
+        """Restore `backup`, with the users, grants and access keys of the backup `access`.
+
+        Raises `Corrupt`, `Forbidden`, `InUse` or `WrongCluster` before it restores anything. The
+        failure of one item does not stop the others, and is part of the report.
+        """
+        try:
+            rights = await read_index(self._store, access, self._identities)
+        except Corrupt as e:
+            raise Corrupt(
+                f"{e}; restore an older backup with --at and --old-access, and then revoke the"
+                " access that has ended since"
+            ) from e
+        index = rights
+        if backup != access:
+            index = await read_index(self._store, backup, self._identities)
+        async with locked(self._volumes, "the restore of this cluster"):
+            origin = await origin_id(self._volumes)
+            if bytes.fromhex(origin) in index[records.ORIGIN] | rights[records.ORIGIN]:
+                raise WrongCluster(
+                    "this cluster has made the backups, so a restore would bring back deleted users"
+                    " and keys: restore on a new cluster, or restore one volume with --volume"
+                )
+            await self._restore_volumes(backup, index)
+            with self._item("the key-value data"):
+                await self._restore_data(backup, index)
+            with self._item("the cluster's settings"):
+                await self._restore_settings(index)
+            new_ids = await self._new_ids(rights)
+            with self._item("users and access keys"):
+                await self._restore_access(access, rights, new_ids)
+            for name, (document,) in index[records.POLICY].items():
+                with self._item(what := f"policy {name.decode()}"):
+                    policy = documents.decode(POLICY, BackupPolicy, document, what)
+                    await self._restore_policy(policy, origin, new_ids)
+        return self._report
+
+    @contextlib.contextmanager
+    def _item(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except* DfsError as e:
+            self._report.errors.append(f"{what}: {describe_error(e)}")
+
+    async def _new_ids(self, index: RecordIndex) -> dict[bytes, bytes]:
+        """Map every ID that a restored volume has had to its ID here. Names prove nothing."""
+        found = {
+            old: info.volume_id
+            for info in await self._volumes.list()
+            for old in VolumeLineage.of(info.name, info.params).former_ids
+        }
+        # The newest backup may be of a cluster that was itself restored from the chosen one.
+        for later, (name, params) in index[records.VOLUME].items():
+            for old in VolumeLineage.of(name.decode(), unpack(params)).former_ids:
+                if old in found:
+                    found.setdefault(later, found[old])
+        return found
+
+    async def _restore_volumes(self, backup: StoredBackup, index: RecordIndex) -> None:
+        included = {bytes.fromhex(volume.volume_id): volume for volume in backup.volumes}
+        done = await self._new_ids(index)
+        for old_id, (name, params) in index[records.VOLUME].items():
+            if (volume := included.get(old_id)) is None:
+                self._report.warnings.append(
+                    f"volume {name.decode()} is not restored: it was created after the backup began"
+                )
+                continue
+            with self._item(f"volume {volume.name}"):
+                if old_id not in done:
+                    await self._restore_volume(volume, params)
+                self._report.volumes.append(volume.name)
+
+    async def _restore_volume(self, volume: IncludedVolume, packed: bytes) -> None:
+        name, old_id, params = volume.name, bytes.fromhex(volume.volume_id), unpack(packed)
+        if any(info.name == name for info in await self._volumes.list()):
+            raise AlreadyExists(
+                "a different volume has this name: delete it, or restore the backup under another"
+                " name with --volume"
+            )
+        folder, chain = await volume_chain(self._store, volume)
+        kept = {k: v for k, v in params.items() if k not in ("created", links.PARAMETER)}
+        await restore_chain(
+            self._volumes,
+            name,
+            folder,
+            chain,
+            self._make_chunks,
+            self._identities,
+            by=CLUSTER_BACKUP + self._policy,
+            progress=self._progress,
+            params=kept | VolumeLineage.of(name, params).after_restore(name, old_id),
+        )
+        if volume.error:
+            self._report.warnings.append(
+                f"volume {name} has the older state of {local_time(chain[-1].time)}: {volume.error}"
+            )
+        if chain[-1].name.endswith(BEHIND):
+            self._report.warnings.append(f"volume {name} may lack changes from other clusters")
+        if linked := links.VolumeLinks.of(old_id, params):
+            peers = [f"{role} {peer}" for peer, (role, _) in linked.peers.items()]
+            rules = [f"conflict rule {' '.join(rule)}" for rule in linked.policy[1]]
+            self._report.warnings.append(
+                f"volume {name} is unlinked; it had: {', '.join(peers + rules) or 'no peer'}"
+            )
+
+    async def _restore_data(self, backup: StoredBackup, index: RecordIndex) -> None:
+        """Restore each part once, so that keys that programs have deleted since stay deleted."""
+        (origin,) = index[records.ORIGIN]
+        whole = f"data/{origin.hex()}".encode()
+        if await restore_marks.is_done(self._kv, whole):
+            return
+        data, errors = KV(self._cluster, timeout=self._timeout), len(self._report.errors)
+        different = 0
+
+        async def write(queue: Iterator[ClusterRecord]) -> None:
+            nonlocal different
+            for _, key, values in queue:
+                if not await self._restore_key(data, key, values):
+                    different += 1
+
+        reader = RecordReader(self._store, backup, self._identities)
+        async for part in reader:
+            mark = whole + f"/{backup.id}/{reader.number}".encode()
+            if not await restore_marks.is_done(self._kv, mark):
+                queue = (record for record in part if record.kind == records.KV_DATA)
+                before = len(self._report.errors)
+                async with trio.open_nursery() as nursery:
+                    for _ in range(KV_WRITERS):
+                        nursery.start_soon(write, queue)
+                if len(self._report.errors) == before:
+                    await restore_marks.mark_done(self._kv, mark)
+        if different:
+            self._report.warnings.append(
+                f"the key-value store keeps its own values of {count(different, 'key')}"
+            )
+        if len(self._report.errors) == errors:
+            await restore_marks.mark_done(self._kv, whole)
+
+    async def _restore_key(self, data: KV, key: bytes, values: tuple[bytes, ...]) -> bool:
+        """Write the missing siblings, oldest first. Return False if the key has other values."""
+        present, ordered = (await data.get(key)).values, values[::-1]
+        if set(present) != set(ordered[: len(present)]):
+            return False
+        try:
+            for value in ordered[len(present) :]:
+                await data.put(key, value, context=BLIND)
+        except TooManySiblings as e:  # Merged replicas can have more than a client may write.
+            self._report.errors.append(f"key {key!r:.100}: {e}")
+        self._report.keys_written += len(present) < len(values)
+        return True
+
+    async def _restore_settings(self, index: RecordIndex) -> None:
+        for values in index[records.SETTINGS].values():
+            encoded = settings.decode(values).encode()
+            if not await restore_marks.restore_once(self._kv, settings.KEY, encoded):
+                self._report.warnings.append(
+                    "this cluster keeps the settings that it already has: see `dfs cluster set`"
+                )
+
+    async def _restore_access(
+        self, backup: StoredBackup, index: RecordIndex, new_ids: dict[bytes, bytes]
+    ) -> None:
+        report = self._report
+        if await self._is_newest_access(backup, index):
+            await self._restore_users(index)
+            await self._restore_keys(index)
+        else:
+            report.warnings.append("users and access keys are left as a newer backup restored them")
+        # A grant keeps its old volume ID, which opens nothing, until that volume is restored.
+        users = UserAdmin(self._cluster, self._timeout)
+        for name, found in (await users.list()).items():
+            if found.volumes.keys() & new_ids.keys():
+                await users.move_grants(name, new_ids)
+            if await restore_marks.is_done(self._kv, grants.PREFIX + name.encode()):
+                report.users.append(name)
+        for key, state in (await AccessKeyStore(self._cluster, self._timeout).list()).items():
+            if state != "revoked" and key.id.encode() in index[records.ACCESS_KEY]:
+                report.access_keys.append(key.id)
+
+    async def _is_newest_access(self, backup: StoredBackup, index: RecordIndex) -> bool:
+        """Record the time of these access rights, unless later ones have been restored."""
+        (origin,) = index[records.ORIGIN]
+        entry = await self._kv.get(restore_marks.PREFIX + f"access/{origin.hex()}".encode())
+        if any(int(value) > backup.time for value in entry.values):
+            return False
+        await self._kv.put(entry.key, b"%d" % backup.time, context=entry.context)
+        return True
+
+    async def _restore_users(self, index: RecordIndex) -> None:
+        for name, (value,) in index[records.USER].items():
+            encoded = grants.Grants.decode(value).encode()
+            if not await restore_marks.restore_once(self._kv, grants.PREFIX + name, encoded):
+                self._report.errors.append(
+                    f"user {name.decode()}: a different user has this name: delete it with `dfs"
+                    " user revoke`"
+                )
+
+    async def _restore_keys(self, index: RecordIndex) -> None:
+        keys, found = AccessKeyStore(self._cluster, self._timeout), index[records.ACCESS_KEY]
+        for key in (access_keys.AccessKey.decode(values[0]) for values in found.values() if values):
+            if key.state(await keys.grants(key.user), 0) != "revoked":
+                name = access_keys.PREFIX + key.id.encode()
+                await restore_marks.restore_once(self._kv, name, key.encode())
+        if omitted := sum(not values for values in found.values()):
+            self._report.warnings.append(
+                f"the backup is not encrypted, so it lacks {count(omitted, 'S3 access key')}:"
+                " create new ones with `dfs user key add`"
+            )
+
+    async def _restore_policy(
+        self, policy: BackupPolicy, origin: str, new_ids: dict[bytes, bytes]
+    ) -> None:
+        """The new ID differs from that in the policy's catalog, which keeps its runs out."""
+        new_id = new_ids.get(bytes.fromhex(policy.volume_id), b"").hex()
+        table, now = (
+            PolicyTable(self._cluster, timeout=self._timeout),
+            self._cluster.clock.time_ns(),
+        )
+        policy = replace(policy, volume_id=origin if policy.whole_cluster else new_id, created=now)
+        if policy.volume_id and await table.restore(policy):
+            self._report.policies.append(policy.name)
+        else:
+            cause = "its name is taken" if policy.volume_id else "its volume is missing"
+            self._report.warnings.append(f"policy {policy.name} is not restored: {cause}")

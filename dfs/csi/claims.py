@@ -1,0 +1,64 @@
+"""The PersistentVolumes with which Kubernetes binds claims to their existing volumes again."""
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from dfs.client.registry import CREATED, SEALED_KEY, VolumeInfo
+from dfs.csi.identity import NAME
+from dfs.csi.names import ACCESS_MODES, VolumeId, own_record
+from dfs.volume.lineage import VolumeLineage
+from dfs.volume.parameters import stored_limit
+
+UNLIMITED = "1Pi"  # Kubernetes requires a capacity, which must cover the claim's request.
+_MODES = {
+    "MULTI_NODE_MULTI_WRITER": "ReadWriteMany",
+    "SINGLE_NODE_SINGLE_WRITER": "ReadWriteOncePod",
+    "MULTI_NODE_READER_ONLY": "ReadOnlyMany",
+}
+# COMPAT(0.3): it did not record the modes. Kubelet mounts with the first, which suits every claim.
+_ANY_MODE = ("ReadWriteMany", "ReadWriteOnce", "ReadOnlyMany")
+
+
+def persistent_volumes(
+    volumes: Iterable[VolumeInfo], storage_class: str, key_secret: str, warn: Callable[[str], None]
+) -> list[dict[str, Any]]:
+    """Return a manifest for each claim. `key_secret` names a Secret in the claim's namespace."""
+    newest: dict[str, VolumeInfo] = {}
+    for info in sorted(volumes, key=lambda info: VolumeLineage.of(info.name, info.params).created):
+        claim = own_record(info.name, info.params).get("claim", "")
+        if "/" in claim and info.state == CREATED:
+            if older := newest.get(claim):  # It was retained when its claim was deleted.
+                warn(f"claim {claim} gets volume {info.name}, and not the older {older.name}")
+            newest[claim] = info
+    for info in newest.values():
+        if info.params.get(SEALED_KEY) and not key_secret:
+            warn(f"volume {info.name} is encrypted: name the Secret of its key with --key-secret")
+    return [_manifest(newest[claim], storage_class, key_secret) for claim in sorted(newest)]
+
+
+def _manifest(info: VolumeInfo, storage_class: str, key_secret: str) -> dict[str, Any]:
+    record = own_record(info.name, info.params)
+    namespace, _, claim = record["claim"].partition("/")
+    modes = [_MODES.get(mode, "ReadWriteOnce") for mode in record.get(ACCESS_MODES, ())]
+    handle = VolumeId(info.name, info.volume_id.hex())
+    csi: dict[str, Any] = {"driver": NAME, "volumeHandle": str(handle)}
+    if record.get("shared"):
+        csi["volumeAttributes"] = {"shared": "true"}
+    if key_secret and info.params.get(SEALED_KEY):
+        csi["nodeStageSecretRef"] = {"namespace": namespace, "name": key_secret}
+    return {
+        "apiVersion": "v1",
+        "kind": "PersistentVolume",
+        "metadata": {
+            "name": record["name"],
+            "annotations": {"pv.kubernetes.io/provisioned-by": NAME},
+        },
+        "spec": {
+            "capacity": {"storage": str(stored_limit(info.params.get("quota_bytes")) or UNLIMITED)},
+            "accessModes": [*dict.fromkeys(modes or _ANY_MODE)],
+            "persistentVolumeReclaimPolicy": "Retain",
+            "storageClassName": storage_class,
+            "claimRef": {"namespace": namespace, "name": claim},
+            "csi": csi,
+        },
+    }

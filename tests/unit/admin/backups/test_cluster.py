@@ -1,0 +1,379 @@
+"""Backups of a simulated cluster, and their restore on a second one with the same cluster ID."""
+
+import contextlib
+from collections import defaultdict
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import pyrage
+import pytest
+import trio
+
+from dfs.admin.access_keys import AccessKeyStore
+from dfs.admin.backups.age import AgeIdentities
+from dfs.admin.backups.catalog import read_catalog
+from dfs.admin.backups.cluster import records
+from dfs.admin.backups.cluster.capture import origin_id
+from dfs.admin.backups.cluster.inspection import (
+    check_cluster_backups,
+    list_cluster_backups,
+    select_volume,
+)
+from dfs.admin.backups.cluster.restoring import ClusterRestore
+from dfs.admin.backups.policies import BackupPolicy, PolicyTable
+from dfs.admin.backups.runner import BackupRunner
+from dfs.admin.users import UserAdmin
+from dfs.auth.grants import Grants
+from dfs.base.ids import CLUSTER_SPACE, ROOT_INO
+from dfs.client.kv import BLIND, KV
+from dfs.client.snapshots import clone_volume, list_snapshots, mark_now
+from dfs.cluster import settings
+from dfs.csi.claims import persistent_volumes
+from dfs.csi.volumes import find, lasting_snapshots
+from dfs.errors import Corrupt, DiskFull, Forbidden, NotFound, VolumeNotFound, WrongCluster
+from dfs.testing.clusters.chunk_cluster import inline
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from tests.support.plugins.tiers import tiered
+from tests.support.services.objectstores import MemoryStore
+from tests.unit.client.backup.streams import chunks_of, registry
+
+full = pytest.mark.full
+
+
+class Target:
+    """What survives a cluster: the folders of its policies, and the age key."""
+
+    def __init__(self, file):
+        identity = pyrage.x25519.Identity.generate()
+        file.write_text(str(identity))
+        self.keys, self.recipients = AgeIdentities([file]), (str(identity.to_public()),)
+        self.stores = defaultdict(MemoryStore)
+        self.store = self.stores["all"]
+
+    async def backups(self):
+        return (await read_catalog(self.store)).backups
+
+    async def problems(self):
+        chains = (await read_catalog(self.store)).chains
+        verdicts = await check_cluster_backups(self.store, chains, self.keys, pytest.fail)
+        listed = await list_cluster_backups(self.store, chains)
+        assert [bool(v.problem) for v in listed] == [bool(v.problem) for v in verdicts]
+        return [verdict.problem for verdict in verdicts]
+
+    def parts(self, prefix):
+        return sorted(n for n in self.store.objects if n.startswith(prefix) and ".dfs" in n)
+
+    def damage(self, prefix):
+        name = self.parts(prefix)[-1]
+        self.store.objects[name] = self.store.objects[name][::-1]
+
+    def refuse(self, prefix):
+        async def before(operation, name):
+            if operation == "put" and name.startswith(prefix):
+                raise DiskFull("no space for private.txt")
+
+        self.store.before = before
+
+
+@pytest.fixture
+def target(monkeypatch, tmp_path):
+    monkeypatch.setattr(trio.to_thread, "run_sync", inline)
+    monkeypatch.setattr(records, "PART_SIZE", 700)
+    return Target(tmp_path / "key")
+
+
+class Operator:
+    def __init__(self, world, volumes, target):
+        self.world, self.volumes, self.target = world, volumes, target
+        cluster = volumes.cluster
+        self.data, self.own = KV(cluster), KV(cluster, space=CLUSTER_SPACE)
+        self.users, self.keys = UserAdmin(cluster, 10), AccessKeyStore(cluster)
+        self.policies = PolicyTable(cluster, timeout=10)
+        self.chunks = partial(chunks_of, cluster)
+        self.runner = self.runner_on(volumes)
+
+    def runner_on(self, volumes):
+        return BackupRunner(volumes, self.chunks, open_store=lambda _, n: self.target.stores[n])
+
+    async def add_policy(self, **options):
+        now, origin = self.world.clock.time_ns(), await origin_id(self.volumes)
+        policy = BackupPolicy("all", "*", origin, now, now, 3600, 9, "memory")
+        await self.runner.add(replace(policy, **{"recipients": self.target.recipients} | options))
+
+    async def add_user(self, name, *volumes):
+        credential = self.volumes.cluster.random.randbytes(8)
+        await self.own.put(f"user/{name}".encode(), Grants(credential).encode())
+        await self.users.grant(name, dict.fromkeys(volumes, True), ())
+        return await self.keys.add(name)
+
+    async def access(self):
+        """Return the names of the volumes that each user can open."""
+        names = {info.volume_id: info.name for info in await self.volumes.list()}
+        users = (await self.users.list()).items()
+        return {user: sorted(names[v] for v in g.volumes if v in names) for user, g in users}
+
+    async def change(self, volume, name):
+        async with self.world.filesystem(self.world.connect("writer"), volume) as fs:
+            await fs.symlink(ROOT_INO, name, b"anywhere")
+
+    async def roots(self):
+        return {i.name: (await mark_now(self.volumes, i)).root for i in await self.volumes.list()}
+
+    async def back_up(self, *, force=True):
+        (outcome,) = await self.runner.run(["all"], force=force, jobs=2)
+        return outcome
+
+    async def restore(self, at=-1, access=-1, keys=None, policy="all"):
+        store = self.target.stores[policy]
+        backups = (await read_catalog(store)).backups
+        keys = self.target.keys if keys is None else keys
+        attempt = ClusterRestore(self.volumes, policy, store, self.chunks, keys)
+        return await attempt.run(backups[at], backups[access])
+
+
+@contextlib.asynccontextmanager
+async def cluster(target, seed, *names):
+    async with make_whole_cluster(Random(seed)) as world, registry(world) as volumes:
+        for name in names:
+            await volumes.create(name)
+        yield Operator(world, volumes, target)
+
+
+async def test_a_new_cluster_gets_everything_and_leaves_the_old_backups_alone(target):
+    async with cluster(target, 1) as old:
+        await old.add_policy(keep=1)
+        claim = {"name": "pvc-1", "claim": "shop/data", "modes": ["SINGLE_NODE_MULTI_WRITER"]}
+        old_id = (await old.volumes.create("pvc-1", {"csi": claim, "quota_bytes": 9000})).volume_id
+        await old.add_policy(name="one", volume="pvc-1", volume_id=old_id.hex())
+        await old.change("pvc-1", b"file")
+        key = await old.add_user("alice", "pvc-1")
+        for value in (b"milk", b"", b"\xff" * 900):
+            await old.data.put(b"cart\0", value, context=BLIND)
+        await old.own.put(settings.KEY, settings.ClusterSettings(77.0).encode())
+        assert (await old.back_up()).result == "cluster"
+        roots = await old.roots()
+        with pytest.raises(WrongCluster, match="restore on a new cluster"):
+            await old.restore()
+    stored = {name: dict(store.objects) for name, store in target.stores.items()}
+    assert not any(key.secret.encode() in data for data in stored["all"].values())
+    async with cluster(target, 2) as new:
+        with pytest.raises(Forbidden, match="--identity"):
+            await new.restore(keys=AgeIdentities())
+        report = await new.restore()
+        assert (report.errors, report.warnings, report.policies) == ([], [], ["all", "one"])
+        assert (await new.roots(), await new.access()) == (roots, {"alice": ["pvc-1"]})
+        assert await new.keys.list() == {key: "active"}
+        assert (await new.data.get(b"cart\0")).values == (b"\xff" * 900, b"", b"milk")
+        assert settings.decode((await new.own.get(settings.KEY)).values).out_after == 77
+
+        info = await find(new.volumes, f"pvc-1@{old_id.hex()}")
+        (spec,) = (pv["spec"] for pv in persistent_volumes([info], "dfs", "", pytest.fail))
+        assert spec["csi"]["volumeHandle"] == f"pvc-1@{info.volume_id.hex()}"
+        assert spec["claimRef"] == {"namespace": "shop", "name": "data"}
+        assert (spec["accessModes"], spec["capacity"]) == (["ReadWriteOnce"], {"storage": "9000"})
+        assert await lasting_snapshots(new.volumes, info) == []
+
+        assert ["dfs backup adopt" in run.error for run in await new.runner.run()] == [True, True]
+        assert {name: store.objects for name, store in target.stores.items()} == stored
+
+
+@full
+async def test_a_failing_volume_is_reported_and_its_retries_expire_nothing(target):
+    async with cluster(target, 1, "a", "b") as old:
+        await old.add_policy(keep=2, full_every=1)
+        await old.back_up()
+        target.refuse("volumes/a.")
+        outcome = await old.back_up()
+        assert outcome.result == "failed"
+        assert "1 of 2 volumes could not be backed up: a: no space" in outcome.error
+        assert not any(b"private.txt" in data for data in target.store.objects.values())
+        first, second = await target.backups()
+        assert [v.backup for v in second.failed_volumes] == [first.volumes[0].backup]
+        assert second.volumes[1].backup != first.volumes[1].backup
+        parts = target.parts("")
+        for _ in range(2):
+            assert (await old.back_up(force=False)).error == outcome.error
+        assert (await old.policies.find("all")).error == outcome.error
+        assert target.parts("") == parts
+        target.refuse("nothing")
+        assert (await old.back_up(force=False)).result == "cluster"
+        kept, amended = await target.backups()
+        assert (kept, amended.failed_volumes, amended.volumes[1]) == (first, [], second.volumes[1])
+        assert (await target.problems(), await old.runner.run()) == (["", ""], [])
+
+
+@full
+async def test_retention_keeps_what_a_backup_needs_and_then_erases_deleted_volumes(target):
+    async with cluster(target, 1, "a", "b.restoring") as old:
+        await old.add_policy(keep=2, full_every=1)
+        await old.back_up()
+        await old.volumes.delete("b.restoring")
+        target.refuse("data/")  # The volume gets newer backups, but the cluster does not.
+        for _ in range(3):
+            assert (await old.back_up()).error
+        target.refuse("nothing")
+        await old.back_up()
+        assert await target.problems() == ["", ""]
+        catalog = await read_catalog(target.store)
+        assert await select_volume(target.store, catalog, "b.restoring", None, 0)
+        with pytest.raises(NotFound):
+            await select_volume(target.store, catalog, "b.restoring", catalog.backups[1].name, 0)
+        await old.back_up()
+        assert len((await target.store.list("volumes")).folders) == 1
+        assert len(target.parts("volumes/a.")) == 3
+        target.damage("volumes/a.")
+        assert [problem[:9] for problem in await target.problems()] == ["", "volume a:"]
+        await old.runner.report_damage("all", (await target.backups())[-1])
+        await old.back_up(force=False)
+        assert (await target.problems())[-1] == ""
+        await old.runner.remove("all")
+        assert await list_snapshots(old.volumes, "a") == []
+
+
+@full
+async def test_an_unencrypted_backup_has_no_secret_and_says_so(target):
+    async with cluster(target, 1) as old:
+        await old.add_policy(recipients=())
+        key = await old.add_user("alice")
+        await old.own.put(b"geo/00/peer", key.secret.encode())
+        assert "leaves out 1 S3 access key" in (await old.back_up()).warnings[0]
+    assert not any(key.secret.encode() in data for data in target.store.objects.values())
+    async with cluster(target, 2) as new:
+        report = await new.restore()
+        assert (report.users, report.access_keys) == (["alice"], [])
+        assert "lacks 1 S3 access key" in report.warnings[0]
+
+
+@full
+async def test_an_older_backup_fills_a_gap_without_reviving_access(target):
+    async with cluster(target, 1, "a", "b") as old:
+        await old.add_policy()
+        await old.add_policy(name="weekly")
+        key = await old.add_user("alice", "a", "b")
+        await old.add_user("bob", "a")
+        await old.add_user("carol", "a")
+        await old.runner.run()
+        await old.keys.remove(key.id)
+        await old.users.revoke("alice", ("b",), ())
+        await old.users.revoke("bob", (), ())
+        await old.back_up()
+    target.damage("volumes/a.")
+    async with cluster(target, 2) as new:
+        report = await new.restore()
+        assert (report.volumes, [error[:9] for error in report.errors]) == (["b"], ["volume a:"])
+        await new.users.revoke("carol", ("a",), ())
+        assert (await new.restore(at=0)).errors == []
+        assert (await new.restore(policy="weekly")).errors == []
+        assert await new.access() == {"alice": ["a"], "carol": []}
+        assert [key.user for key in await new.keys.list()] == ["carol"]
+        target.damage("data/")
+        with pytest.raises(Corrupt, match="--old-access"):
+            await new.restore(at=0)
+
+
+@full
+async def test_things_of_the_same_name_are_neither_replaced_nor_granted(target):
+    async with cluster(target, 1, "a", "b") as old:
+        await old.add_policy()
+        await old.change("a", b"old")
+        await old.add_user("alice", "a", "b")
+        await old.add_user("bob", "b")
+        await old.data.put(b"colour", b"old")
+        await old.back_up()
+    async with cluster(target, 2, "a") as new:
+        key, roots = await new.add_user("bob"), await new.roots()
+        await new.data.put(b"colour", b"new")
+        report = await new.restore()
+        assert [error.split(":")[0] for error in report.errors] == ["volume a", "user bob"]
+        assert await new.access() == {"alice": ["b"], "bob": []}
+        assert ([*await new.keys.list("bob")], (await new.roots())["a"]) == ([key], roots["a"])
+        assert (await new.data.get(b"colour")).values == (b"new",)
+
+
+@pytest.mark.parametrize("revoke", tiered([True, False], default=0, full=1))
+async def test_a_restore_that_dies_after_each_write_completes(target, monkeypatch, revoke):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy()
+        alice, bob = await old.add_user("alice", "a"), await old.add_user("bob")
+        for value in (b"1", b"2", b"3"):
+            await old.data.put(b"cart", value, context=BLIND)
+        await old.back_up()
+    put, written = KV.put, []
+
+    async def put_and_die(self, key, value, **options):
+        await put(self, key, value, **options)
+        if (write := (key, b"" if key.startswith(b"backup") else value)) not in written:
+            written.append(write)
+            scope.cancel()
+            await trio.lowlevel.checkpoint()
+
+    async with cluster(target, 2) as new:
+        report = None
+        while report is None:
+            with monkeypatch.context() as patch, trio.CancelScope() as scope:
+                patch.setattr(KV, "put", put_and_die)
+                report = await new.restore()
+            if revoke and written[-1][0] == b"user/bob":
+                await new.users.revoke("bob", (), ())
+            if revoke and written[-1][0] == f"access-key/{alice.id}".encode():
+                await new.keys.remove(alice.id)
+        assert (report.errors, report.warnings, report.policies) == ([], [], ["all"])
+        assert await new.access() == {"alice": ["a"]} | ({} if revoke else {"bob": []})
+        assert [*await new.keys.list()] == ([] if revoke else [alice, bob])
+        assert (await new.data.get(b"cart")).values == (b"3", b"2", b"1")
+        await new.data.delete(b"cart")
+        await new.runner.remove("all")
+        await new.restore()
+        assert ((await new.data.get(b"cart")).values, await new.policies.all()) == ((), [])
+
+
+@pytest.mark.slow
+async def test_handles_and_grants_survive_a_second_loss(target):
+    async with cluster(target, 1, "a") as first:
+        await first.add_policy()
+        await first.add_user("alice", "a")
+        await first.back_up()
+        old_id = (await first.volumes.find("a")).volume_id.hex()
+    async with cluster(target, 2) as second:
+        await second.restore()
+        await second.runner.adopt("all")
+        await clone_volume(second.volumes, "a", "clone")
+        assert (await second.back_up(force=False)).result == "cluster"
+    for at in (0, 1):
+        async with cluster(target, 3) as third:
+            assert (await third.restore(at)).errors == []
+            assert await third.access() == {"alice": ["a"]}
+            await find(third.volumes, f"a@{old_id}")
+            with pytest.raises(VolumeNotFound):
+                await find(third.volumes, f"clone@{old_id}")
+
+
+@pytest.mark.parametrize("seed", tiered(range(20), default=0, full=1))
+async def test_stalling_and_dying_runners_without_the_lock_leave_restorable_backups(
+    target, monkeypatch, seed
+):
+    random = Random(seed)
+
+    async def stall(_operation, _name):
+        await trio.sleep(random.uniform(0, 2) if random.random() < 0.02 else 0.001)
+
+    async def run(runner):
+        await trio.sleep(random.uniform(0, 2))
+        with trio.move_on_after(random.uniform(0, 4)):
+            await runner.run(force=random.random() < 0.8, jobs=2)
+
+    monkeypatch.setattr("dfs.admin.backups.runner.locked", lambda *_: contextlib.nullcontext())
+    async with cluster(target, seed, "a", "v0") as old:
+        await old.add_policy(keep=1, full_every=1)
+        await old.back_up()
+        target.store.before = stall
+        for number in range(3):
+            async with trio.open_nursery() as nursery:
+                for _ in range(3):
+                    nursery.start_soon(run, old.runner)
+                await trio.sleep(random.uniform(0, 2))
+                await old.volumes.delete(f"v{number}", force=True)
+                await old.volumes.create(f"v{number + 1}")
+            assert await target.problems() == [""]
+        assert (await old.back_up()).result == "cluster"
