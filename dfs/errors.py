@@ -248,11 +248,18 @@ def leaves(error: BaseException) -> Iterator[BaseException]:
         yield error
 
 
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an error and those that it was raised from, each once even if they form a cycle."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__
+
+
 def caused_by(error: BaseException | None, *kinds: type[DfsError]) -> bool:
     """Whether an error, or one that it was raised from, is of one of these classes."""
-    while error is not None and not isinstance(error, kinds):
-        error = error.__cause__
-    return error is not None
+    return any(isinstance(cause, kinds) for cause in causes(error))
 
 
 def _tree(cls: type[DfsError]) -> dict[int, type[DfsError]]:

@@ -54,6 +54,7 @@ SECTIONS = {
         "ls": ("files.file_cmd", "List a directory of a volume."),
         "cat": ("files.file_cmd", "Write files of a volume to standard output."),
         "stat": ("files.file_cmd", "Show the attributes of a file in a volume."),
+        "where": ("files.where_cmd", "Show which servers have the data of a file."),
         "mkdir": ("files.file_cmd", "Create directories in a volume."),
         "mv": ("files.file_cmd", "Rename or move a file within a volume."),
         "rm": ("files.file_cmd", "Remove files or directories from a volume."),

@@ -30,6 +30,7 @@ from dfs.errors import (
     Unreachable,
     WrongCluster,
     WrongVersion,
+    causes,
 )
 from dfs.rpc.endpoint import RpcEndpoint
 from dfs.rpc.grant_cache import UNKNOWN
@@ -49,10 +50,11 @@ class VolumeSilent(FsError):
 
 def silent_volume(error: BaseException | None) -> bytes:
     """The id of the volume whose missing quorum caused an I/O error; b"" for any other error."""
-    while isinstance(error, FsError) and error.errno == errno.EIO:
-        if isinstance(error, VolumeSilent):
-            return error.volume
-        error = error.__cause__
+    for cause in causes(error):
+        if not isinstance(cause, FsError) or cause.errno != errno.EIO:
+            break
+        if isinstance(cause, VolumeSilent):
+            return cause.volume
     return b""
 
 

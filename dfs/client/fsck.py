@@ -5,6 +5,8 @@
    that the tree and the journal give at one sequence number.
 3. C1: every referenced chunk has at least W good replicas, or k good fragments
    (`dfs.client.chunks.replica_check`).
+   This includes the restore points. Damage that only the history has, and restore points that lack
+   tree nodes, are always listed, but count as problems only with `all_copies`.
 4. J1: no metadata node knows of a fork of the volume's journal (`dfs.cluster.forks`).
 
 A check only reads, and can run beside writers. A repair uses an exclusive session, so that the
@@ -18,7 +20,8 @@ metadata is held in memory, at about 300 bytes per item, and twice that during a
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from dfs.base.formatting import count, local_time
@@ -31,11 +34,22 @@ from dfs.client.chunks.replica_check import (
 )
 from dfs.client.connect import Cluster
 from dfs.client.diagnosis import known_forks
+from dfs.client.history.damage import (
+    decodable_uses,
+    describe_points,
+    past_advice,
+    snapshot_names,
+    trace_chunks,
+)
 from dfs.client.history.salvage import SalvageResult, lost_nodes, salvage
+from dfs.client.history.tree_walk import TreeWalk
+from dfs.client.losses import list_restore_points
 from dfs.client.registry import VolumeInfo, open_volume_by_name
+from dfs.client.session.fixed import FixedSession
 from dfs.client.session.session import DEADLINE, Session, open_session
 from dfs.client.states import State
 from dfs.cluster.forks import ANY_JOURNAL
+from dfs.cluster.map import ClusterMap
 from dfs.errors import Corrupt, FsError
 from dfs.volume import tree
 from dfs.volume.check import Findings, Range, check
@@ -90,6 +104,7 @@ class Report:
     older: list[RevertedFile] = field(default_factory=list)  # files that a repair reverts
     damaged: list[State] = field(default_factory=list)  # restore points that lack tree nodes
     unconverted: int = 0  # bytes of chunks with another redundancy class than the volume asks for
+    expiring: list[Loss] = field(default_factory=list)  # losses that only the history has
 
     @property
     def ok(self) -> bool:
@@ -116,16 +131,8 @@ class Report:
             "unconverted_bytes": self.unconverted,
             "problems": [{"invariant": i, "text": t} for i, t in self.problems],
             "repaired": [{"invariant": i, "text": t} for i, t in self.repaired],
-            "lost": [
-                {
-                    "path": loss.path,
-                    "offset": loss.offset,
-                    "length": loss.length,
-                    "why": loss.why,
-                    "advice": loss.advice,
-                }
-                for loss in self.lost
-            ],
+            "lost": [asdict(loss) for loss in self.lost],
+            "lost_in_history": [asdict(loss) for loss in self.expiring],
             "planned": [{"invariant": i, "text": t} for i, t in self.planned],
             "older": [{"path": o.path, "time_ns": o.time, "what": o.what} for o in self.older],
             "damaged_states": [{"time_ns": s.time, "snapshot": s.name} for s in self.damaged],
@@ -143,6 +150,7 @@ class Report:
             *(f"  {invariant}: {text}" for invariant, text in self.problems),
             *(f"  with --repair, {invariant}: {text}" for invariant, text in self.planned),
             *(f"  lost: {loss}" for loss in self.lost),
+            *(f"  lost in the history: {loss}" for loss in self.expiring),
             *self._older_lines(),
             *self._damaged_lines(),
             *self._unconverted_lines(),
@@ -163,7 +171,7 @@ class Report:
         names = ", ".join(state.name for state in self.damaged if state.name)
         named = f" (including the snapshots {names})" if names else ""
         return [
-            f"  {count(len(self.damaged), 'restore point')} from {first} to {last}{named} also"
+            f"  {count(len(self.damaged), 'restore point')} from {first} to {last}{named}"
             " lost tree nodes; their other contents can be read"
         ]
 
@@ -187,7 +195,7 @@ async def fsck(
     deadline: float = DEADLINE,
     progress: Progress | None = None,
 ) -> Report:
-    """Check the volume `name`, and with `repair` fix what can be fixed.
+    """Check the volume `name` and its restore points, and with `repair` fix what can be fixed.
 
     With `all_copies`, fewer than N good replicas also count as a problem. Raises `VolumeNotFound`,
     `InUse` if another client writes during a repair, and `DfsError` if the volume is unreadable.
@@ -221,7 +229,8 @@ async def _check(
         _add_findings(report, saved.outcome.findings)
         report.planned = saved.outcome.done
         _add_salvage(report, saved, repair=False)
-        await _check_chunks(cluster, saved.outcome.findings, report, all_copies, False, progress)
+        reader = FixedSession(cluster, info.volume_id, info.params, b"", 0, deadline=deadline)
+        await _check_chunks(reader, saved.outcome.findings, report, all_copies, False, progress)
         return report
     report = await _fsck(cluster, info, all_copies, repair, deadline, progress)
     if saved is not None:
@@ -240,7 +249,7 @@ def _add_salvage(report: Report, saved: SalvageResult, *, repair: bool) -> None:
         command = f"`dfs fsck --repair {report.volume}`"
         text = f"{nodes} lost on all replicas: {command} rebuilds the volume {how}"
         report.problems.insert(0, ("V3", text))
-    report.older, report.damaged = saved.outcome.older, saved.damaged
+    report.older, report.damaged = saved.outcome.older, saved.damaged or report.damaged
     advice = "restore it from a backup, or write it again"
     gone = "no restore point contains it"
     wholly = [Loss(path, 0, 0, gone, advice) for path in saved.outcome.gone]
@@ -270,7 +279,7 @@ async def _fsck(
         if repair:
             findings = await _repair(session, report, findings, progress)
         _add_findings(report, findings)
-        await _check_chunks(cluster, findings, report, all_copies, repair, progress)
+        await _check_chunks(session, findings, report, all_copies, repair, progress)
         return report
 
 
@@ -394,43 +403,98 @@ def _committing(part: list[Effect]) -> Callable[[Txn], None]:
 
 
 async def _check_chunks(
-    cluster: Cluster,
+    session: Session,
     findings: Findings,
     report: Report,
     all_copies: bool,
     repair: bool,
     progress: Progress | None,
 ) -> None:
-    node_map = cluster.get_map()
-    found = await check_replicas(cluster, findings.chunks, progress)
+    cluster, chunks = session.cluster, set(findings.chunks)
+    walk = TreeWalk(cluster, session.nodes, session.deadline)
+    points = await list_restore_points(cluster, session.volume)
+    async for _, page in walk.leaves(state.root for state in points):
+        chunks.update(chunk_id for chunk_id, _ in decodable_uses(page))
+    found = await check_replicas(cluster, chunks, progress)
     if repair:
-        poor = {c: copies.good for c, copies in found.items() if copies.good < copies.total}
-        found.update(await wait_repaired(cluster, poor))
-        for chunk_id, before in poor.items():
-            now, unit = found[chunk_id].good, found[chunk_id].unit
-            if now > before:
-                text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
-                report.repaired.append(("C1", text))
-    report.copies = sum(copies.good for copies in found.values())
-    for chunk_id, copies in sorted(found.items()):
-        wanted = copies.total if all_copies else copies.required(node_map, chunk_id)
-        if copies.good < wanted:
-            each = ", ".join(f"{node_map.node(n).name} {state}" for n, state in copies.states())
-            have = f"{copies.good} of {wanted} good {copies.unit}"
-            report.problems.append(("C1", f"chunk {chunk_id.hex()} has {have} ({each})"))
-        if copies.lost:
-            unresponsive = [node_map.node(n).name for n in copies.unresponsive()]
-            why, advice = _explain(chunk_id, copies, unresponsive)
-            for where in findings.references[chunk_id]:
-                report.lost.append(_loss(findings, where, why, advice))
-    report.problems.sort()
+        await _repair_chunks(cluster, found, report)
+    node_map = cluster.get_map()
+    short = _shortages(node_map, found, all_copies)
+    for chunk_id, places in findings.references.items():
+        report.copies += found[chunk_id].good
+        if chunk_id in short:
+            report.problems.append(("C1", short.pop(chunk_id)))
+        if found[chunk_id].lost:
+            why, advice = _explain(node_map, chunk_id, found[chunk_id])
+            report.lost += [_loss(findings, where, why, advice) for where in places]
     for where, why in findings.damaged:
         advice = "restore it from a backup, or write it again"
         report.lost.append(_loss(findings, where, why, advice))
-    report.lost = _joined(report.lost)
+    if short or walk.lost:
+        await _add_restore_points(session, found, short, report, all_copies)
+    report.problems.sort()
+    report.lost, report.expiring = _joined(report.lost), _joined(report.expiring)
 
 
-def _explain(chunk_id: bytes, copies: CheckedChunk, unresponsive: list[str]) -> tuple[str, str]:
+async def _repair_chunks(
+    cluster: Cluster, found: dict[bytes, CheckedChunk], report: Report
+) -> None:
+    poor = {c: copies.good for c, copies in found.items() if copies.good < copies.total}
+    found.update(await wait_repaired(cluster, poor))
+    for chunk_id, before in poor.items():
+        now, unit = found[chunk_id].good, found[chunk_id].unit
+        if now > before:
+            text = f"chunk {chunk_id.hex()} has {now} good {unit} again; it had {before}"
+            report.repaired.append(("C1", text))
+
+
+def _shortages(
+    node_map: ClusterMap, found: dict[bytes, CheckedChunk], all_copies: bool
+) -> dict[bytes, str]:
+    """Describe each chunk that has too few good replicas or fragments."""
+    short = {}
+    for chunk_id, copies in found.items():
+        wanted = copies.total if all_copies else copies.required(node_map, chunk_id)
+        if copies.good < wanted:
+            each = ", ".join(f"{node_map.name_of(n)} {state}" for n, state in copies.states())
+            have = f"{copies.good} of {wanted} good {copies.unit}"
+            short[chunk_id] = f"chunk {chunk_id.hex()} has {have} ({each})"
+    return short
+
+
+async def _add_restore_points(
+    session: Session,
+    found: dict[bytes, CheckedChunk],
+    short: dict[bytes, str],
+    report: Report,
+    all_copies: bool,
+) -> None:
+    """Report incomplete trees, and the chunks in `short`, which only restore points use."""
+    restore_points = partial(list_restore_points, session.cluster, session.volume)
+    past = await trace_chunks(session, restore_points, short)
+    report.damaged = past.incomplete or report.damaged
+    problems = [("C1", short[chunk_id], points) for chunk_id, points in past.chunks.items()]
+    if past.incomplete and all_copies:  # Otherwise a salvage could never end with success.
+        problems.append(("V3", "tree nodes are lost on all replicas", past.incomplete))
+    for invariant, text, points in problems:
+        if (names := snapshot_names(points)) or all_copies:
+            where = describe_points(names, len(points) - len(names))
+            report.problems.append((invariant, f"in {where}: {text}"))
+    lost = {chunk_id for chunk_id in past.chunks if found[chunk_id].lost}
+    if not lost:
+        return
+    if len(lost) < len(past.chunks):
+        past = await trace_chunks(session, restore_points, lost)
+    for file in past.files.values():
+        names = snapshot_names(file.points)
+        losses = report.lost if names or all_copies else report.expiring
+        for offset, length, chunk_id in file.uses:
+            why, advice = _explain(session.cluster.get_map(), chunk_id, found[chunk_id])
+            advice = advice if found[chunk_id].unresponsive() else past_advice(names)
+            losses.append(Loss(file.path, offset, length, why, advice))
+
+
+def _explain(node_map: ClusterMap, chunk_id: bytes, copies: CheckedChunk) -> tuple[str, str]:
     """Return why a chunk is unavailable, and advice for the user."""
     if chunk_id == LOST_CHUNK:
         return (
@@ -438,7 +502,7 @@ def _explain(chunk_id: bytes, copies: CheckedChunk, unresponsive: list[str]) -> 
             "restore it from a backup, or write it again; reads fail until then",
         )
     short = chunk_id.hex()[:16]
-    if unresponsive:
+    if unresponsive := [node_map.name_of(n) for n in copies.unresponsive()]:
         return (
             f"{copies.shortage.format(server='reachable chunkserver')} of chunk {short}",
             f"bring back {', '.join(unresponsive)} and check again",

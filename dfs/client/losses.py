@@ -1,19 +1,33 @@
 """`dfs fsck --lost`: finds the files with lost data, without reading any data.
 
-It pages through the items of a volume and asks the chunkservers which chunks they have. Only if
-some are missing does a second scan find the file names. Concurrent writes may or may not be seen.
+It walks the current tree and all restore points, reading shared subtrees once, and asks the
+chunkservers which chunks they have. Only if some are missing do further scans find the files.
+Concurrent writes may or may not be seen.
 """
 
-from collections.abc import AsyncIterator, Container, Iterator
+from collections.abc import AsyncIterator, Container, Iterable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from dfs.base.formatting import count, human_size
 from dfs.client.chunks.replica_check import check_replicas, find_missing
 from dfs.client.connect import Cluster
-from dfs.client.registry import open_volume_by_name
+from dfs.client.history.damage import (
+    ListRestorePoints,
+    decodable_uses,
+    describe_points,
+    mounted_path,
+    past_advice,
+    snapshot_names,
+    trace_chunks,
+)
+from dfs.client.history.tree_walk import ItemPage, TreeWalk, retained
+from dfs.client.history.tree_walk import chunk_uses as chunk_uses  # COMPAT(0.3)
+from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.session import DEADLINE, Session, open_session
+from dfs.client.states import State
 from dfs.volume import items
 from dfs.volume.check import Findings, Range
 
@@ -22,18 +36,24 @@ BATCH_CHUNKS = 100_000  # chunks that are collected before the servers are queri
 REPORTED = 2000  # lost chunks of a volume that are reported to the chunkservers
 SHOWN = 5  # servers named in a message
 
-ItemPage = list[tuple[bytes, bytes]]
 Links = dict[int, set[tuple[int, bytes]]]  # inode -> its (directory, name) pairs
 
 
 @dataclass(frozen=True, slots=True)
 class DamagedFile:
-    """A file, and the ranges of it that no reachable chunkserver has."""
+    """A file, and the ranges of it that no reachable chunkserver has.
+
+    A file that is damaged only in restore points has a path below `/.snapshots`. An entry without
+    ranges stands for a restore point that has lost tree nodes.
+    """
 
     volume: str
     path: str
     ranges: tuple[tuple[int, int], ...]  # offset, length; ascending
     silent: tuple[str, ...]  # unresponsive nodes that may have the data
+    current: bool = True  # whether the file is damaged in the current state of the volume
+    snapshots: tuple[str, ...] = ()  # the snapshots in which it is damaged
+    history: tuple[int, ...] = ()  # the times, in ns, of the other such restore points
 
     @property
     def size(self) -> int:
@@ -41,13 +61,19 @@ class DamagedFile:
         return sum(length for _, length in self.ranges)
 
     def __str__(self) -> str:
-        if not self.silent:
+        if not self.silent and not self.current:
+            advice = past_advice(self.snapshots)
+        elif not self.silent:
             advice = "restore it from a backup, or write it again"
         elif len(self.silent) <= SHOWN:
             advice = f"bring back {', '.join(self.silent)}"
         else:
             advice = f"bring back {', '.join(self.silent[:SHOWN])} and others"
+        if not self.ranges:
+            return f"{self.volume}:{self.path}: a part of the metadata is lost; {advice}"
         where = count(len(self.ranges), "place")
+        if points := describe_points(self.snapshots, len(self.history)):
+            where += f", {'also' if self.current else 'only'} in {points}"
         return f"{self.volume}:{self.path}: {human_size(self.size)} lost in {where}; {advice}"
 
     def as_dict(self) -> dict[str, Any]:
@@ -58,13 +84,16 @@ class DamagedFile:
             "bytes": self.size,
             "ranges": [{"offset": offset, "length": length} for offset, length in self.ranges],
             "silent": list(self.silent),
+            "current": self.current,
+            "snapshots": list(self.snapshots),
+            "history_ns": list(self.history),
         }
 
 
 async def lost_files(
     cluster: Cluster, name: str, *, deadline: float = DEADLINE
 ) -> list[DamagedFile]:
-    """Return the files of the volume `name` that have lost data, sorted by path.
+    """Return the files of the volume `name` that have lost data, now or in a restore point.
 
     A corrupt replica counts as present until a read detects it, as `dfs.client.fsck` does. Raises
     `VolumeNotFound`, or `DfsError` if the volume is unreadable.
@@ -74,27 +103,75 @@ async def lost_files(
         cluster, info.volume_id, mode="ro", name="dfs fsck", deadline=deadline
     ) as session:
         await session.refresh()
-        gone = await missing_ranges(cluster, session)
-        if not gone:
-            return []
-        links: Links = {}
-        async for page in _pages(session):
-            note_links(page, gone, links)
-    names = Findings(links=links)
-    node_map = cluster.get_map()
-    found = [
-        DamagedFile(
-            name,
-            names.path(ino),
-            tuple((offset, length) for offset, length, _ in ranges),
-            tuple(node_map.node(n).name for n in sorted({n for *_, who in ranges for n in who})),
-        )
-        for ino, ranges in gone.items()
-    ]
-    return sorted(found, key=lambda file: file.path)
+        points = partial(list_restore_points, cluster, info.volume_id)
+        return await find_damage(cluster, name, session, points)
+
+
+async def list_restore_points(cluster: Cluster, volume_id: bytes) -> list[State]:
+    """Return the history and the snapshots of a volume, oldest first."""
+    async with open_registry(cluster, mode="ro") as volumes:
+        return await volumes.read(partial(retained, volume_id=volume_id))
 
 
 _Range = tuple[int, int, tuple[int, ...]]  # offset, length, unresponsive servers
+
+
+async def find_damage(
+    cluster: Cluster, name: str, session: Session, restore_points: ListRestorePoints
+) -> list[DamagedFile]:
+    """Like `lost_files`, for an open session. Lost chunks are reported to the chunkservers."""
+    walk = TreeWalk(cluster, session.nodes, session.deadline)
+    missing: dict[bytes, tuple[int, ...]] = {}
+    async for chunks in referenced_chunks(walk, session, await restore_points()):
+        missing |= await find_missing(cluster, chunks)
+    if not missing and not walk.lost:
+        return []
+    gone = await missing_ranges(cluster, session)
+    names = Findings()
+    if gone:
+        async for page in _pages(session):
+            note_links(page, gone, names.links)
+    past = await trace_chunks(session, restore_points, missing)
+    await check_replicas(cluster, [c for c in past.chunks if not missing[c]][:REPORTED])
+
+    def entry(path: str, ranges: list[_Range], points: Sequence[State], now: bool) -> DamagedFile:
+        silent = sorted({number for *_, servers in ranges for number in servers})
+        return DamagedFile(
+            name,
+            path,
+            tuple((offset, length) for offset, length, _ in ranges),
+            tuple(map(cluster.get_map().name_of, silent)),
+            now,
+            snapshot_names(points),
+            tuple(state.time for state in points if not snapshot_names([state])),
+        )
+
+    found = [entry(mounted_path(state), [], [state], False) for state in past.incomplete]
+    for ino, ranges in gone.items():
+        points = past.files.pop(ino).points if ino in past.files else []
+        found.append(entry(names.path(ino), ranges, points, True))
+    for file in past.files.values():
+        ranges = [(offset, length, missing[chunk_id]) for offset, length, chunk_id in file.uses]
+        found.append(entry(file.path, ranges, file.points, False))
+    return sorted(found, key=lambda file: (not file.current, file.path))
+
+
+async def referenced_chunks(
+    walk: TreeWalk, session: Session, points: Iterable[State]
+) -> AsyncIterator[set[bytes]]:
+    """Yield, in batches, the chunks of a volume's checkpoint, journal and restore points.
+
+    They include the chunks of files that were deleted after the checkpoint.
+    """
+    view = session.view
+    recent = [(key, value) for key in view.changed_until(view.seq) if (value := view.changed(key))]
+    chunks = {chunk_id for chunk_id, _ in decodable_uses(recent)}
+    async for _, page in walk.leaves([*(state.root for state in points), view.root]):
+        chunks.update(chunk_id for chunk_id, _ in decodable_uses(page))
+        if len(chunks) >= BATCH_CHUNKS:
+            yield chunks
+            chunks = set()
+    yield chunks
 
 
 async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_Range]]:
@@ -119,16 +196,6 @@ async def missing_ranges(cluster: Cluster, session: Session) -> dict[int, list[_
             await ask()
     await ask()
     return {ino: sorted(ranges) for ino, ranges in gone.items()}
-
-
-def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
-    """Yield the chunk ID and the (inode, offset, length) of each extent that is in a chunk."""
-    for key, value in page:
-        ino, kind, _ = items.split_key(key)
-        if ino != items.ADMIN_INO and kind == items.EXTENT:
-            length, what, *chunk = items.decode_extent(value)
-            if what == 1:
-                yield chunk[0], (ino, items.suffix_u64(key), length)
 
 
 def note_links(page: ItemPage, inodes: Container[int], links: Links) -> None:

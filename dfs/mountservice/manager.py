@@ -200,7 +200,9 @@ class MountManager:
             try:
                 await self._ensure_mounted(target, mount, end)
             except DeadlineExceeded as e:
-                raise why or e from e
+                if why is None:
+                    raise
+                raise why from e
             except InUse as e:
                 why = e
                 if trio.current_time() + backoff >= end:

@@ -48,6 +48,10 @@ def fsck(
     The command checks the metadata tree, link counts and usage, and that every chunk is present
     and intact. Without --repair it only reads, and mounts may keep writing.
 
+    Snapshots and the history are checked too, and their files are listed under /.snapshots. Damage
+    to the history, or to the metadata of a snapshot, changes the exit status only
+    with --all-copies or --lost.
+
     --repair corrects link counts, parents, directory sizes and usage. It removes dangling
     names, completes interrupted deletions, links orphaned files into /lost+found, and waits for
     missing replicas to be recreated. If parts of the metadata tree are lost, it takes them from

@@ -155,7 +155,7 @@ class WriteErrors:
     def translate_stale(self, file: OpenFile, error: FsError) -> FsError:
         """Return the error for an open file that was deleted. Programs do not expect ESTALE."""
         if self._session.generation < 2:  # an older client deleted it, or this is a restore point
-            return error
+            return FsError(str(error), error.errno)  # a copy, because it is raised from `error`
         return fs_error(errno.EIO, f"inode {file.ino:x} was removed while the session was lost")
 
 

@@ -181,3 +181,15 @@ def test_replicas_are_restored_and_lost_data_is_reported(cluster, tmp_path):
     assert cluster.dfs("fsck", check=False).returncode == 2
     cluster.dfs("get", "w:/kept", tmp_path / "out")
     assert (tmp_path / "out").read_bytes() == data
+
+
+def test_where_shows_the_servers_of_a_file_in_a_snapshot(cluster, tmp_path):
+    (tmp_path / "file").write_bytes(random.Random(1).randbytes(200_000))
+    cluster.dfs("volume", "create", "located")
+    cluster.dfs("put", tmp_path / "file", "located:/file")
+    cluster.dfs("snapshot", "create", "located", "old")
+    assert "located:/file: 195.3 KiB" in cluster.dfs("where", "located:/f*").stdout
+    cluster.dfs("rm", "located:/file")
+    assert cluster.dfs("where", "located:/file", check=False).returncode == 1
+    (found,) = json.loads(cluster.dfs("where", "--json", "--at", "old", "located:/file").stdout)
+    assert [copy["node"] for copy in found["ranges"][0]["copies"]] == ["node1", "node2", "node3"]

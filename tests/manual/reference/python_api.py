@@ -60,6 +60,7 @@ LOWER_LEVEL = {
     "session.session": "`Session`: the metadata transactions of a `FileSystem`.",
     "chunks.client": "`ChunkClient`: the file data of a `FileSystem`.",
     "fsck": "Check and repair a volume.",
+    "locations": "Find the servers that have the data of a file.",
     "membership": "Change the members of a cluster.",
     "capacity": "Watch the free space of a cluster.",
 }

@@ -11,35 +11,14 @@ from dfs.client import losses, opening
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.chunks.replica_check import find_missing
 from dfs.client.losses import lost_files
-from dfs.client.registry import create_volume, open_volume_by_name
-from dfs.client.session.session import open_session
-from dfs.cluster.map import CHUNK
+from dfs.client.registry import create_volume
 from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
-from dfs.volume import items
+from tests.unit.client.lost_chunks import chunks_of, delete
 
 MIB = 1 << 20
 NAME = b"a/b/big\xff"
 BIG = Random(5).randbytes(5 * MIB)  # a chunk of 4 MiB and one of 1 MiB
-
-
-async def chunks_of(cluster, volume):
-    """Offset -> chunk id of the only large file."""
-    info = await open_volume_by_name(cluster, volume)
-    async with open_session(cluster, info.volume_id, mode="ro") as session:
-        found = await session.read(lambda txn: list(txn.view.scan()))
-    extents = [
-        (items.suffix_u64(key), items.decode_extent(value))
-        for key, value in found
-        if key[8] == items.EXTENT and int.from_bytes(key[:8], "big") != items.ADMIN_INO
-    ]
-    return {offset: extent[2] for offset, extent in extents if extent[1] == 1}
-
-
-async def delete(cluster, chunk_id, *numbers):
-    for number in numbers:
-        address = cluster.get_map().address(CHUNK, number)
-        await cluster.rpc.call(address, "chunk.delete", ((chunk_id,), 0), timeout=10)
 
 
 @contextlib.asynccontextmanager

@@ -11,6 +11,7 @@ from dfs.client.fsck import fsck
 from dfs.client.history import salvage
 from dfs.client.history.restore_points import current_state, read_restore_points
 from dfs.client.history.versions import history_of
+from dfs.client.losses import lost_files
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.backlog import read_backlog
 from dfs.client.snapshots import list_snapshots
@@ -150,7 +151,12 @@ async def test_items_missing_from_the_journal_come_from_the_newest_restore_point
         assert "4 restore points from" in done.lines()[-1]
         assert "including the snapshots snap" in done.lines()[-1]
         assert any(f"as of {local_time(state.time)}" in line for line in done.lines())
-        assert (await fsck(p.cluster, "v")).status == 0
+        again = await fsck(p.cluster, "v")
+        assert (again.status, len(again.damaged)) == (0, 4)
+        assert (await fsck(p.cluster, "v", all_copies=True)).status == 4
+        lost = await lost_files(p.cluster, "v")
+        assert [file.snapshots for file in lost] == [(), (), (), ("snap",)]
+        assert "v:/.snapshots/snap: a part of the metadata is lost" in str(lost[-1])
         async with p.open() as v:
             after = await contents(v)
             for path, seen in before.items():

@@ -1,0 +1,89 @@
+"""Reads many trees of a volume at the cost of their differences."""
+
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
+
+import trio
+
+from dfs.client import states
+from dfs.client.connect import Cluster
+from dfs.client.session.session import DEADLINE
+from dfs.client.states import State
+from dfs.errors import Corrupt, NotFound
+from dfs.volume import items
+from dfs.volume.check import Range
+from dfs.volume.node import TreeNode, decode
+from dfs.volume.nodecache import NodeCache
+from dfs.volume.view import Txn
+
+FETCH = 256  # tree nodes per request
+
+ItemPage = list[tuple[bytes, bytes]]
+
+
+def retained(txn: Txn, volume_id: bytes) -> list[State]:
+    """Read a volume's history and snapshots from the system volume, oldest first."""
+    found = (*states.history(txn, volume_id), *states.snapshots(txn, volume_id))
+    return sorted(found, key=lambda state: (state.seq, state.time))
+
+
+def chunk_uses(page: ItemPage) -> Iterator[tuple[bytes, Range]]:
+    """Yield the chunk ID and the (inode, offset, length) of each extent that is in a chunk."""
+    for key, value in page:
+        ino, kind, _ = items.split_key(key)
+        if ino != items.ADMIN_INO and kind == items.EXTENT:
+            length, what, *chunk = items.decode_extent(value)
+            if what == 1:
+                yield chunk[0], (ino, items.suffix_u64(key), length)
+
+
+class TreeWalk:
+    """Visits each node once, however many trees share it, and keeps only the IDs in memory.
+
+    `lost` collects the nodes that no replica has. The walk continues around them.
+    """
+
+    def __init__(
+        self, cluster: Cluster, cached: NodeCache | None = None, deadline: float = DEADLINE
+    ) -> None:
+        """Nodes that are in `cached` are not fetched."""
+        self.lost: set[bytes] = set()
+        self._cluster = cluster
+        self._cached = NodeCache() if cached is None else cached
+        self._deadline = deadline
+        self._parents: dict[bytes, list[bytes]] = {}
+
+    async def leaves(self, roots: Iterable[bytes]) -> AsyncIterator[tuple[bytes, ItemPage]]:
+        """Yield the ID and the items of each unvisited leaf. Raises `NoQuorum`."""
+        pending = [root for root in dict.fromkeys(roots) if root and root not in self._parents]
+        self._parents.update({root: [] for root in pending})
+        while pending:
+            batch, pending[-FETCH:] = pending[-FETCH:], []
+            for name, node in (await self._load(batch)).items():
+                if not node.level:
+                    yield name, list(zip(node.keys, node.values, strict=True))
+                    continue
+                for child in node.values:
+                    if child not in self._parents:
+                        pending.append(child)
+                    self._parents.setdefault(child, []).append(name)
+
+    def containing(self, nodes: Collection[bytes], points: Iterable[State]) -> list[State]:
+        """Return the restore points whose trees contain any of these visited nodes."""
+        above, row = set(nodes), set(nodes)
+        while row := {parent for node in row for parent in self._parents[node]}:
+            above |= row
+        return [state for state in points if state.root in above]
+
+    async def _load(self, names: Sequence[bytes]) -> dict[bytes, TreeNode]:
+        await trio.lowlevel.checkpoint()
+        found = {name: self._cached.get(name) for name in names if name in self._cached}
+        while wanted := [name for name in names if name not in found and name not in self.lost]:
+            try:
+                blobs = await self._cluster.blobs.get_many(wanted, timeout=self._deadline)
+            except (NotFound, Corrupt) as e:
+                if not (lost := [name for name in wanted if name in e.details]):
+                    raise
+                self.lost.update(lost)
+            else:
+                found.update({name: decode(blobs[name]) for name in wanted})
+        return found
