@@ -30,8 +30,8 @@ class ChunkReadiness:
         """Say why the server is not ready, or return ""."""
         m, catch_up, left = self._peers.map(), self._catch_up, self._unvisited()
         awaited = set(filter(catch_up.completeness.is_up, left))
-        if left and not awaited and not len(self._index):
-            # To an empty server that is cut off, all the servers with its data seem to be down.
+        if left and not awaited and (catch_up.waiting or not len(self._index)):
+            # To a server that is cut off before it is refilled, all others seem to be down.
             reached = frozenset((n, CHUNK) for n in self._peers.addressable() if n not in left)
             awaited = left if Availability(m, reached).unwritable_chunks() else awaited
         if not awaited:

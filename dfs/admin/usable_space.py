@@ -14,7 +14,7 @@ _Statuses = Mapping[int, Mapping[str, Any]]
 
 def usable_space(m: ClusterMap, servers: _Statuses) -> dict[str, Any]:
     """The field `capacity` of the cluster's status, from that of each working chunkserver."""
-    disks = {number: status for number, status in servers.items() if "disk_free" in status}
+    disks = {number: status for number, status in servers.items() if "disk_total" in status}
     copies = m.copies(CHUNK)
     return {
         "raw_total": sum(disk["disk_total"] for disk in disks.values()),
