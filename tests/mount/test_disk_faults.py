@@ -11,6 +11,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.cluster.map import ROLES
 from dfs.disk.reserving import ReservingDisk
 from dfs.errors import DiskFull
 from tests.support.clusters.localcluster import LocalCluster
@@ -133,7 +134,7 @@ def test_hung_disks_are_reported_with_their_paths_and_replaced(tmp_path):
             for key in "abcd":
                 cluster.dfs("kv", "put", key, "value")
             wait_until(lambda: reported() == disks, 120, interval=5)
-            wait_until(lambda: cluster.map().out("chunk"), 180, interval=3)
+            wait_until(lambda: all(map(cluster.map().out, ROLES)), 180, interval=3)
         finally:
             run("fsfreeze", "-u", mount)
         wait_until(lambda: not reported(), 120, interval=3)

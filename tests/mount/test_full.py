@@ -228,12 +228,14 @@ def test_metadata_disks_at_their_limit_still_allow_deletions(small, mounted):
 
 @pytest.mark.full
 def test_completely_full_metadata_disks_give_prompt_errors(small, mounted):
-    """Another program has taken all the space. No reply is wrong, and no call hangs."""
+    """Another program has taken all space, even the reserves. No reply is wrong; no call hangs."""
     name, where = mounted
     assert write_synced(where / "before", b"before") == 0
     names = [f"f-{i}" for i in range(3000)]
     for old in names:
         (where / old).touch()
+    for node in small.cluster.nodes:
+        os.truncate(small.disks[node, "metadata"] / "RESERVE", 0)
     small.fill("metadata", 0)
     accepted, code = write_until_refused(where, 3000, 60, random.Random(4))
     assert code == errno.ENOSPC

@@ -174,6 +174,7 @@ def test_fsck_reports_lost_chunks_that_are_cached_and_put_stores_them_again(tmp_
             segment.unlink()
         cluster.up()
         assert warmup(cluster, "v:/")["already_cached_bytes"] == MIB
+        (tmp_path / "cold").mkdir()
         assert "v:/file" in cluster.refused("warmup", f"--cache-dir={tmp_path}/cold", "v:/")
         assert "replica of chunk" in cluster.dfs("fsck", "v", check=False).stdout
         cluster.dfs("put", file, "v:/again")

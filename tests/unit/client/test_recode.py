@@ -6,6 +6,7 @@ from random import Random
 import pytest
 import trio
 
+from dfs.base import ids
 from dfs.client.data import recode
 from dfs.client.paths import read_path, write_path
 from dfs.client.session.session import open_session
@@ -14,12 +15,14 @@ from dfs.metadata.leader.exclusion import YIELDING_SESSION
 from dfs.metadata.recode_job import ClusterRecoder
 from dfs.testing.clusters.chunk_cluster import inline
 from tests.support.clusters.redundancy import classes_of
-from tests.unit.client.test_erasure_volumes import (  # noqa: F401 - a fixture
-    coded_cluster,
-    short_stripes,
-)
+from tests.unit.client.coded_cluster import coded_cluster
 
 LATE = {name: Random(name).randbytes(110_000) for name in (b"a", b"b", b"c")}
+
+
+@pytest.fixture(autouse=True)
+def short_stripes(monkeypatch):
+    monkeypatch.setattr(ids, "MIN_STRIPE", 100_000)
 
 
 @contextlib.asynccontextmanager
