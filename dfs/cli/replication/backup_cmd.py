@@ -224,7 +224,7 @@ def add(
     whole_cluster: bool,
     volume: str | None,
 ) -> None:
-    """Add a policy that backs up VOLUME or the cluster, or makes snapshots.
+    """Add a backup or snapshot policy for VOLUME or the cluster.
 
     The command prepares the target, so run it on a machine that can write there. The policy
     contains no secrets.
@@ -283,7 +283,7 @@ def add(
     "policies", metavar="POLICY...", nargs=-1, required=True, shell_complete=policy_names
 )
 def adopt_(cluster_path: str | None, as_json: bool, policies: tuple[str, ...]) -> None:
-    """Let restored policies continue in the folders of the lost cluster.
+    """Let restored policies continue in their old folders.
 
     Retention then expires the old backups as new ones arrive, and the runs of the old cluster
     fail. Check the restored data first, and do not use this command in a rehearsal.
@@ -528,7 +528,7 @@ def restore(
     volume: str | None,
     old_access: bool,
 ) -> None:
-    """Create NEW_VOLUME from a backup of POLICY, or restore a whole cluster.
+    """Restore a backup of POLICY as NEW_VOLUME, or a whole cluster.
 
     With --from, nothing is needed from the cluster that made the backup. The volume appears only
     when it is complete and verified. If the command is interrupted, repeat it to resume.
@@ -668,7 +668,7 @@ def claims(
     key_secret: str,
     names: tuple[str, ...],
 ) -> None:
-    """Print PersistentVolumes that bind restored volumes to their claims.
+    """Print PersistentVolumes that bind claims to restored volumes.
 
     Apply them before the claims exist, because Kubernetes otherwise creates empty volumes.
     Without VOLUME, all volumes that have a claim are printed.
