@@ -7,6 +7,8 @@ acknowledged only when the stored copy is durable.
 A blob and its digests (`digests.py`) change in one batch. The digests allow one writer at a time,
 so a lock is held until the batch is in the store's log, but not until the sync. Deletions by the
 garbage collector take the same lock, and spare blobs that were put since it made its decision.
+
+A blob of a sloppy quorum is stored like any other, and also has a hint (`blob_hints.py`).
 """
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,7 +19,8 @@ import trio
 from dfs.base.hashing import DIGEST_SIZE, digest
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.env import Buffer, Handler, Reply, RequestContext
-from dfs.errors import Corrupt, InvalidArgument
+from dfs.errors import Busy, Corrupt, InvalidArgument
+from dfs.metadata.blob_hints import BlobHint, BlobHints
 from dfs.metadata.digests import BLOBS, Op, PartitionDigests, partition_of_row
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import MAX_VALUE
@@ -26,6 +29,7 @@ PREFIX = b"b"  # of the keys in the store: PREFIX + hash
 MAX_ERRORS = 100  # texts kept
 BATCH = 128 << 10  # bytes checked or written to the store at once: commits wait meanwhile
 REPLY = 48 << 20  # bytes of data in one answer
+MAX_HINTS = 1_000_000  # bounds their index in memory
 LIST_LIMIT = 1000  # names in one answer; their blobs are read to find them
 
 
@@ -46,6 +50,7 @@ class BlobService:
         self._digests = digests
         self._writing = trio.Lock()
         self._bad: dict[bytes, None] = {}  # answered as absent until removed or put again
+        self.hints = BlobHints(store)
         self.errors: list[str] = []
         self.corrupt = 0  # bad copies met so far
         self.puts = 0
@@ -56,6 +61,7 @@ class BlobService:
         """For the node's dispatch table; see `dfs.wire.catalogue`."""
         return {
             "blob.put": self._put,
+            "blob.hold": self._hold,
             "blob.get": self._get,
             "blob.has": self._has,
             "blob.arrived": self._arrived,
@@ -104,6 +110,30 @@ class BlobService:
         if missing:
             await self._write(missing)
         await self._store.sync()  # existing copies may not be durable yet
+
+    async def hold(self, blobs: Sequence[tuple[bytes, bytes]]) -> None:
+        """Durably store verified (hash, blob) pairs with hints; raises `Busy` at `MAX_HINTS`."""
+        if len(self.hints) >= MAX_HINTS:
+            raise Busy(
+                f"it holds {MAX_HINTS:,} tree nodes for metadata nodes that are down, which is the"
+                " limit: bring those nodes back"
+            )
+        # The lock keeps `discard` from seeing a blob without its hint.
+        async with self._writing:
+            for blob_hash, _ in blobs:
+                self._arrivals.note(blob_hash)
+            await self._write_now([pair for pair in blobs if self.get(pair[0]) is None])
+            await self.hints.add([blob_hash for blob_hash, _ in blobs])
+        await self._store.sync()
+
+    async def release(self, hints: Sequence[BlobHint]) -> None:
+        """Remove the hints of blobs that were handed over.
+
+        A hint that was added again stays: the handoff may be too old to protect the blob from the
+        collector on behalf of the later writer.
+        """
+        async with self._writing:
+            await self.hints.remove(hint.name for hint in hints if self.hints.is_current(hint))
 
     async def merge(self, rows: Sequence[tuple[bytes, bytes]]) -> int:
         """Store rows (`PREFIX` + hash, blob) from a peer durably; returns how many were new.
@@ -162,12 +192,13 @@ class BlobService:
     async def discard(self, hashes: Sequence[bytes], allowed: Callable[[], bool]) -> int:
         """Remove blobs of partitions that have moved away, and return their number.
 
-        `allowed` is checked under the write lock, so blobs that are put later remain.
+        `allowed` is checked under the write lock, so blobs that are put later remain. So do blobs
+        with a hint, because the copies on their replicas may be garbage that is about to go.
         """
         async with self._writing:
             if not allowed():
                 return 0
-            found = [h for h in hashes if self._holds(PREFIX + h)]
+            found = [h for h in hashes if h not in self.hints and self._holds(PREFIX + h)]
             await self._write_now([(h, None) for h in found])
         return len(found)
 
@@ -184,6 +215,7 @@ class BlobService:
             await self._write_now(
                 [(h, None) for h in hashes if h not in kept and self._holds(PREFIX + h)]
             )
+            await self.hints.remove(h for h in hashes if h not in kept)
         await self._store.sync()
         return young
 
@@ -206,24 +238,13 @@ class BlobService:
     # -- handlers
 
     async def _put(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
-        (wanted,) = args
-        blobs = []
-        at = pause = 0
-        for blob_hash, length in wanted:
-            _check_hash(blob_hash)
-            if at - pause >= BATCH:
-                pause = at
-                await trio.lowlevel.checkpoint()
-            if type(length) is not int or not 0 <= length <= min(MAX_VALUE, len(data) - at):
-                raise InvalidArgument(f"blob {blob_hash.hex()[:16]} of {length!r} bytes at {at}")
-            blob = bytes(data[at : at + length])
-            at += length
-            if digest(blob) != blob_hash:
-                raise Corrupt(f"blob {blob_hash.hex()[:16]} does not match its hash; send it again")
-            blobs.append((blob_hash, blob))
-        if at != len(data):
-            raise InvalidArgument(f"{len(data) - at} bytes of data belong to no blob")
+        blobs = await _verified(args[0], data)
         await self._store_all(blobs)
+        return (len(blobs),), b""
+
+    async def _hold(self, _ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
+        blobs = await _verified(args[0], data)
+        await self.hold(blobs)
         return (len(blobs),), b""
 
     def _get(
@@ -269,6 +290,27 @@ class BlobService:
     ) -> Reply:
         hashes, before = args
         return (tuple(await self.collect(hashes, before)),), b""
+
+
+async def _verified(wanted: Any, data: memoryview) -> list[tuple[bytes, bytes]]:
+    """Split a request's data by its (hash, length) pairs, and return (hash, blob) pairs."""
+    blobs = []
+    at = pause = 0
+    for blob_hash, length in wanted:
+        _check_hash(blob_hash)
+        if at - pause >= BATCH:
+            pause = at
+            await trio.lowlevel.checkpoint()
+        if type(length) is not int or not 0 <= length <= min(MAX_VALUE, len(data) - at):
+            raise InvalidArgument(f"blob {blob_hash.hex()[:16]} of {length!r} bytes at {at}")
+        blob = bytes(data[at : at + length])
+        at += length
+        if digest(blob) != blob_hash:
+            raise Corrupt(f"blob {blob_hash.hex()[:16]} does not match its hash; send it again")
+        blobs.append((blob_hash, blob))
+    if at != len(data):
+        raise InvalidArgument(f"{len(data) - at} bytes of data belong to no blob")
+    return blobs
 
 
 def _check_hash(blob_hash: Any) -> None:

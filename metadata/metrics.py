@@ -145,6 +145,7 @@ KV = (
     ),
     MetricSpec("merges", COUNTER, "kv_merges", "Key-value entries merged"),
     MetricSpec("hints_bytes", GAUGE, "hints_bytes", "Bytes of hints stored for unreachable nodes"),
+    MetricSpec("blob_hints", GAUGE, "blob_hints", "Tree nodes that wait for their handoff"),
     MetricSpec("hints_age", GAUGE, "hints_age_seconds", "Age of the oldest hint"),
     MetricSpec(
         "hints_dropped",

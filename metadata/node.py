@@ -44,6 +44,7 @@ from dfs.metadata.recode_host import RecodeHost
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
+from dfs.metadata.sync.handoff import BlobHandoff
 from dfs.metadata.sync.repair import OWN
 from dfs.metadata.sync.scrub import StoreScrub
 from dfs.metadata.sync.steps import Steps, WriteLocal
@@ -221,11 +222,12 @@ class MetadataNode:
         sync = self.sync
         self.life = life = self.life_class(
             env, number, keeper, store, self.journals, self.homes, sync.push,
-            self.is_up, self._chunkserver_is_gone,
+            self.is_up, self._chunkserver_is_gone, hints=sync.blobs.hints,
         )  # fmt: skip
         synchronising = sync_workers(env, sync, self._lost_registers)
         discard = Discard(env, sync)
-        self.workers += (*life_loops(env.clock, life), *synchronising, discard)
+        handoff = BlobHandoff(env, sync, discard.wake)
+        self.workers += (*life_loops(env.clock, life), *synchronising, handoff, discard)
         boot.begin()
         recovery = ForcedRecoverySteps(env, number, keeper)
         recovery.forget_forks()
@@ -237,6 +239,7 @@ class MetadataNode:
             entropy.returned(node)
             hints.returned(node)
             repair.returned(node)
+            handoff.wake()
 
         self.presence = presence = MetadataPresence(
             env, number, keeper, boot=boot.boot, load=self._load,
@@ -266,7 +269,7 @@ class MetadataNode:
         keeper.subscribe(repair.map_changed)
         keeper.subscribe(discard.map_changed)
         keeper.subscribe(redundancy.map_changed)
-        for worker in (*synchronising, discard, redundancy, self.collector):
+        for worker in (*synchronising, handoff, discard, redundancy, self.collector):
             nursery.start_soon(worker.run)
         nursery.start_soon(self.collector.watch_disks)
         if self._hosts_jobs:

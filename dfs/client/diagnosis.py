@@ -182,6 +182,26 @@ async def unreachable(file: Path, ref: ClusterRef, error: DfsError) -> DfsError:
     )
 
 
+async def _down_nodes(cluster: Cluster) -> list[tuple[str, str]]:
+    """The (name, reason) of each metadata node that does not answer."""
+    names = {x.metadata_addr: x.name for x in cluster.get_map().nodes if x.metadata_addr}
+    failures = await ping_all(cluster.rpc, names)
+    return [(names[a], reason(failures[a], a)) for a in names if a in failures]
+
+
+async def explain_checkpoint(cluster: Cluster, volume_id: bytes, seconds: float) -> FsError:
+    """Return the error for a volume whose leader answers, but completes no checkpoint."""
+    text = f"the leader of volume {volume_id.hex()} completed no checkpoint within {seconds:g} s"
+    if down := await _down_nodes(cluster):
+        text += (
+            f"; its tree may need metadata nodes that are down ({grouped(down)}): start them with"
+            f" {HOW_TO_START}"
+        )
+    else:
+        text += ": wait longer with `dfs --timeout SECONDS`, or look for a cause with `dfs health`"
+    return FsError(text, errno.EIO)
+
+
 async def explain_silence(
     cluster: Cluster, what: str, volume_id: bytes, seconds: float
 ) -> NoQuorum:
@@ -190,6 +210,12 @@ async def explain_silence(
     replicas = sorted(known.volume_replicas(volume_id))
     names = {known.address(METADATA, n): known.node(n).name for n in replicas}
     failures = await ping_all(cluster.rpc, names)
+    if 2 * len(failures) < len(names) and len(down := await _down_nodes(cluster)) > len(failures):
+        return NoQuorum(
+            f"{what}: no answer within {seconds:g} s; a majority of its journal's replicas is up,"
+            f" but its tree may need metadata nodes that are down ({grouped(down)}): start them"
+            f" with {HOW_TO_START}"
+        )
     if failures:
         reasons = grouped((names[a], reason(failures[a], a)) for a in names if a in failures)
         step = (

@@ -46,6 +46,7 @@ from dfs.base.hashing import PARTITIONS, digest, partition_of
 from dfs.base.ids import Scheme
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.cluster.node import Row
+from dfs.cluster.stand_ins import VETO
 from dfs.errors import ConfigError, RemoteProtocolError
 
 BITMAP_SIZE = PARTITIONS // 8  # bytes
@@ -448,6 +449,13 @@ def _journals(
         if not m.old_replicas(METADATA, partition) and not m.is_redirected(partition):
             continue
         known = found[volume]
+        if volume.startswith(VETO):
+            volumes.append(volume)
+            reasons.append(
+                f"tree nodes on {_names(m, known)} are not handed over to their replicas yet:"
+                " the worker `handoff` in `dfs node workers` shows what they wait for"
+            )
+            continue
         replicas = m.replicas(METADATA, partition)
         versions = [version for _, version, _ in known.values()]
         holders = [

@@ -4,13 +4,15 @@ A blob's name is its BLAKE3 hash, which also selects its partition and so its me
 Blobs never change, so one verified copy is enough for a read, and writes are idempotent.
 
 A write sends batches of blobs to all replicas at once, and returns when each blob is durable on W
-of them. The other writes finish in the background, and repair fills any gaps. Fallback nodes do not
-count towards W, because readers rely on W of the N replicas having the blob.
+of them. The other writes finish in the background, and repair fills any gaps. If too many replicas
+fail, the write turns to a sloppy quorum (`dfs.cluster.stand_ins`): N nodes that are up are asked to
+hold the blob until they can hand it over, and W of them are enough.
 
-A read asks the replicas in order, and then 2N more nodes of the preference list. If a node is slow,
-the next is asked as well. Replies arrive as callbacks, so neither operation starts a task.
+A read asks the replicas in order, and then the rest of the preference list. If a node is slow, the
+next is asked as well. Replies arrive as callbacks, so neither operation starts a task.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from typing import Any
@@ -20,6 +22,7 @@ import trio
 from dfs.base.backoff import backoff
 from dfs.base.clock import Clock
 from dfs.base.hashing import digest, partition_of
+from dfs.cluster import stand_ins
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.env import Buffer, Priority, Rpc
 from dfs.errors import (
@@ -31,6 +34,7 @@ from dfs.errors import (
     NoQuorum,
     NotFound,
     StaleEpoch,
+    UnknownMethod,
     Unreachable,
 )
 from dfs.rpc.budget import WriteBudget, WriteCharge
@@ -44,6 +48,7 @@ ATTEMPT_TIMEOUT = 2.0  # seconds for the first request to a node; each failure d
 HEDGE = 0.5  # seconds after which the next node is asked as well
 _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
+_PUT, _HOLD = "blob.put", "blob.hold"
 
 _Answer = tuple[Any, Buffer] | DfsError
 
@@ -69,9 +74,12 @@ class BlobClient:
         self.clock = clock
         self._unresponsive = unresponsive_nodes_of(rpc, clock)
 
-    async def put_many(self, blobs: Sequence[bytes], *, timeout: float = 10.0) -> list[bytes]:
-        """Store the blobs, and return their hashes once each is durable on W replicas.
+    async def put_many(
+        self, blobs: Sequence[bytes], *, timeout: float = 10.0, sloppy: bool = True
+    ) -> list[bytes]:
+        """Store the blobs, and return their hashes once each is durable on W nodes.
 
+        Unless the write is `sloppy`, only replicas count.
         Raises `NoQuorum` or `DiskFull`, naming the failed nodes. Some blobs may then be stored, and
         it is safe to retry.
         """
@@ -87,7 +95,7 @@ class BlobClient:
                     " the blob replicas are slow; try again"
                 )
             try:
-                await _Put(self, todo, timeout, flight).run()
+                await _Put(self, todo, timeout, flight, sloppy=sloppy).run()
             finally:
                 flight.close()
         return hashes
@@ -98,7 +106,7 @@ class BlobClient:
         """Fetch and verify the blobs with these hashes.
 
         Raises `NotFound`, with the hashes as details, if all replicas report that they lack a blob.
-        Raises `NoQuorum` if a blob was not found and some replica did not reply.
+        Raises `NoQuorum` if a blob was not found and nodes that may have it did not reply.
         """
         wanted = dict.fromkeys(hashes)
         if not wanted:
@@ -150,10 +158,10 @@ class _Batch:
         timeout = ATTEMPT_TIMEOUT * 2.0 ** min(self.attempts.get(node, 0), 10)
 
         def receive(answer: _Answer) -> None:
-            if isinstance(answer, DfsError):
-                self.failed(node, answer)
-            else:
+            if not isinstance(answer, DfsError):
                 client.trust(node)
+            elif not (method == _HOLD and isinstance(answer, UnknownMethod)):
+                self.failed(node, answer)
             on_reply(answer)
             self._changed.set()
 
@@ -208,14 +216,23 @@ class _Put(_Batch):
     """One `put_many`."""
 
     def __init__(
-        self, client: BlobClient, blobs: dict[bytes, bytes], timeout: float, flight: WriteCharge
+        self,
+        client: BlobClient,
+        blobs: dict[bytes, bytes],
+        timeout: float,
+        flight: WriteCharge,
+        *,
+        sloppy: bool,
     ) -> None:
         super().__init__(client, timeout)
         self.flight = flight  # charged until the last copy ended, not only W of them
         self.count = len(blobs)
-        self.todo = blobs  # blobs that are on fewer than W replicas
-        self.holders: dict[bytes, set[int]] = {h: set() for h in blobs}
-        self.asked: dict[bytes, set[int]] = {h: set() for h in blobs}  # answer outstanding
+        self.sloppy = sloppy
+        self.todo = blobs  # blobs that have no quorum yet
+        # By method and name: the nodes that have acknowledged, and those that have yet to answer.
+        self.stored: dict[tuple[str, bytes], set[int]] = defaultdict(set)
+        self.asked: dict[tuple[str, bytes], set[int]] = defaultdict(set)
+        self.without_hints: set[int] = set()  # COMPAT(0.3): its nodes count only as replicas
 
     async def run(self) -> None:
         clock = self.client.clock
@@ -223,33 +240,64 @@ class _Put(_Batch):
             now = clock.monotonic()
             if now >= self.deadline:
                 raise self.error()
-            for node, group in self.groups(now):
+            for method, node, group in self.groups(now):
                 if self.has_room(node, group, now):
-                    self.put(node, group)
+                    self.put(method, node, group)
             if any(self.hopeless(name) for name in self.todo):
                 raise self.error()
             later = min((t for t in self.retry_at.values() if t > now), default=inf)
             await self.wait(later)
 
-    def groups(self, now: float) -> Iterator[tuple[int, list[bytes]]]:
-        """(node, names) of the requests to make now."""
-        wanted: dict[int, list[bytes]] = {}
+    def troubled(self, node: int) -> bool:
+        """Whether the node has failed, in this write or shortly before."""
+        failure = self.failures.get(node)
+        return not isinstance(failure, StaleEpoch | None) or self.client.avoids(node)
+
+    def candidates(self, name: bytes) -> list[int]:
+        """The nodes that hold the blob, or may still do so."""
+        if not self.sloppy:
+            return []
+        return [
+            node
+            for node in stand_ins.candidates(self.client.get_map(), partition_of(name))
+            if node in self.stored[_HOLD, name]
+            or (node not in self.without_hints and self.retry_at.get(node, 0) < inf)
+        ]
+
+    def holders(self, name: bytes) -> Sequence[int]:
+        """The nodes that should hold the blob; none while its replicas can form a quorum."""
+        cluster, partition = self.client.get_map(), partition_of(name)
+        stored, held = self.stored[_PUT, name], self.stored[_HOLD, name]
+        good = [node for node in self.replicas(name) if node in stored or not self.troubled(node)]
+        if stand_ins.replicas_suffice(cluster, partition, good):
+            return ()
+        able = self.candidates(name)
+        good = [node for node in able if node in held or not self.troubled(node)]
+        for nodes in (stand_ins.choose_holders(cluster, partition, good), able):
+            if stand_ins.holders_suffice(cluster, partition, nodes):
+                return nodes
+        return ()
+
+    def groups(self, now: float) -> Iterator[tuple[str, int, list[bytes]]]:
+        """(method, node, names) of the requests to make now."""
+        wanted: dict[tuple[str, int], list[bytes]] = {}
         for name in self.todo:
-            held, asked = self.holders[name], self.asked[name]
-            for node in self.replicas(name):
-                if node not in held and node not in asked and self.retry_at.get(node, 0) <= now:
-                    wanted.setdefault(node, []).append(name)
-        for node, names in wanted.items():
+            for method, nodes in ((_PUT, self.replicas(name)), (_HOLD, self.holders(name))):
+                done, asked = self.stored[method, name], self.asked[method, name]
+                for node in nodes:
+                    if node not in done and node not in asked and self.retry_at.get(node, 0) <= now:
+                        wanted.setdefault((method, node), []).append(name)
+        for (method, node), names in wanted.items():
             group: list[bytes] = []
             size = 0
             for name in names:
                 length = len(self.todo[name])
                 if group and (size + length > PUT_BYTES or len(group) == PUT_COUNT):
-                    yield node, group
+                    yield method, node, group
                     group, size = [], 0
                 group.append(name)
                 size += length
-            yield node, group
+            yield method, node, group
 
     def has_room(self, node: int, names: list[bytes], now: float) -> bool:
         """Whether the write budget allows sending these blobs to the node; if not, plan a retry."""
@@ -262,48 +310,54 @@ class _Put(_Batch):
             self.retry_at[node] = now + _PAUSE[0]
         return False
 
-    def put(self, node: int, names: list[bytes]) -> None:
+    def put(self, method: str, node: int, names: list[bytes]) -> None:
         blobs = [self.todo[name] for name in names]
         size = sum(map(len, blobs))
         for name in names:
-            self.asked[name].add(node)
+            self.asked[method, name].add(node)
 
         def answered(answer: _Answer) -> None:
             self.flight.ended(node, size)
             for name in names:
-                self.asked[name].discard(node)
+                self.asked[method, name].discard(node)
+            if isinstance(answer, UnknownMethod):
+                self.without_hints.add(node)
             if isinstance(answer, DfsError):
                 return
             (result, _) = answer
             if not (isinstance(result, tuple) and result and result[0] == len(names)):
                 self.failed(node, NoQuorum(f"stored {result!r} of {len(names)} blobs"))
                 return
-            enough = self.client.get_map().w
+            suffice = stand_ins.replicas_suffice if method == _PUT else stand_ins.holders_suffice
             for name in names:
-                held = self.holders[name]
-                held.add(node)
-                sets = self.sets(name)
-                if all(len(held.intersection(row)) >= min(enough, len(row)) for row in sets):
-                    self.todo.pop(name, None)
+                nodes = self.stored[method, name]
+                nodes.add(node)
+                if name in self.todo and suffice(self.client.get_map(), partition_of(name), nodes):
+                    del self.todo[name]
 
         args = (tuple((name, len(blob)) for name, blob in zip(names, blobs, strict=True)),)
         self.flight.send(node, size)
-        self.send(node, "blob.put", args, blobs, answered)
+        self.send(node, method, args, blobs, answered)
 
     def hopeless(self, name: bytes) -> bool:
-        """Whether so many replicas failed permanently that the quorum is out of reach."""
-        enough, held = self.client.get_map().w, self.holders[name]
-        return any(
-            sum(node in held or self.retry_at.get(node, 0) < inf for node in row)
-            < min(enough, len(row))
-            for row in self.sets(name)
+        """Whether so many nodes failed permanently that every quorum is out of reach."""
+        cluster, partition = self.client.get_map(), partition_of(name)
+        stored = self.stored[_PUT, name]
+        able = [x for x in self.replicas(name) if x in stored or self.retry_at.get(x, 0) < inf]
+        return not (
+            stand_ins.replicas_suffice(cluster, partition, able)
+            or stand_ins.holders_suffice(cluster, partition, self.candidates(name))
         )
 
     def error(self) -> DfsError:
         failed = set(self.failures)
         for name in self.todo:
-            failed.update(set(self.replicas(name)) - self.holders[name])
+            failed.update(set(self.replicas(name)) - self.stored[_PUT, name])
+            failed.update(self.asked[_HOLD, name])
         why = self.reasons(failed)
+        if self.without_hints:
+            older = ", ".join(map(self.client.get_map().name_of, sorted(self.without_hints)))
+            why += f"; {older} cannot stand in before an upgrade"
         full = any(isinstance(e, DiskFull) for e in self.failures.values())
         text = (
             f"{len(self.todo)} of {self.count} blobs are on fewer than {self.client.get_map().w} of"
@@ -321,23 +375,26 @@ class _Get(_Batch):
         self.todo = dict.fromkeys(names, 0.0)  # name -> when to ask one more node
         self.asked: dict[bytes, set[int]] = {h: set() for h in names}  # answer outstanding
         self.absent: dict[bytes, set[int]] = {h: set() for h in names}  # nodes that lack it
+        self.moved: set[bytes] = set()  # blobs that another node lacked after the replicas did
+        self.epoch = client.get_map().epoch
 
     async def run(self) -> dict[bytes, bytes]:
         clock = self.client.clock
         while self.todo:
             now = clock.monotonic()
+            self.follow_map()
             groups: dict[int, list[bytes]] = {}
             for name, due in list(self.todo.items()):
                 if self.asked[name] and now < due:
                     continue
                 node = self.next_node(name, now)
+                if node is None and self.recheck(name):
+                    node = self.next_node(name, now)
                 if node is not None:
                     groups.setdefault(node, []).append(name)
                     self.todo[name] = now + HEDGE
-                elif not self.asked[name]:
-                    self.check(name)
-                    self.todo[name] = inf
                 else:
+                    self.check(name)
                     self.todo[name] = inf
             for node, names in groups.items():
                 for start in range(0, len(names), GET_COUNT):
@@ -351,7 +408,29 @@ class _Get(_Batch):
     def nodes(self, name: bytes) -> dict[int, None]:
         """The nodes that may be asked for a blob, in order."""
         cluster = self.client.get_map()
-        return dict.fromkeys(cluster.preference(METADATA, partition_of(name))[: 3 * cluster.n])
+        return dict.fromkeys(cluster.preference(METADATA, partition_of(name)))
+
+    def follow_map(self) -> None:
+        """Forget which nodes lacked the blobs if the map has changed, because blobs move then."""
+        if self.epoch != (epoch := self.client.get_map().epoch):
+            self.epoch = epoch
+            for nodes in self.absent.values():
+                nodes.clear()
+
+    def suspects(self, name: bytes) -> set[int]:
+        """The nodes that have not answered, and without which the blob cannot be called lost."""
+        silent = self.nodes(name).keys() - self.absent[name]
+        if stand_ins.may_hide(self.client.get_map(), partition_of(name), silent):
+            return silent
+        return silent.intersection(self.replicas(name))
+
+    def recheck(self, name: bytes) -> bool:
+        """Plan to ask the replicas again if a stand-in may have handed the blob over meanwhile."""
+        if name not in self.moved or not self.asked[name].isdisjoint(self.replicas(name)):
+            return False  # An answer that is on its way may be older than the handoff.
+        self.moved.remove(name)
+        self.absent[name].difference_update(self.replicas(name))
+        return True
 
     def next_node(self, name: bytes, now: float) -> int | None:
         """The best node that may be asked now; those that failed lately come last."""
@@ -400,6 +479,8 @@ class _Get(_Batch):
         for name, length in zip(names, lengths, strict=True):
             if length < 0:
                 self.absent[name].add(node)
+                if node not in self.replicas(name):
+                    self.moved.add(name)
                 continue
             blob = bytes(view[at : at + length])
             at += length
@@ -409,17 +490,22 @@ class _Get(_Batch):
             elif self.todo.pop(name, None) is not None:
                 self.found[name] = blob
 
+    def is_lost(self, name: bytes) -> bool:
+        """Whether the search for the blob is over, and its absence is proven."""
+        silent = self.nodes(name).keys() - self.absent[name]
+        return silent <= self.failures.keys() and name not in self.moved and not self.suspects(name)
+
     def check(self, name: bytes) -> None:
         """After all nodes were asked, raise if the blob is provably lost or no retry remains."""
-        if self.absent[name].issuperset(self.replicas(name)):
-            lost = [n for n in self.todo if self.absent[n].issuperset(self.replicas(n))]
+        if self.is_lost(name):
+            lost = [n for n in self.todo if self.is_lost(n)]
             corrupt = {n for n, e in self.failures.items() if isinstance(e, Corrupt)}
             shown = ", ".join(n.hex()[:16] for n in lost[:3])
             text = f"{len(lost)} blobs are on none of their replicas, e.g. {shown}"
             if corrupt:
                 raise Corrupt(f"{text}; {self.reasons(corrupt)}", *lost)
             raise NotFound(text, *lost)
-        if not any(
+        if not self.asked[name] and not any(
             self.retry_at.get(n, 0) < inf for n in self.nodes(name).keys() - self.absent[name]
         ):
             raise self.error()
@@ -427,7 +513,7 @@ class _Get(_Batch):
     def error(self) -> DfsError:
         failed = set(self.failures)
         for name in self.todo:
-            failed.update(set(self.replicas(name)) - self.absent[name])
+            failed.update(self.suspects(name))
         return NoQuorum(
             f"{len(self.todo)} of {len(self.asked)} blobs were not found within "
             f"{self.timeout:g} s: {self.reasons(failed)}"

@@ -324,6 +324,14 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             "Verifies the blobs and syncs them in a group commit. Errors: Corrupt, DiskFull, StaleEpoch.",
             data="the concatenated blobs",
         ),
+        "blob.hold": RpcMethod(
+            ANYBODY,
+            (("blobs", many("(hash, length)")),),
+            "(durable_count,)",
+            "Like `blob.put`, for a sloppy quorum: the node also stores hints, and later writes the blobs to their "
+            "replicas. Errors: Busy, Corrupt, DiskFull, and StaleEpoch for any older map.",
+            data="the concatenated blobs",
+        ),
         "blob.get": RpcMethod(
             ANYBODY, (("hashes", many("hashes", HASH)),), "((length or -1, ...),) and the concatenated blobs that were found"
         ),

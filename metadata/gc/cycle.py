@@ -22,7 +22,7 @@ from dfs.client.registry import CREATED, ROOT, Registry, VolumeInfo
 from dfs.client.session.checkpoints import ForcedCheckpoint, force_checkpoint, recent_writers
 from dfs.client.session.session import Session, open_session
 from dfs.client.states import State
-from dfs.cluster import chunk_replicas
+from dfs.cluster import chunk_replicas, stand_ins
 from dfs.cluster.map import CHUNK, METADATA, ClusterNode
 from dfs.env import Priority
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
@@ -522,6 +522,9 @@ class GcCycle:
             for name in stored_ids(row.id):
                 for node in self._locations(kind, name):
                     places.setdefault(node, []).append(name)
+            if kind == table.NODE:
+                for node in self._stand_ins(row.id, ready):
+                    places.setdefault(node, []).append(row.id)
         for node, names in places.items():
             if GcServer(kind, node) not in ready:
                 self._counts.put_cursor(kind, node, b"")  # it is checked again when it returns
@@ -536,6 +539,15 @@ class GcCycle:
                 self.report.held_up.append(f"garbage at node {node}: {e}")
                 self._counts.put_cursor(kind, node, b"")
         return stayed
+
+    def _stand_ins(self, name: bytes, ready: set[GcServer]) -> list[int]:
+        """The other nodes that may hold a tree node, while too many of its replicas are down."""
+        cluster, partition = self._cluster.get_map(), partition_of(name)
+        known = self._locations(table.NODE, name)
+        up = [node for node in known if GcServer(table.NODE, node) in ready]
+        if stand_ins.replicas_suffice(cluster, partition, up):
+            return []
+        return [node for node in stand_ins.candidates(cluster, partition) if node not in known]
 
     def _locations(self, kind: int, name: bytes) -> tuple[int, ...]:
         """The nodes that may store an object: current and old replicas, and out nodes."""

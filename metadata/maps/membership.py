@@ -4,7 +4,7 @@ These are `agreement`, `journalmoves`, `deleted_moves`, `rebalance` and `driver`
 how they work together.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 from typing import Any
 
 import trio
@@ -12,6 +12,7 @@ import trio
 from dfs.base.hashing import DIGEST_SIZE, digest, partition_of
 from dfs.cluster.joint_quorum import MetadataProgress
 from dfs.cluster.map import METADATA
+from dfs.cluster.stand_ins import handoff_veto
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import Busy, InvalidArgument
 from dfs.metadata.journal.host import JournalHost
@@ -22,7 +23,7 @@ from dfs.metadata.maps.driver import MapDriver
 from dfs.metadata.maps.journalmoves import JournalMoves
 from dfs.metadata.maps.rebalance import Push, Rebalance
 from dfs.metadata.store.engine import Store
-from dfs.rpc.mapkeeper import MapKeeper, await_reply
+from dfs.rpc.mapkeeper import MapKeeper, await_reply, stale_epoch_error
 
 
 class NodeMembership:
@@ -45,7 +46,11 @@ class NodeMembership:
         push: Push,
         is_up: Callable[[int], bool],
         is_gone: Callable[[int], bool],
+        *,
+        hints: Sized = (),
     ) -> None:
+        """`hints` are those of the blobs that this node has yet to hand over."""
+        self._hints = hints
         self._number = number
         self._journals = journals
         self.keeper = keeper
@@ -71,6 +76,8 @@ class NodeMembership:
         pushed = self.rebalance.pushed
         confirmed = self.moves.confirmed()
         journals = await self.moves.progress()
+        if self._hints:
+            journals += handoff_veto(self.keeper())
         return MetadataProgress(fenced, pushed, journals, self.endings.complete(), confirmed)
 
     def handlers(self) -> dict[str, Handler]:
@@ -82,11 +89,23 @@ class NodeMembership:
         guard = self.keeper.guard
         found = dict(handlers)
         found["blob.put"] = guard(handlers["blob.put"], _of_blobs)
+        found["blob.hold"] = guard(self._with_current_map(handlers["blob.hold"]), _of_blobs)
         # A blob verifies itself, but "absent" would mislead a reader that has an outdated map.
         for name in ("blob.get", "blob.has"):
             found[name] = guard(handlers[name], _of_names, writes=False)
         found["jrnl.genesis"] = guard(self._birth(handlers["jrnl.genesis"]), _of_volume)
         return found
+
+    def _with_current_map(self, handler: Handler) -> Handler:
+        """Refuse every older map, because its caller may count a holder that is leaving."""
+
+        def checked(ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Any:
+            current = self.keeper()
+            if ctx.epoch < current.epoch:
+                raise stale_epoch_error(current, ctx.epoch, current.epoch)
+            return handler(ctx, args, data)
+
+        return checked
 
     def _birth(self, genesis: Handler) -> Handler:
         """Refuse to create a journal while its replicas move, because no report would list it."""

@@ -9,6 +9,7 @@ discarded only when every current replica has it durably, and is sent to those t
 - If the node regains a partition, leftover rows are cleared (`kv/regained.py`) or validated
   (`rejoin.py`). The node then writes as a new actor (`kv/actors.py`), so forgotten dots are
   harmless. Digests change in the same batch, and peers are not notified of discarded rows.
+- The copies of a stand-in go in the same way, after `handoff.py` has removed their hints.
 - A waiting partition stops waiting once it is empty.
 - A node that is marked out keeps its blobs, because it will probably return soon.
 - `maps/journalmoves.py` handles journals.
@@ -152,8 +153,8 @@ class Discard(Worker):
             if not rows:
                 break
             after = rows[-1][0]
-            names = [row[1:] for row, _ in rows]
-            held = await self._ensure(cluster, partition, names)
+            names = [row[1:] for row, _ in rows if row[1:] not in sync.blobs.hints]
+            held = await self._ensure(cluster, partition, names) if names else []
             safe = [name for name, has in zip(names, held, strict=True) if has]
             done = await sync.blobs.discard(safe, lambda: sync.get_map().epoch == cluster.epoch)
             removed += done

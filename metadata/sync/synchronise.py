@@ -124,7 +124,8 @@ class Synchroniser:
         )
 
     def load(self) -> None:
-        """Load the digests. Call it before the first write."""
+        """Load the digests and the hints of blobs. Call it before the first write."""
+        self.blobs.hints.load()
         self.digests.load()
 
     async def start(self) -> None:
@@ -162,6 +163,7 @@ class Synchroniser:
             "hints_stored": sum(t["stored"] for t in hints),
             "hints_delivered": sum(t["delivered"] for t in hints),
             "hints_dropped": sum(t["dropped"] for t in hints),
+            "blob_hints": len(self.blobs.hints),
             "merkle_drift": self.digests.drift,
             "merkle_cache_bytes": self.digests.statistics()["cache_bytes"],
             "waiting_partitions": len(self.pull_first.partitions()),

@@ -118,6 +118,7 @@ class _NodeSearch:
         self.found: dict[bytes, bytes] = {}
         self._line = line
         self._failures: dict[bytes, dict[int, DfsError]] = {name: {} for name in names}
+        self._rechecked: set[bytes] = set()
 
     async def run(self) -> None:
         while missing := [name for name in self._failures if name not in self.found]:
@@ -133,9 +134,15 @@ class _NodeSearch:
 
     def _next_server(self, name: bytes) -> int:
         cluster, failures = self._line.peer.get_map(), self._failures[name]
-        for server in cluster.preference(METADATA, partition_of(name))[: 3 * cluster.n]:
+        for server in cluster.preference(METADATA, partition_of(name)):
             if server not in failures:
                 return server
+        if name not in self._rechecked:  # A stand-in may have handed it over meanwhile.
+            self._rechecked.add(name)
+            for server in cluster.replicas(METADATA, partition_of(name)):
+                if isinstance(failures[server], NotFound):
+                    del failures[server]
+            return self._next_server(name)
         reasons = "; ".join(f"{cluster.name_of(n)}: {e}" for n, e in failures.items())
         absent = all(isinstance(e, NotFound) for e in failures.values())
         text = f"tree node {name.hex()[:16]} cannot be read: {reasons}"

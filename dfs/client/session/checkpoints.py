@@ -7,6 +7,7 @@ from typing import NamedTuple
 import trio
 
 from dfs.client.connect import Cluster
+from dfs.client.diagnosis import explain_checkpoint
 from dfs.client.session.router import ATTEMPT_TIMEOUT, VolumeRouter
 from dfs.client.session.session import DEADLINE
 from dfs.errors import DfsError, InvalidArgument, UnknownMethod, VolumeDeleted, VolumeNotFound
@@ -54,7 +55,7 @@ async def force_checkpoint(
         except DfsError as e:
             last = e
         else:
-            heard = clock.monotonic()
+            heard, last = clock.monotonic(), None
             gc_cycle, marked, covered, root, time_ns, writers, _ = answer
             wanted = marked if wanted < 0 else wanted
             if covered >= wanted:
@@ -64,6 +65,8 @@ async def force_checkpoint(
         now = clock.monotonic()
         for limit, since in ((deadline, began), (patience, heard)):
             if now > since + limit:
+                if last is None:
+                    raise await explain_checkpoint(cluster, volume, limit)
                 raise router.no_quorum(limit, last) from last
         attempt += 1
         await router.back_off(attempt)

@@ -8,7 +8,7 @@ import trio
 
 from dfs.client.connect import BlobSource
 from dfs.client.session.warmup import Warmup
-from dfs.errors import DfsError, FsError, NotFound
+from dfs.errors import DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.leases import grants_subtree
@@ -26,7 +26,7 @@ EffectsOf = Callable[[entries.JournalEntry], Sequence[fx.Effect]]
 
 
 class Gone(FsError):
-    """No replica has a tree node, because the garbage collector has deleted the tree."""
+    """No reachable node has a tree node; the garbage collector may have deleted the tree."""
 
 
 class JournalFeed:
@@ -152,7 +152,8 @@ class JournalFeed:
                     self.nodes.add(found)
                 self.fetched += len(found)
             except DfsError as e:
-                kind = Gone if isinstance(e, NotFound) else FsError
+                # While nodes are down, a deleted tree cannot be told from an unreachable one.
+                kind = Gone if isinstance(e, NotFound | NoQuorum) else FsError
                 raise kind(f"tree of volume {self._volume.hex()}: {e}", errno.EIO) from e
             finally:
                 for h in wanted:

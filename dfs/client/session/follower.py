@@ -6,7 +6,7 @@ from typing import Any
 from dfs.client.session.feed import Entries, Gone, JournalFeed
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
-from dfs.errors import UnknownMethod
+from dfs.errors import DfsError, NoQuorum, UnknownMethod
 from dfs.volume import effects as fx
 from dfs.volume import entries
 from dfs.volume.items import USAGE_KEY
@@ -70,6 +70,10 @@ class JournalFollower:
             )
         except UnknownMethod:  # Servers of that version delete no trees.
             raise error from None
+        except DfsError:
+            if isinstance(error.__cause__, NoQuorum):  # The outage includes the leader.
+                raise error from error.__cause__
+            raise
         if covered <= view.root_seq:
             if view.root == root:
                 raise error

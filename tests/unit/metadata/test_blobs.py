@@ -9,7 +9,7 @@ from trio.testing import wait_all_tasks_blocked
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import digest
 from dfs.env import Env, RequestContext
-from dfs.errors import Corrupt, DiskFull, InvalidArgument
+from dfs.errors import Busy, Corrupt, DiskFull, InvalidArgument
 from dfs.metadata import blobs as module
 from dfs.metadata.blobs import PREFIX, REPLY, BlobService
 from dfs.metadata.digests import BLOBS, PartitionDigests, partition_of_row, recompute
@@ -301,3 +301,27 @@ async def test_blobs_of_a_peer_are_verified():
         await blobs.merge([(PREFIX + digest(b"new"), b"new"), (rows[0][0], b"evil")])
     assert blobs.get(digest(b"new")) is None
     assert digests.totals(BLOBS, range(4096)) == before
+
+
+async def test_a_hint_that_is_added_again_outlives_the_handoff_in_progress():
+    blobs, pair = BlobService(await Store.open(make_env())), (digest(b"a"), b"a")
+    await blobs.hold([pair])
+    delivered = blobs.hints.of(blobs.hints.partitions())
+    await blobs.hold([pair])
+    await blobs.release(delivered)
+    assert await blobs.discard([pair[0]], lambda: True) == 0
+    await blobs.release(blobs.hints.of(blobs.hints.partitions()))
+    assert await blobs.discard([pair[0]], lambda: True) == 1
+
+
+async def test_hints_are_durable_and_limited(monkeypatch):
+    monkeypatch.setattr(module, "MAX_HINTS", 1)
+    env = make_env()
+    await BlobService(await Store.open(env)).hold([(digest(b"a"), b"a")])
+    env.disk.crash()
+    store = await Store.open(env)
+    assert store.scan(b"o") == [(b"o" + digest(b"a"), b"\x01")]
+    blobs = BlobService(store)
+    blobs.hints.load()
+    with pytest.raises(Busy, match="bring those nodes back"):
+        await blobs.hold([(digest(b"b"), b"b")])

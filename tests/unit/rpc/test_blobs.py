@@ -9,7 +9,7 @@ import trio
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import digest, partition_of
 from dfs.cluster.map import METADATA, ClusterMap, ClusterNode
-from dfs.errors import Busy, Corrupt, DiskFull, NoQuorum, NotFound, Unreachable
+from dfs.errors import Busy, Corrupt, DiskFull, NoQuorum, NotFound, UnknownMethod, Unreachable
 from dfs.rpc import blobs as module
 from dfs.rpc.blobs import BlobClient
 from dfs.rpc.budget import WriteBudget
@@ -29,10 +29,12 @@ class Store:
         self.delay = 0.0
         self.requests = 0
         self.flip = False
+        self.hints = set()
+        self.old = False
 
     async def run(self, *, task_status):
         self.endpoint = self.network.endpoint(self.name)
-        handlers = {"blob.put": self.put, "blob.get": self.get}
+        handlers = {"blob.put": self.put, "blob.hold": self.hold, "blob.get": self.get}
         await self.endpoint.serve(
             self.address, handlers, started=lambda address: task_status.started()
         )
@@ -55,6 +57,13 @@ class Store:
             at += length
         assert at == len(data)
         return (len(args[0]),), b""
+
+    async def hold(self, context, args, data):
+        if self.old:
+            raise UnknownMethod("blob.hold")
+        reply = await self.put(context, args, data)
+        self.hints.update(name for name, _ in args[0])
+        return reply
 
     async def get(self, context, args, data):
         await self.pause()
@@ -264,7 +273,8 @@ async def test_lossy_network(seed):
                 continue
             done += 1
             for name in names:
-                assert len(w.holders(name) & set(w.homes(name))) >= 2
+                hinted = sum(name in node.hints for node in w.nodes.values())
+                assert len(w.holders(name) & set(w.homes(name))) >= 2 or hinted >= 2
             got = await w.client.get_many(names, timeout=30)
             assert {digest(b) for b in got.values()} == set(names)
         assert done >= 8
@@ -326,3 +336,50 @@ async def test_a_slow_replica_is_left_out_of_puts():
         await w.client.put_many([b"last"])
         await trio.sleep(1)
         assert digest(b"last") in busy.blobs
+
+
+async def test_stand_ins_hold_only_the_blobs_whose_replicas_have_no_quorum():
+    async with world() as w:
+        w.nodes[1].endpoint.close()
+        w.nodes[2].error = DiskFull("full")
+        names = await w.client.put_many(BLOBS)
+        await trio.sleep(1)
+        for name in names:
+            hinted = {number for number, node in w.nodes.items() if name in node.hints}
+            assert hinted == ({3, 4, 5} if {1, 2} <= set(w.homes(name)) else set())
+        with pytest.raises(DiskFull):
+            await w.client.put_many(BLOBS, sloppy=False, timeout=1)
+
+
+async def test_nodes_of_release_0_3_count_as_replicas_but_not_as_holders():
+    async with world() as w:
+        w.nodes[1].endpoint.close()
+        w.nodes[2].endpoint.close()
+        w.nodes[3].old = True
+        await w.client.put_many(BLOBS)
+        w.nodes[4].old = True
+        with pytest.raises(NoQuorum, match=r"n1: .*n2: .*; n3, n4 cannot stand in"):
+            await w.client.put_many(BLOBS, timeout=1)
+
+
+async def test_get_finds_a_blob_that_is_handed_over_during_the_search():
+    async with world() as w:
+        name = digest(b"moving")
+
+        def hand_over():
+            w.nodes[w.homes(name)[0]].blobs[name] = b"moving"
+
+        w.nodes[w.map.preference(METADATA, partition_of(name))[-1]].error = hand_over
+        assert await w.client.get_many([name]) == {name: b"moving"}
+
+
+async def test_a_blob_is_lost_only_if_the_silent_nodes_are_too_few_to_hold_it():
+    async with world() as w:
+        name = digest(b"lost")
+        first, second = sorted(w.nodes.keys() - set(w.homes(name)))
+        w.nodes[first].delay = 60.0
+        with pytest.raises(NotFound):
+            await w.client.get_many([name])
+        w.nodes[second].endpoint.close()
+        with pytest.raises(NoQuorum, match=f"s: n{first}: .*; n{second}: "):
+            await w.client.get_many([name], timeout=3)
