@@ -5,11 +5,11 @@ from collections.abc import Callable
 
 import trio
 
-from dfs.base.ids import CLUSTER_SPACE
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings, decode
 from dfs.env import Rpc
 from dfs.errors import DfsError
+from dfs.rpc.cluster_keys import read_or_stale
 
 log = logging.getLogger(__name__)
 
@@ -38,9 +38,7 @@ class SettingsPoller:
         addresses = [node.metadata_addr for node in m.nodes if node.metadata_addr]
         address = addresses[self._turn % len(addresses)]
         try:
-            (values, *_), _ = await self._rpc.call(
-                address, "kv.get", (CLUSTER_SPACE, KEY, {}), timeout=TIMEOUT, epoch=m.epoch
-            )
+            values = await read_or_stale(self._rpc, address, KEY, timeout=TIMEOUT, epoch=m.epoch)
             self.current = decode(values)
         except DfsError as e:
             log.debug("cannot read the settings of the cluster from %s: %s", address, e)

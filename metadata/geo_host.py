@@ -9,13 +9,14 @@ from math import inf
 from typing import Any
 
 from dfs.base.formatting import count
-from dfs.base.ids import CLUSTER_SPACE, SYSTEM_VOLUME
+from dfs.base.ids import SYSTEM_VOLUME
 from dfs.cluster.map import METADATA, ClusterMap
 from dfs.daemon.job_host import JobHost
 from dfs.daemon.metrics import MetricsPage
 from dfs.env import Env, Handler, Reply, RequestContext
 from dfs.errors import DfsError, NotFound
 from dfs.metadata.leader.routing import VolumeDispatcher
+from dfs.rpc.cluster_keys import read_or_stale
 from dfs.wire.geo_report import IN_USE_KEY, MIRROR, SOURCE, GeoReport
 
 JOB = "dfs.metadata.geo_job:replicate"
@@ -54,11 +55,10 @@ class GeoHost(JobHost):
         return 0
 
     async def _is_responsible(self) -> bool:
-        request: tuple[Any, ...] = CLUSTER_SPACE, IN_USE_KEY, {}
         self._interval = CHECK
         try:
             address = self._get_map().address(METADATA, self._number)
-            (in_use, *_), _ = await self._env.rpc.call(address, "kv.get", request, timeout=10)
+            in_use = await read_or_stale(self._env.rpc, address, IN_USE_KEY, timeout=10, epoch=0)
             if in_use:  # On an idle cluster, nothing else would notice a dead leader.
                 await self._volumes.ensure_leader(SYSTEM_VOLUME)
         except DfsError as e:

@@ -15,10 +15,10 @@ Each call chooses its consistency through `Options`. The design follows DeCandia
 """
 
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypedDict, Unpack
+from typing import Any, NamedTuple, TypedDict, TypeVar, Unpack
 
 import trio
 
@@ -43,16 +43,19 @@ from dfs.errors import (
     TooManySiblings,
     Unreachable,
 )
+from dfs.rpc.cluster_keys import ANY_REPLICA
 from dfs.rpc.unresponsive import unresponsive_nodes_of
 from dfs.system.contexts import ClusterChoice, find_cluster
 from dfs.system.forkguard import ForkGuard
 
+T = TypeVar("T")
 LEVELS = ("one", "quorum", "all", "local-quorum", "each-zone")
 MAX_KEY = 1024  # bytes
 MAX_VALUE = 1 << 20
 BLIND = b""  # a context that has seen nothing
 TIMEOUT = 10.0  # seconds for a whole operation
 ATTEMPT_TIMEOUT = 1.5  # seconds to wait for the first coordinator before asking another
+QUORUM_SHARE = 0.25  # of the timeout, after which `get_or_stale` settles for one replica
 PAGE = 500  # keys of a scan fetched at once
 _ELSEWHERE = (Unreachable, DeadlineExceeded, Busy, NotHome, StaleEpoch)
 
@@ -166,6 +169,27 @@ class KV:
         key = _checked(key, options)
         values, context, info = await self._read(key, options, self._deadline())
         return Entry(key, tuple(dict.fromkeys(values)), seal(key, context), info)
+
+    async def get_or_stale(self, key: bytes) -> Entry:
+        """Read a key by quorum, or else from any one replica, which may lack recent writes."""
+        return await self._or_stale(lambda kv, options: kv.get(key, **options))
+
+    async def scan_or_stale(self, prefix: bytes) -> list[Entry]:
+        """Return the entries of a `scan` by quorum, or else from one replica of each partition."""
+
+        async def scan(kv: KV, options: dict[str, Any]) -> list[Entry]:
+            return [entry async for entry in kv.scan(prefix, **options)]
+
+        return await self._or_stale(scan)
+
+    async def _or_stale(self, read: Callable[["KV", dict[str, Any]], Awaitable[T]]) -> T:
+        self._guard.check()
+        share = QUORUM_SHARE * self._timeout
+        try:
+            return await read(KV(self._cluster, space=self._space, timeout=share), {})
+        except (NoQuorum, *_ELSEWHERE):
+            rest = KV(self._cluster, space=self._space, timeout=self._timeout - share)
+            return await read(rest, ANY_REPLICA)
 
     async def put(
         self,

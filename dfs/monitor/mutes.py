@@ -43,7 +43,7 @@ def decode(siblings: Sequence[bytes], now: float) -> Mutes:
 
 async def read_mutes(cluster: Cluster, *, timeout: float = TIMEOUT) -> Mutes:
     """Return the mutes that are in effect. Raises the errors of `KV.get`."""
-    entry = await KV(cluster, space=CLUSTER_SPACE, timeout=timeout).get(KEY)
+    entry = await KV(cluster, space=CLUSTER_SPACE, timeout=timeout).get_or_stale(KEY)
     return decode(entry.values, cluster.clock.time_ns() / 1e9)
 
 

@@ -7,8 +7,10 @@ import trio
 
 from dfs.auth.credentials import revocation_reason
 from dfs.base.clock import SystemClock
+from dfs.base.ids import CLUSTER_SPACE
 from dfs.client.connect import Cluster
-from dfs.client.membership import Membership
+from dfs.client.kv import KV
+from dfs.cluster import settings
 from dfs.cluster.map import ClusterMap
 from dfs.metadata.gc import retentionclock
 from dfs.metadata.gc.cycle import GcCycle
@@ -53,7 +55,8 @@ async def collect(map_bytes: bytes, path: str, urgent: bool, dry: bool) -> dict[
 
 async def run_cycle(cluster: Cluster, counts: RefCounts, *, urgent: bool, dry: bool) -> GcReport:
     """Run one GC cycle with the cluster's settings and its retention clock."""
-    rate = (await Membership(cluster).settings()).gc_rate
+    entry = await KV(cluster, space=CLUSTER_SPACE).get_or_stale(settings.KEY)
+    rate = settings.decode(entry.values).gc_rate
     reading = await retentionclock.tick(cluster)
     now = reading.now
     report = await GcCycle(

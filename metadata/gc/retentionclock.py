@@ -58,7 +58,7 @@ class Reading(NamedTuple):
 async def tick(cluster: Cluster) -> Reading:
     """Advance the retention clock for a new GC cycle. Raises `DfsError` if it is unreadable."""
     registers = KV(cluster, space=CLUSTER_SPACE)
-    entry = await registers.get(KEY)
+    entry = await registers.get_or_stale(KEY)  # An older reading only delays expiry.
     wall = cluster.clock.time_ns()
     earlier = min(filter(None, map(_decode, entry.values)), default=None)
     reading = None if earlier is None else earlier.advanced(wall)
@@ -66,7 +66,7 @@ async def tick(cluster: Cluster) -> Reading:
         agreed = await _time_of_majority(cluster)
         reading = Reading(wall if wall - agreed <= STEP else agreed, wall)
     try:
-        await registers.put(KEY, codec.pack((FORMAT, *reading)), context=entry.context)
+        await registers.put(KEY, codec.pack((FORMAT, *reading)), context=entry.context, pw=1)
     except DfsError as e:  # full disks refuse it, and that is when the round is needed most
         log.warning("the retention clock was not saved, so history may expire later: %s", e)
     return reading

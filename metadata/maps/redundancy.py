@@ -18,7 +18,6 @@ from typing import Any
 import trio
 
 from dfs.base.disk_limits import DiskLevel, DiskLimits
-from dfs.base.ids import CLUSTER_SPACE
 from dfs.cluster.amendments import ChangeMustWait, can_redirect_metadata
 from dfs.cluster.change_plan import fragment_bytes
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
@@ -41,6 +40,7 @@ from dfs.errors import DfsError
 from dfs.gossip.effects import MemberSnapshot
 from dfs.metadata.maps.agreement import MapService
 from dfs.rpc.amendment_support import require_amendments
+from dfs.rpc.cluster_keys import read_or_stale
 from dfs.rpc.mapkeeper import MapKeeper
 
 log = logging.getLogger(__name__)
@@ -74,7 +74,7 @@ class Redundancy(Worker):
         self._maps = maps
         self._members = members
         self._past = OutageHistory(self.rules)
-        self._known: ClusterSettings | None = None  # when they were last read
+        self._known = ClusterSettings()  # as they were last read
         self._idle: tuple[int, MarkOutDecision] | None = None  # epoch, what changes nothing there
         self._report: dict[str, Any] = {}
         self.steps = 0
@@ -146,19 +146,14 @@ class Redundancy(Worker):
         return [voter for voter in voters if voter not in gone]
 
     async def _settings(self, current: ClusterMap) -> ClusterSettings:
-        """The cluster's settings, or their last known value; raises `DfsError` if there is none."""
+        """The cluster's settings; without any replica, their last known or default values."""
+        address = current.address(METADATA, self._number)
         try:
-            (values, *_), _ = await self._env.rpc.call(
-                current.address(METADATA, self._number),
-                "kv.get",
-                (CLUSTER_SPACE, KEY, {}),
-                timeout=2 * REPLY_TIMEOUT,
-                epoch=current.epoch,
+            values = await read_or_stale(
+                self._env.rpc, address, KEY, timeout=2 * REPLY_TIMEOUT, epoch=current.epoch
             )
             self._known = decode(values)
         except REMOTE_ERRORS as e:  # their replicas may be among the nodes that are down
-            if self._known is None:
-                raise
             log.info("the settings of the cluster cannot be read now: %s", e)
         return self._known
 

@@ -163,11 +163,13 @@ class PolicyTable:
 
     async def version(self) -> tuple[bytes, ...]:
         """Return a value that changes after each write; empty if there has never been one."""
-        return (await self._kv.get(VERSION_KEY)).values
+        return (await self._kv.get_or_stale(VERSION_KEY)).values
 
-    async def all(self) -> list[PolicyStatus]:
-        """Return all policies, by name."""
-        stored = {entry.key: entry.value async for entry in self._kv.scan(PREFIX)}
+    async def all(self, *, stale: bool = False) -> list[PolicyStatus]:
+        """Return all policies, by name. With `stale`, a partition needs only one live replica."""
+        kv = self._kv
+        entries = await kv.scan_or_stale(PREFIX) if stale else [x async for x in kv.scan(PREFIX)]
+        stored = {entry.key: entry.value for entry in entries}
         return [
             _status(name, policy, stored.get(_key(name, RUN)))
             for name in sorted({key.split(b"/")[1].decode() for key in stored})
@@ -238,7 +240,7 @@ class PolicyWatcher:
         """Return all policies by name, without opening a session. Raises the errors of `KV`."""
         version, age = await self._table.version(), self._now() - self._scanned_at
         if version != self._version or (version and age > RESCAN):
-            self._policies = await self._table.all()
+            self._policies = await self._table.all(stale=True)
             self._version, self._scanned_at = version, self._now()
         return self._policies
 

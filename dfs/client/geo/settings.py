@@ -91,7 +91,7 @@ async def store_credential(
 
 async def load_credential(cluster: Cluster, volume_id: bytes, peer: str) -> bytes:
     """The credential file for a peer; raises `Forbidden` if there is none."""
-    entry = await KV(cluster, space=CLUSTER_SPACE).get(_credential_key(volume_id, peer))
+    entry = await KV(cluster, space=CLUSTER_SPACE).get_or_stale(_credential_key(volume_id, peer))
     if not entry.values:
         raise Forbidden("this cluster has no credential for it")
     return entry.values[-1]

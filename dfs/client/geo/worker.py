@@ -68,7 +68,7 @@ class GeoWorker:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._publish)
             while True:
-                in_use, seq = await kv.get(IN_USE_KEY), session.view.seq
+                in_use, seq = await kv.get_or_stale(IN_USE_KEY), session.view.seq
                 self._update(await self._volumes.list(), nursery)
                 if not self._served:  # A concurrent link sets the key again, and that value stays.
                     await kv.delete(IN_USE_KEY, context=in_use.context)

@@ -133,13 +133,20 @@ async def test_no_node_is_marked_out_without_free_space():
     assert await cluster.worker.run_once() == 1
 
 
+async def test_the_default_settings_apply_if_no_replica_of_them_has_ever_answered():
+    cluster = Cluster()
+    cluster.lose(4)
+    cluster.settings = None
+    await trio.sleep(ClusterSettings().out_after)
+    assert await cluster.worker.run_once() == 1
+
+
 async def test_unreadable_settings_keep_their_last_known_values():
     cluster = Cluster()
     cluster.lose(4)
     cluster.settings = None
     await trio.sleep(60)
-    with pytest.raises(NoQuorum):
-        await cluster.worker.run_once()
+    assert await cluster.worker.run_once() == 0
     cluster.settings = ClusterSettings(70.0).encode()
     assert await cluster.worker.run_once() == 0
     cluster.settings = None
