@@ -60,11 +60,14 @@ def may_hide(m: ClusterMap, partition: int, silent: Collection[int]) -> bool:
 def handoff_veto(m: ClusterMap) -> tuple[tuple[bytes, Row, int, bool], ...]:
     """The journal report with which a holder delays a transition that empties any node.
 
+    Only phase 1 waits, because later holders are in both tables. A cancelled move therefore ends
+    without its abandoned replicas.
+
     COMPAT(0.3): its drivers refuse a report with more fields, and go on without that node. They do
     wait for a journal that has not moved, so the veto has the form of a journal without members.
     """
     before, after = _active(m)
-    if before <= after:
+    if m.phase(METADATA) != 1 or before <= after:
         return ()
     names = (VETO + number.to_bytes(4, "big") for number in count())
     name = next(x for x in names if m.old_replicas(METADATA, partition_of(digest(x))))

@@ -395,7 +395,7 @@ class _Get(_Batch):
                     self.todo[name] = now + HEDGE
                 else:
                     self.check(name)
-                    self.todo[name] = inf
+                    self.todo[name] = now  # A node that hangs must not delay retries of others.
             for node, names in groups.items():
                 for start in range(0, len(names), GET_COUNT):
                     self.get(node, names[start : start + GET_COUNT])

@@ -29,6 +29,7 @@ from dfs.errors import DfsError, NoQuorum
 from dfs.metadata.blob_hints import BlobHint, BlobHints
 from dfs.metadata.maps import membership
 from dfs.metadata.node import MetadataNode
+from dfs.metadata.sync.discard import Discard
 from dfs.metadata.sync.handoff import BlobHandoff
 from dfs.rpc import blobs as blob_client
 from dfs.rpc.mapkeeper import MapKeeper
@@ -58,6 +59,15 @@ async def _only_release(worker: BlobHandoff, hints: list[BlobHint]) -> int:
     return len(hints)
 
 
+async def _discard_despite_hints(worker: Discard, cluster: ClusterMap, partition: int) -> int:
+    local = worker.sync.blobs
+    names = [hint.name for hint in local.hints.of([partition])]
+    held = await worker._ensure(cluster, partition, names)
+    await local._write([(name, None) for name, has in zip(names, held, strict=True) if has])
+    return await _DISCARD(worker, cluster, partition)
+
+
+_DISCARD = Discard._blobs
 _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "strict": (stand_ins, "candidates", lambda *_: ()),
     "one_holder": (stand_ins, "holders_suffice", lambda _m, _p, nodes: bool(nodes)),
@@ -66,7 +76,7 @@ _PATCHES: dict[str, tuple[Any, str, Callable[..., Any]]] = {
     "replicas_only": (blob_client._Get, "nodes", lambda get, x: dict.fromkeys(get.replicas(x))),
     "hasty_loss": (stand_ins, "may_hide", lambda *_: False),
     "no_delivery": (BlobHandoff, "_hand_over", _only_release),
-    "early_discard": (BlobHints, "__contains__", lambda *_: False),
+    "early_discard": (Discard, "_blobs", _discard_despite_hints),
     "no_veto": (membership, "handoff_veto", lambda _: ()),
 }
 

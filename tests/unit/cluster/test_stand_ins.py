@@ -7,7 +7,7 @@ import trio
 
 from dfs.base.clock import SystemClock
 from dfs.base.hashing import digest
-from dfs.cluster.joint_quorum import MetadataProgress, blockers_of
+from dfs.cluster.joint_quorum import MetadataProgress, bitmap, blockers_of
 from dfs.cluster.map import METADATA
 from dfs.cluster.stand_ins import candidates, handoff_veto, holders_suffice
 from dfs.errors import StaleEpoch
@@ -24,10 +24,12 @@ def test_joining_and_leaving_nodes_are_no_holders():
 def test_one_holder_delays_a_removal_but_not_an_addition():
     first = first_map(5)
     assert handoff_veto(first) == handoff_veto(first.begin([*first.nodes, member(6)])) == ()
-    ending = first.begin(first.nodes, leaving=[5]).advance()
-    reports = dict.fromkeys(range(1, 6), MetadataProgress(ending.epoch))
+    ending = first.begin(first.nodes, leaving=[5])
+    assert handoff_veto(ending.advance()) == ()
+    pushed = dict.fromkeys(range(1, 6), bitmap(range(4096)))
+    reports = dict.fromkeys(range(1, 6), MetadataProgress(ending.epoch, pushed))
     assert not blockers_of(ending, METADATA, reports)
-    veto = MetadataProgress(ending.epoch, journals=handoff_veto(ending))
+    veto = MetadataProgress(ending.epoch, pushed, handoff_veto(ending))
     reports[2] = MetadataProgress.from_fields(veto.fields())
     blockers = blockers_of(ending, METADATA, reports)
     assert blockers

@@ -383,3 +383,12 @@ async def test_a_blob_is_lost_only_if_the_silent_nodes_are_too_few_to_hold_it():
         w.nodes[second].endpoint.close()
         with pytest.raises(NoQuorum, match=f"s: n{first}: .*; n{second}: "):
             await w.client.get_many([name], timeout=3)
+
+
+async def test_a_hanging_node_does_not_delay_the_retry_of_another():
+    async with world(3) as w:
+        name = digest(b"blob")
+        hanging, _, busy = (w.nodes[number] for number in w.homes(name))
+        hanging.delay = 60.0
+        busy.blobs[name], busy.error = b"blob", iter([Busy("later"), None]).__next__
+        assert await w.client.get_many([name], timeout=1.5) == {name: b"blob"}
