@@ -57,7 +57,9 @@ class BlobHints:
 
     async def add(self, names: list[bytes]) -> None:
         """Add hints, which are durable after the store's next sync."""
-        await self._store.batch([(PREFIX + name, FORMAT) for name in names], sync=False)
+        await self._store.batch(
+            [(PREFIX + name, FORMAT) for name in names], sync=False, essential=True
+        )
         self._index(names)
 
     async def remove(self, names: Iterable[bytes]) -> None:

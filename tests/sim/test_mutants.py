@@ -97,6 +97,17 @@ PINS = {
         "single_holder": (0, "a synced chunk is lost"),
         "missed_step": (18, "must compare partition"),
     },
+    "handoff": {
+        "strict": (0, "H3: a write fails"),
+        "one_holder": (1, "H1:"),
+        "one_zone": (0, "H1: when it is acknowledged"),
+        "forgetful": (0, "H1: after a power cut"),
+        "replicas_only": (0, "H2: reading a reachable"),
+        "hasty_loss": (3, "H2: reading an unreachable"),
+        "no_delivery": (1, "H1: after the handoff"),
+        "early_discard": (0, "H1: after a GC cycle"),
+        "no_veto": (5, "H1: after a removal"),
+    },
     "home": {
         "empty_window": (0, "not serializable: other effects"),
         "local_floor": (11, "not serializable: other effects"),

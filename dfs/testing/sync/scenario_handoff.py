@@ -27,6 +27,7 @@ from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.daemon.workers import Worker
 from dfs.errors import DfsError, NoQuorum
 from dfs.metadata.blob_hints import BlobHint, BlobHints
+from dfs.metadata.digests import BLOBS
 from dfs.metadata.maps import membership
 from dfs.metadata.node import MetadataNode
 from dfs.metadata.sync.discard import Discard
@@ -171,6 +172,9 @@ class HandoffRun:
 
     async def discard(self, _names: list[bytes]) -> None:
         """Let all nodes discard the blobs of other partitions."""
+        self.steer("digests", Worker.wake)
+        digests = [node.sync.digests for node in self.nodes().values()]
+        await self.until(lambda: all(x.built(BLOBS) for x in digests), "digests are missing")
         self.steer("discard", Worker.wake)
         await trio.sleep(2)
 
