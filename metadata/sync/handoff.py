@@ -62,6 +62,7 @@ class BlobHandoff(Worker):
                 done += await self._hand_over(sync.blobs.hints.of(partitions))
             except DfsError as e:
                 self.last_error = str(e)
+                await self.rest()
         self._waiting = len(sync.blobs.hints)
         self.progress = f"{count(self._waiting, 'tree node')} to hand over"
         if awaited:

@@ -27,7 +27,6 @@ from dfs.cluster.map import METADATA, ClusterMap, Row
 from dfs.daemon.workers import Worker
 from dfs.errors import DfsError, NoQuorum
 from dfs.metadata.blob_hints import BlobHint, BlobHints
-from dfs.metadata.digests import BLOBS
 from dfs.metadata.maps import membership
 from dfs.metadata.node import MetadataNode
 from dfs.metadata.sync.discard import Discard
@@ -148,6 +147,8 @@ class HandoffRun:
             self.check_durable(names, "after a power cut")
         await self.read(names)
         self.steer("handoff", Worker.pause)
+        if trouble == self.discard:
+            await trio.sleep(10)  # A handoff in progress times out, so that all hints remain.
         await self.restore()
         await trouble(names)
         if random.random() < 0.5:
@@ -172,11 +173,8 @@ class HandoffRun:
 
     async def discard(self, _names: list[bytes]) -> None:
         """Let all nodes discard the blobs of other partitions."""
-        self.steer("digests", Worker.wake)
-        digests = [node.sync.digests for node in self.nodes().values()]
-        await self.until(lambda: all(x.built(BLOBS) for x in digests), "digests are missing")
         self.steer("discard", Worker.wake)
-        await trio.sleep(2)
+        await trio.sleep(10)
 
     async def remove_holder(self, names: list[bytes]) -> None:
         """Remove all holders of a blob but one, and erase them as soon as the map allows it."""
