@@ -10,7 +10,7 @@ from collections.abc import Callable
 from math import inf
 
 from dfs.base.formatting import count
-from dfs.base.throttle import BandwidthLimit
+from dfs.base.throttle import BandwidthLimit, Tranquility
 from dfs.cluster.map import METADATA, Row
 from dfs.cluster.stand_ins import replicas_suffice
 from dfs.daemon.workers import Worker
@@ -37,6 +37,7 @@ class BlobHandoff(Worker):
         self._client = BlobClient(env.rpc, sync.get_map, env.clock)
         self._finished = finished
         self._waiting = 0  # hints that the last round left
+        self.tranquility = Tranquility(0)  # Membership changes wait for this work.
         self.bandwidth = BandwidthLimit(RATE)
         self.progress = "0 tree nodes to hand over"
 

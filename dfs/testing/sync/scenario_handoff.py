@@ -107,9 +107,10 @@ class HandoffRun:
                 random.getrandbits(30), network, nursery, nodes=NODES, initial=_zoned_map()
             )
             await self.restore()
-            await self.outage(random.choice([self.hide_holders, self.discard, self.remove_holder]))
+            first = random.choice([self.hide_holders, self.discard, self.remove_holder])
+            await self.outage(first)
             if len(self.cluster.machines) == NODES:  # Three of six would be no minority.
-                await self.outage(random.choice([self.hide_holders, self.discard]))
+                await self.outage(self.hide_holders if first == self.discard else self.discard)
             await self.until(self.tidy, "blobs are not on exactly their replicas", pause=5)
             nursery.cancel_scope.cancel()
 
