@@ -77,7 +77,7 @@ class DiskWatchdog:
         async def tell(address: str) -> None:
             args = self.number, self.role, fault[:MAX_TEXT]
             try:
-                await endpoint.call(address, "node.disk_fault", args, timeout=TIMEOUT)
+                await endpoint.call(address, "node.fault", args, timeout=TIMEOUT)
             except DfsError as e:
                 log.debug("cannot report the disk fault to %s: %s", address, e)
 

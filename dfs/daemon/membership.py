@@ -52,8 +52,8 @@ class DaemonMembership(ABC):
         self.gossip.subscribe(self._forget_disk_fault)
 
     def handlers(self) -> dict[str, Handler]:
-        """The handlers of the gossip and of `node.disk_fault`."""
-        return {**self.gossip.handlers(), "node.disk_fault": self._on_disk_fault}
+        """The handlers of the gossip and of `node.fault`."""
+        return {**self.gossip.handlers(), "node.fault": self._on_disk_fault}
 
     def disk_faults(self) -> tuple[tuple[int, str, str], ...]:
         """Return (number, role, text) of the faults that peers have reported about their disks."""

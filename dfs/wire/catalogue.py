@@ -171,7 +171,7 @@ METHODS: dict[str, dict[str, RpcMethod]] = {
             (),
             "() and the data of the last `health.report`",
         ),
-        "node.disk_fault": RpcMethod(
+        "node.fault": RpcMethod(
             NODE,
             (("number", COUNT), ("role", text()), ("fault", text())),
             "()",

@@ -187,6 +187,7 @@ def test_an_encrypted_volume_is_converted_and_copied(cluster, tmp_path, monkeypa
 
 
 @pytest.mark.mount
+@pytest.mark.slow
 def test_encrypted_data_from_an_outage_becomes_erasure_coded(cluster, tmp_path, monkeypatch):
     """The cluster converts one volume without its key, and an exclusive mount the other."""
     (tmp_path / "key").write_text("the key of both volumes")
