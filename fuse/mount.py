@@ -20,6 +20,7 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
+from dfs.client.session.outages import DEADLINE
 from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.cache.coherence import KernelCache
@@ -37,6 +38,7 @@ from dfs.fuse.processes.guard import guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.recovery import MountRecovery
+from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.writeback import write_back
 from dfs.system.mountinfo import mounts_at
@@ -51,6 +53,7 @@ HAND_OVER = 2.0  # seconds for the kernel's write-back when all mounts are asked
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
+UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
 TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other clients also do
 
@@ -219,6 +222,8 @@ async def mounted(
                 nursery.start_soon(cache.pins.run)
                 nursery.start_soon(cache.lingering.run)
                 nursery.start_soon(cache.validity.run)
+                if operations.killed_callers is not None:
+                    nursery.start_soon(operations.killed_callers.run)
                 if atimes is not None:
                     nursery.start_soon(atimes.run)
                 try:
@@ -299,10 +304,14 @@ async def serve(
             if recovery is not None:
                 nursery.start_soon(recovery.exit_with_supervisor)
                 recovery.serving()
-            await transport.serve()
+            with trio.CancelScope() as serving:
+                if fs.session.hard:
+                    nursery.start_soon(_end_hard_mount, fs, transport, serving)
+                await transport.serve()
+            fs.outages.limit_waiting()
             on_unmounted()
             nursery.cancel_scope.cancel()
-        if options.exclusive and fs.session.over:
+        if options.exclusive and fs.session.over and not fs.session.gave_up:
             raise FsError(_LOST, errno.EIO)
         with trio.move_on_after(FLUSH_TIMEOUT) as limit:
             await fs.shut_down()
@@ -337,8 +346,20 @@ async def _until_lost(fs: FileSystem, transport: FuseTransport) -> None:
     fs.session.on_fenced(lambda _held, _inos: lost.set())
     if not fs.session.over:
         await lost.wait()
-    log.error("unmounting: %s", _LOST)
+    if not fs.session.gave_up:
+        log.error("unmounting: %s", _LOST)
     transport.stop()
+
+
+async def _end_hard_mount(
+    fs: FileSystem, transport: FuseTransport, serving: trio.CancelScope
+) -> None:
+    """Limit the waits after an unmount, because the transport serves until its handlers return."""
+    while not (is_disconnected(transport.device) or fs.session.gave_up):  # noqa: ASYNC110 - the transport waits on the device
+        await trio.sleep(UNMOUNT_POLL)
+    fs.outages.limit_waiting()
+    # Reads of `.snapshots` wait in sessions of their own, which do not give up.
+    serving.relative_deadline = UNMOUNT_POLL + (0 if fs.session.gave_up else DEADLINE)
 
 
 async def _report_ready(
@@ -386,6 +407,7 @@ async def _until_signal(
         await _exit_for_upgrade(fs)
     log.info("%s: unmounting", signal.Signals(number).name)
     notify(STOPPING)
+    fs.outages.limit_waiting()
     try:  # the mount must still be serving to receive the kernel's dirty pages
         with trio.move_on_after(FLUSH_TIMEOUT):
             if not options.read_only:

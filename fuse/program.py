@@ -20,6 +20,7 @@ from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
+from dfs.client.session.outages import OUTAGE_ERRORS
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
@@ -30,6 +31,7 @@ from dfs.fuse.session_files import session_files
 from dfs.fuse.survive.key_log import LoggedKey
 from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.spares import SupervisorHandoff, wait_until_called
+from dfs.fuse.survive.supervisor import UNAVAILABLE
 from dfs.fuse.survive.takeover import check_volume, request_release
 from dfs.fuse.transport import KERNEL, default_transport
 from dfs.system import timeslice
@@ -184,6 +186,7 @@ async def mount(
                 arguments.volume,
                 mode=mode,
                 timeout=DEADLINE,
+                hard=arguments.hard,
                 at=arguments.at,
                 user=f"mount {where}",
                 succession=succession if recovery is None else recovery.succession(succession),
@@ -293,7 +296,9 @@ def main(argv: list[str] | None = None, handoff: SupervisorHandoff | None = None
         ready.report(f"error {to_wire(causes[0])[0]}: {message}")
         sys.stderr.write(f"error: {message}\n")
         outcome.set(message)
-        return 1
+        is_successor = handoff is not None and handoff.device >= 0
+        unavailable = all(isinstance(cause, OUTAGE_ERRORS) for cause in causes)
+        return UNAVAILABLE if arguments.hard and is_successor and unavailable else 1
     finally:
         outcome.close()
     return 0

@@ -10,7 +10,7 @@ ALIASES = {"ro": "read-only", "acl": "acls", "user_xattr": "xattrs"}  # as in ot
 # Options that only mount(8) or systemd interpret, or that describe what every dfs mount does.
 IGNORED = re.compile(
     r"rw|defaults|(no)?(auto|user|users|owner|group|fail)|_netdev|(no)?atime|nodiratime|nosuid|nodev"
-    r"|exec|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
+    r"|exec|soft|async|no_?root_squash|noacl|noxattr|(user|comment|u?helper|x-[^=]*)=.*|x-.*",
     re.IGNORECASE,
 )
 _IN_CONTAINERS = {option.name: option.is_switch for option in MOUNT_OPTIONS if option.in_containers}

@@ -127,6 +127,12 @@ MOUNT_OPTIONS = (
         "Make close wait until the file is durable, as fsync does. This slows down writing many"
         " small files.",
     ),
+    _switch(
+        "hard",
+        "Wait out an outage of the cluster, however long it lasts. By default, operations fail with"
+        " EIO within 30 s.",
+        negative="soft",
+    ),
     _switch("xattrs", "Support extended attributes."),
     _switch("acls", "Store and enforce POSIX ACLs. Implies --xattrs."),
     _switch(

@@ -5,9 +5,11 @@ writes and exits. The process keeps running while the file system is mounted els
 to miss: a container that was started with the host's tree has its own copy of every mount.
 """
 
+import contextlib
 import logging
 import os
 import shutil
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -27,6 +29,7 @@ from dfs.admin.mount_users import (
 from dfs.admin.mounts import forget, mount_point, servers_of
 from dfs.base.formatting import printable
 from dfs.errors import ConfigError, DfsError, InUse
+from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts_at
 
 log = logging.getLogger(__name__)
@@ -38,19 +41,23 @@ REPORT_AFTER = 3.0  # seconds before reporting what the command is waiting for
 SYNC_TIMEOUT = 10.0  # seconds to commit by way of another mount of the same file system
 
 
-def unmount(path: Path, *, lazy: bool = False) -> None:
+def unmount(path: Path, *, lazy: bool = False, force: bool = False) -> None:
     """Unmount, and wait until the mount process has exited. Raises `DfsError`.
 
     `lazy` detaches the mount even if files are open. The call does not wait for a process that
-    stays alive for such files, or for other mounts of the file system.
+    stays alive for such files, or for other mounts of the file system. `force` makes the process
+    commit what it can and exit, even if programs use the mount.
     """
     path = canonical(path)
     mount = _volume_mount(path)
     servers = _servers(mount)
     logs = [log for log in map(_log, servers) if log is not None]
     with open_outcomes([*servers, *(pid for each in servers for pid in servers_of(each))]) as files:
-        _run_umount(mount, servers, lazy=lazy)
-        exited = _wait_for_exit(mount, servers, lazy=lazy)
+        if force:
+            _terminate(mount, servers)
+        else:
+            _run_umount(mount, servers, lazy=lazy)
+        exited = force or _wait_for_exit(mount, servers, lazy=lazy)
         errors = [file.read().decode(errors="replace") for file in files]
     errors = [error for error in errors if exited or error != UNFINISHED]
     # A supervisor, a process that it has started since, and older releases only write to the log.
@@ -84,6 +91,11 @@ def unmount_all(directory: ClusterDir) -> None:
         forget(process)
 
 
+def is_hard(pid: int) -> bool:
+    """Whether a mount process waits out outages."""
+    return b"--hard" in command_line(pid)
+
+
 def _is_volume(where: str) -> bool:
     return any(mount.kind == KIND for mount in mounts_at(where)[-1:])
 
@@ -111,6 +123,24 @@ def _servers(mount: MountEntry) -> list[int]:
     return found or [pid for pid, point in ours.items() if point == mount.point]
 
 
+def _terminate(mount: MountEntry, servers: list[int]) -> None:
+    """Let the mount process end the mount, and detach what a dead one has left."""
+    for pid in servers:
+        try:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        except PermissionError:
+            raise DfsError(f"{mount.point} is another user's mount: unmount it as root") from None
+    give_up = time.monotonic() + 2 * TIMEOUT  # for the kernel's pages, and for the last commit
+    while left := [pid for pid in servers if mount_point(pid) is not None]:
+        _refuse_stopped(f"{mount.point} is not unmounted yet", left)
+        if time.monotonic() > give_up:
+            raise DfsError(f"process {_list(left)} of {mount.point} does not exit: see its log")
+        time.sleep(0.02)
+    if any(there.device == mount.device for there in mounts_at(mount.point)[-1:]):
+        _run_umount(mount, [], lazy=True)
+
+
 def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
     """Run the unmount program. Raises `DfsError`, which names the users of a busy mount."""
     # Without -c it looks at the path first, which takes as long as a mount waits for a quorum; and
@@ -135,6 +165,10 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         try:
             _, output = process.communicate(timeout=TIMEOUT)
         except subprocess.TimeoutExpired:
+            if any(map(is_hard, servers)):  # The path is detached, so no later command could do it.
+                _terminate(mount, servers)
+                process.communicate()
+                return
             raise DfsError(
                 f"{mount.point} is not unmounted after {TIMEOUT:g} s: process {_list(servers)} "
                 "does not accept the writes that the kernel is flushing; see its log"
@@ -147,6 +181,8 @@ def _run_umount(mount: MountEntry, servers: list[int], *, lazy: bool) -> None:
         found = (
             summarize(users(mount)) or f"run `fuser -vm {mount.point}` as root to see what uses it"
         )
+        if any(map(is_hard, servers)):
+            found += "; if programs wait for the cluster, `dfs umount --force` ends the mount"
         raise InUse(
             f"{mount.point} is busy: {found}; stop using it, or detach it with `dfs umount --lazy`"
         )

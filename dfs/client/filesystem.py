@@ -33,6 +33,7 @@ from dfs.client.data.quota import Quota
 from dfs.client.data.ranges import RangeOperations
 from dfs.client.data.removal import PendingRemoval, PendingRemovals
 from dfs.client.lookups import CurrentNames
+from dfs.client.outage_watch import GAVE_UP, OutageWatch
 from dfs.client.posix import attributes, listing, namespace, privileges
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.listing import Entry, Name
@@ -127,6 +128,7 @@ class FileSystem:
         self._clear_privileges = clear_privileges
         self._purge_after = purge_after
         self._shutdown_deadline: float | None = None
+        self.outages = OutageWatch(session, self._errors, self.handles, kernel_writes=kernel_times)
         session.set_open_orphans_source(self._open_orphans)
         self._time_ns = session.cluster.clock.time_ns
         if recorder is not None:
@@ -186,6 +188,10 @@ class FileSystem:
                     await self.session.commit_pending()
                 self._errors.raise_unreported()
             except FsError as e:
+                if self.session.gave_up:
+                    if lost := self._errors.report.summary():
+                        raise FsError(f"{GAVE_UP}; {lost}", errno.EIO) from e
+                    return
                 self.loss = e
                 disks_full = e.errno == errno.ENOSPC and self.session.disk_full_reason
                 if not disks_full or clock.monotonic() > self._shutdown_deadline:
@@ -600,7 +606,7 @@ class FileSystem:
         if truncate:  # even an empty file, because its times change
             try:
                 await self.files.truncator.truncate(ino, 0)
-            except FsError:
+            except (FsError, trio.Cancelled):
                 await self.release(handle)
                 raise
         return handle

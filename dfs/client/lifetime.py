@@ -1,12 +1,13 @@
 """Context managers that start a `FileSystem` with its session and chunk client, and stop them."""
 
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import trio
 
 from dfs.client.chunks.store import ChunkStore
+from dfs.client.chunks.waiting import WaitingChunkStore
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.session.recovery import SessionRecovery
@@ -64,11 +65,14 @@ async def filesystem_of(
             if warm:
                 nursery.start_soon(session.keep_warm)
             client = chunks(session)
+            if session.hard:
+                client = WaitingChunkStore(client, session.retrier)
             await nursery.start(client.run)
             fs = make(session, client, **options)
             await nursery.start(fs.run)
             try:
-                yield fs
+                with _watching_outages(fs, nursery) if session.hard else contextlib.nullcontext():
+                    yield fs
             except trio.Cancelled:
                 raise  # the tasks that would commit are cancelled too, as in a crash
             except BaseException as e:
@@ -88,3 +92,12 @@ async def filesystem_of(
             nursery.cancel_scope.cancel()
     if error is not None:
         raise error
+
+
+@contextlib.contextmanager
+def _watching_outages(fs: FileSystem, nursery: trio.Nursery) -> Iterator[None]:
+    nursery.start_soon(fs.outages.run)
+    try:
+        yield
+    finally:
+        fs.outages.limit_waiting()

@@ -3,6 +3,7 @@
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.ids import SYSTEM_VOLUME
@@ -144,6 +145,7 @@ async def open_volume(
     succession: SessionRecovery | None = None,
     require_encryption: bool = False,
     key_cache: "KeyCache | None" = None,
+    hard: bool = False,
     **options: Any,
 ) -> AsyncIterator[Volume]:
     """Open a volume for the duration of a `with` block. Leaving the block commits all writes.
@@ -152,6 +154,8 @@ async def open_volume(
       `Cluster`. None selects the cluster that the `dfs` command would use.
     - `mode`: "rw", "ro" (read-only) or "rwx" (exclusive: no other client may write).
     - `timeout`: the seconds after which an operation without a quorum fails, including this one.
+    - `hard`: operations wait out an outage of any length. `timeout` then limits only the opening,
+      and leaving the block waits for 30 s of an outage.
     - `at`: a snapshot name or a point in time. The volume opens read-only in that state.
     - `user`: a label that identifies this client in messages and in the history.
     - `watch`: track the free space of the cluster, and refuse writes that would not fit. It is on
@@ -166,6 +170,7 @@ async def open_volume(
     Raises `ConfigError`, `Unreachable`, `NoQuorum`, `VolumeNotFound` or `InUse`. An `at` that is
     malformed or matches no state raises `InvalidArgument` or `NotFound`.
     """
+    deadline = inf if hard else timeout
     required = require_encryption or switched_on(REQUIRE_ENCRYPTION)
     async with contextlib.AsyncExitStack() as stack:
         if not isinstance(cluster, Cluster):
@@ -199,7 +204,7 @@ async def open_volume(
         if state is not None:
             await stack.enter_async_context(reading(cluster, info, state, by=name))
             version = info.volume_id, info.params, state.root, state.seq
-            fixed = FixedSession(cluster, *version, time=state.time, deadline=timeout)
+            fixed = FixedSession(cluster, *version, time=state.time, deadline=deadline)
             fs = await stack.enter_async_context(filesystem_of(fixed, make_client, **options))
             await _load_key(fs, clients[0], info, key_cache, required=required)
             yield Volume(fs, clients[0])
@@ -210,7 +215,7 @@ async def open_volume(
             make_client,
             mode=mode,
             name=name,
-            deadline=timeout,
+            deadline=deadline,
             succession=succession,
             **options,
         )

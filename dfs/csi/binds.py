@@ -16,7 +16,8 @@ from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them
-UMOUNT_NOFOLLOW = 8
+MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
+_being_read: list[Path] = []  # the mounts in which a thread of this process waits for `statvfs`
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -55,8 +56,8 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     where = canonical(Path(target))
     there = mounts_at(where)
     if there and there[-1].device == device:
-        read_only = read_only or bool(os.statvfs(source).f_flag & MS_RDONLY)  # binds inherit it
-        if bool(os.statvfs(where).f_flag & MS_RDONLY) != read_only:
+        read_only = read_only or bool(_statvfs(source).f_flag & MS_RDONLY)  # binds inherit it
+        if bool(_statvfs(where).f_flag & MS_RDONLY) != read_only:
             raise Refused(
                 "ALREADY_EXISTS",
                 f"the volume is already published at {target} with a different read-only setting",
@@ -76,7 +77,7 @@ def bind(staged: str, target: str, volume: str, *, read_only: bool, single: bool
     # the containers that have the old one and use mount propagation.
     _mount(source, where, MS_BIND)
     try:
-        flags = os.statvfs(where).f_flag  # also proves that the mount responds
+        flags = _statvfs(where).f_flag  # also proves that the mount responds
         if read_only:
             _mount(source, where, MS_REMOUNT | MS_BIND | MS_RDONLY | (flags & KEPT))
         _check(where, device)
@@ -103,7 +104,7 @@ def unbind(target: str, volume: str) -> None:
 
 def space(where: Path) -> MountSpace:
     """Return the capacity and usage of a mount."""
-    found = os.statvfs(where)
+    found = _statvfs(where)
     block = found.f_frsize
     return MountSpace(
         found.f_blocks * block,
@@ -114,13 +115,23 @@ def space(where: Path) -> MountSpace:
     )
 
 
+def _statvfs(where: Path) -> os.statvfs_result:
+    _being_read.append(where)
+    try:
+        return os.statvfs(where)
+    finally:
+        _being_read.remove(where)
+
+
 def _mount(source: Path, where: Path, flags: int) -> None:
     if _libc.mount(os.fsencode(source), os.fsencode(where), None, ctypes.c_ulong(flags), None):
         raise _failed("mount", where)
 
 
 def _unmount(where: Path) -> None:
-    if _libc.umount2(os.fsencode(where), UMOUNT_NOFOLLOW):
+    # During an outage, the driver's own thread would keep a hard mount busy for ever.
+    flags = UMOUNT_NOFOLLOW | (MNT_DETACH if where in _being_read else 0)
+    if _libc.umount2(os.fsencode(where), flags):
         if ctypes.get_errno() == errno.EBUSY:
             raise InUse(f"{where} is still in use by programs")
         raise _failed("unmount", where)

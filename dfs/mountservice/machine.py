@@ -26,7 +26,7 @@ from dfs.admin.local import ClusterDir, ManagedProcess
 from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
-from dfs.admin.unmount import unmount
+from dfs.admin.unmount import is_hard, unmount
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
@@ -336,12 +336,20 @@ class LocalMountBackend:
             self._own_supervisors.pop(target, None)
             serves = _newest(target)
             if any(mount.kind == KIND for mount in mounts_at(target)[-1:]):
+                dead = self._probe(target) == DEAD
+                # During an outage, the probe itself would keep a hard mount busy for ever.
+                hard = serves is not None and is_hard(serves.pid)
+                stuck = self._probes.pop(target, None) if hard and not lazy else None
                 try:  # a lazy unmount would not wait for a slow commit
-                    unmount(Path(target), lazy=self._probe(target) == DEAD)
+                    unmount(Path(target), lazy=dead, force=stuck is not None)
                 except InUse:
                     if not lazy:
                         raise
                     unmount(Path(target), lazy=True)
+                finally:
+                    if stuck is not None:
+                        with contextlib.suppress(subprocess.TimeoutExpired):
+                            stuck.communicate(timeout=PROBE_TIMEOUT)
             self._containers.forget(target)
             if serves is not None and not lazy:
                 serves.end()

@@ -32,6 +32,7 @@ from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.privileges import CAP_FSETID, PrivilegeDropper, has_capability
 from dfs.fuse.handlers.readdir import DirectoryReader
 from dfs.fuse.handlers.wrapper import fuse_handler
+from dfs.fuse.killed_callers import KilledCallers
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.volume import items
 
@@ -79,6 +80,9 @@ class Operations(binding.Operations):
         self._fs = fs
         self.cache = cache
         self.locks = locks
+        self.killed_callers = (
+            KilledCallers(lambda: fs.session.in_outage) if fs.session.hard else None
+        )
         self.before_wait = before_wait
         self.after_reply = fs.files.writeback.start_predicted_commits  # called by the transport
         self.xattrs = xattrs or acls
@@ -98,8 +102,9 @@ class Operations(binding.Operations):
         self._time_ns = fs.session.cluster.clock.time_ns
 
     def awaits_peer(self) -> bool:
-        """Return whether a request waits for another mount, or for a request of a helper."""
-        return self._fs.session.awaits_holder or self.cache.outdated.awaits_helper
+        """Return whether a request waits for another mount, a helper, or the end of an outage."""
+        session = self._fs.session
+        return session.awaits_holder or session.in_outage or self.cache.outdated.awaits_helper
 
     @property
     def reports_targets(self) -> bool:

@@ -9,7 +9,8 @@ handler that is about to block calls `hand_over_listener` through `handlers.wrap
 idle or new worker then listens, up to `WORKERS`. When all workers are blocked no request is read,
 which gives backpressure. Handlers that can wait for other requests (`NESTING`) are exempt from the
 limit, to avoid deadlock. The limit is also lifted while requests wait for another mount, because
-they could otherwise keep the workers from all other directories.
+they could otherwise keep the workers from all other directories, and during the outage of a hard
+mount, because a killed program cannot exit before its FLUSH is read.
 
 Nothing else runs between a read and the handler's first wait, so all workers share one buffer.
 While the listener waits for a request, it also receives the cluster's replies (`current_poller`).
@@ -442,6 +443,10 @@ class RequestLoop:
                 self._reply(unique, reply or b"")
             finally:
                 del self._cancel_scopes[unique]
+
+    def reply_early(self, unique: int) -> None:
+        """Send EINTR for a request whose handler still runs. The kernel ignores its later reply."""
+        self._write((wire.OUT.pack(wire.OUT.size, -errno.EINTR, unique),))
 
     def _reply(self, unique: int, reply: Buffer) -> None:
         size = len(reply)

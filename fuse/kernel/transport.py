@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection
+from functools import partial
 
 from dfs.base.codec import Buffer
 from dfs.base.histogram import LatencyHistogram
@@ -11,8 +12,13 @@ from dfs.fuse.handlers.operations import Operations
 from dfs.fuse.kernel import mounting, replies
 from dfs.fuse.kernel.loop import RequestLoop
 from dfs.fuse.kernel.request_buffer import RequestBuffer
-from dfs.fuse.kernel.requests import RequestDecoder
+from dfs.fuse.kernel.requests import Handler, Head, RequestDecoder
+from dfs.fuse.killed_callers import KilledCallers, WatchedRequest
+from dfs.fuse.protocol import Opcode
 from dfs.fuse.transport import FuseTransport
+
+# The SETATTR with which the writeback cache passes on the times of an open file.
+_CACHED_TIMES = wire.SET_MTIME | wire.SET_CTIME | wire.SET_HANDLE
 
 
 class KernelTransport(FuseTransport):
@@ -34,15 +40,36 @@ class KernelTransport(FuseTransport):
         """Prepare to serve a device that is already mounted."""
         requests = RequestDecoder(operations)
         self.device, self._mountpoint = device, mountpoint
+        table = requests.table()
+        if (callers := operations.killed_callers) is not None:
+            table = [each and partial(self._serve_killable, callers, each) for each in table]
         self._loop = RequestLoop(
             device,
-            requests.table(),
+            table,
             requests.wanted(),
             callback_handlers=requests.callback_handlers(),
             buffer=self._buffer,
             after_reply=operations.after_reply,
             awaits_peer=operations.awaits_peer,
         )
+
+    async def _serve_killable(
+        self, callers: KilledCallers, handler: Handler, head: Head, body: memoryview
+    ) -> Buffer | None:
+        """Run a handler of a hard mount, whose caller may be killed while it waits."""
+        assert self._loop is not None  # noqa: S101 - the loop calls this
+        opcode = head[1]
+        pages = opcode == Opcode.WRITE and wire.WRITE_IN.unpack_from(body)[3] & wire.WRITE_CACHE
+        if pages or opcode in (Opcode.RELEASE, Opcode.RELEASEDIR):  # They belong to no caller.
+            return await handler(head, body)
+        times = opcode == Opcode.SETATTR and wire.SETATTR_IN.unpack_from(body)[0] == _CACHED_TIMES
+        request = WatchedRequest(
+            head[6],
+            partial(self._loop.reply_early, head[2]),
+            must_finish=times or opcode == Opcode.FLUSH,
+            writes_times=times,
+        )
+        return await callers.serve(request, handler(head, body))
 
     async def serve(self) -> None:
         """Run the loop; raises `ConfigError` if the kernel is too old."""

@@ -14,6 +14,7 @@ from dfs.errors import ConfigError
 from dfs.fuse import notifications
 from dfs.fuse.forms import ReplyForms
 from dfs.fuse.handlers.operations import Operations
+from dfs.fuse.killed_callers import WatchedRequest
 from dfs.fuse.pyfuse.alarm import read_alarm
 from dfs.fuse.transport import FuseTransport
 
@@ -57,11 +58,15 @@ class LibfuseTransport(FuseTransport):
 
     def _counted(self, operations: Operations) -> pyfuse3.Operations:
         """Return a proxy for the handlers that counts the running ones; pyfuse3 does not say."""
+        callers = operations.killed_callers
 
         def counting(handler: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
             async def run(*args: Any) -> Any:
                 self._running += 1
                 try:
+                    # Requests on an open handle, such as READ, do not name their caller here.
+                    if callers is not None and isinstance(args[-1], pyfuse3.RequestContext):
+                        return await callers.serve(WatchedRequest(args[-1].pid), handler(*args))
                     return await handler(*args)
                 finally:
                     self._running -= 1

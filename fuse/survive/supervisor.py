@@ -3,7 +3,8 @@
 It keeps /dev/fuse and the handoff log open, starts the mount process, and calls a spare
 (`dfs.fuse.survive.spares`) when that process is killed.  After an orderly exit of the mount
 process, it exits with the same status.  Programs must not hang forever, so it ends the mount if
-processes keep failing for `RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.
+processes keep failing for `RESTART_TIMEOUT`, or if none serves for `START_TIMEOUT`.  For a hard
+mount, the time of an outage does not count.
 
 SIGTERM and SIGINT are forwarded to the mount process.  If that has been killed, its successor first
 commits the inherited changes, even if the mount is already gone.  SIGUSR1 starts a process of the
@@ -32,6 +33,8 @@ RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no furt
 START_TIMEOUT = 60.0
 POLL_INTERVAL = 1.0  # seconds; no signal reports a dead main thread while other threads hang
 RESTART_PAUSE = 0.3  # seconds before a process that never served is replaced
+UNAVAILABLE = os.EX_TEMPFAIL  # the exit status of a hard mount's process that met an outage
+OUTAGE_PAUSE = 1.0  # further seconds before such a process is replaced
 STABLE = 1.0  # seconds; a process that served for less may have died of a request
 CRASH_LOOP = 10  # from this many such processes in a row, they no longer count as serving
 SPARE_DELAY = 60.0  # seconds after which a dead spare is replaced
@@ -56,6 +59,13 @@ def command(arguments: list[str], *, resolved: bool = False) -> tuple[list[str],
     return [sys.executable, "-P", "-m", "dfs.fuse", *options, mountpoint], ready
 
 
+def is_disconnected(device: int) -> bool:
+    """Whether the kernel has ended the connection of this /dev/fuse descriptor."""
+    poll = select.poll()
+    poll.register(device, 0)
+    return any(events & select.POLLERR for _, events in poll.poll(0))
+
+
 def is_mounted(device: int, number: str, point: str, table: str) -> bool:
     """Whether /proc/self/mountinfo (`table`) still has the mount with this device number.
 
@@ -64,9 +74,7 @@ def is_mounted(device: int, number: str, point: str, table: str) -> bool:
     """
     lines = [line.split(" ") for line in table.split("\n") if line]
     points = [line[4] for line in lines if line[2] == number]
-    poll = select.poll()
-    poll.register(device, 0)
-    if any(events & select.POLLERR for _, events in poll.poll(0)):
+    if is_disconnected(device):
         escaped = re.sub(r"[ \t\n\\]", lambda found: f"\\{ord(found[0]):03o}", point)
         return escaped in points
     return bool(points)
@@ -138,6 +146,11 @@ class MountSupervisor:
         """Supervise until the mount ends; returns the exit status."""
         while True:
             status = self._run_child()
+            if status == UNAVAILABLE:
+                status = 1
+                if self._waits_for_cluster():
+                    time.sleep(OUTAGE_PAUSE)
+                    self._down_since = time.monotonic()
             if self._given_up or self._timed_out(RESTART_TIMEOUT) or self._device < 0:
                 break
             if status >= 0 and self._uptime() >= 0:  # an orderly exit
@@ -158,6 +171,11 @@ class MountSupervisor:
                 cause = f"{self._short_runs} mount processes in a row crashed within {STABLE:g} s"
             report(f"error: {cause}, so the mount has ended")
         return status
+
+    def _waits_for_cluster(self) -> bool:
+        """Whether the mount is hard, and has been neither unmounted nor asked to end."""
+        wanted = self._device >= 0 and not (self._stop_requested or is_disconnected(self._device))
+        return wanted and "--hard" in self._command
 
     def _timed_out(self, limit: float) -> bool:
         """Whether no process has served for `limit` seconds."""
@@ -183,6 +201,8 @@ class MountSupervisor:
                 self._signal(signal.SIGTERM)
             if self._uptime() >= 0:
                 self._while_serving()
+            elif self._timed_out(START_TIMEOUT) and self._waits_for_cluster():
+                self._down_since = time.monotonic()  # An outage has interrupted the recovery.
             elif self._timed_out(START_TIMEOUT):
                 self._signal(signal.SIGKILL)
                 self._given_up = True

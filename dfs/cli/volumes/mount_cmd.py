@@ -242,11 +242,14 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 
 @click.command()
 @click.option("--lazy", is_flag=True, help="Detach the mount now, even if files are open.")
+@click.option("--force", is_flag=True, help="End the mount even if programs use it or wait on it.")
 @cluster_option
 @json_result
 # Not click.Path, whose stat call would hang on an unresponsive mount.
 @click.argument("mountpoint", type=Path, shell_complete=directories)
-def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> JsonObject:
+def umount(
+    cluster_path: str | None, lazy: bool, mountpoint: Path, force: bool = False
+) -> JsonObject:
     """Unmount MOUNTPOINT and wait until its writes are committed.
 
     If the mount is busy, the command lists what uses it. If the same mount is also attached
@@ -258,13 +261,17 @@ def umount(cluster_path: str | None, lazy: bool, mountpoint: Path) -> JsonObject
 
     With --lazy, the command does not wait for open files. The mount process keeps committing
     writes to them until the last one is closed.
+
+    With --force, the mount process commits its writes and exits, and programs that still use the
+    mount get errors. During an outage, a --hard mount gives up after 30 s, and the command names
+    the files that were not written.
     """
     from dfs.admin.mounts import forget_dead, runtime_dir_of
     from dfs.admin.unmount import unmount
 
     result = {"mountpoint": str(mountpoint.absolute())}
     with ProgressLine(f"unmounting {mountpoint}"):
-        unmount(mountpoint, lazy=lazy)
+        unmount(mountpoint, lazy=lazy, force=force)
     try:
         file = cluster_file(cluster_path)
     except ConfigError:

@@ -333,6 +333,8 @@ class ChunkClient:
         """Send until W servers have the chunk, or raise."""
         self._in_flight += put.size
         put.start()
+        if not put.pending:  # All servers were skipped, so no reply returns the bytes.
+            self.put_ended(put)
         deadline = self.clock.monotonic() + WRITE_TIMEOUT
         retries = 0
         while not put.has_quorum():

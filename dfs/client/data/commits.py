@@ -317,8 +317,8 @@ class FileCommitter:
         turn = take_append_lock if attempt.has_appends else None
         try:
             return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
-        except DfsError:
-            if trace.in_doubt and file.buffer is buffer:
+        except (DfsError, trio.Cancelled):  # A cancelled caller may just have missed the result.
+            if (trace.in_doubt or trace.committed) and file.buffer is buffer:
                 file.in_doubt = attempt
             raise
         finally:

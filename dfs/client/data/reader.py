@@ -12,7 +12,7 @@ from dfs.client.data.handles import READAHEAD_MAX, FileHandle
 from dfs.client.data.openfile import OpenFile
 from dfs.client.posix.attributes import get_inode
 from dfs.client.session.session import Session
-from dfs.errors import DfsError
+from dfs.errors import DfsError, FsError
 from dfs.volume import extents
 from dfs.volume.items import extent_key, inode_key
 from dfs.volume.view import Missing, Txn
@@ -66,7 +66,19 @@ class FileReader:
             start, end = ahead[0], min(ahead[1], size)
             coming = extents.plan_read(committed, start, end - start)
             self._prefetch(coming, barely_used(coming))
-        found = await self.fetch(extents.plan_read(committed, offset, length), small=small)
+        plan = extents.plan_read(committed, offset, length)
+        try:
+            found = await self.fetch(plan, small=small)
+        except FsError:
+            if not self._session.hard or file.truncating_to >= 0:
+                raise
+            # During a long wait, another client may have replaced the chunks, which were collected.
+            await self._session.refresh(file.ino)
+            end = offset + length
+            _, now = await self._find_committed(file, offset, end, reach=end, random_access=True)
+            if extents.plan_read(now, offset, length) == plan:
+                raise
+            return await self.read(handle, offset, length)
         if not dirty:
             return join(found, length)
         whole = bytearray(b"".join(found))

@@ -7,6 +7,7 @@ import trio
 
 from dfs.client.chunks.renewal import renew_chunks
 from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.chunks.waiting import without_waiting
 from dfs.client.data.quota import SPACE_TIMEOUT, Quota
 from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.writebuffer import ChunkUpload
@@ -81,7 +82,8 @@ class ChunkUploader:
 
     async def _renew(self, chunks: Mapping[bytes, int]) -> int:
         least = self._session.min_gc_epoch
-        return await renew_chunks(self._chunks, self._clock, chunks, least=least)
+        # The commit task must go on while only the chunkservers are away, or it misses recalls.
+        return await renew_chunks(without_waiting(self._chunks), self._clock, chunks, least=least)
 
     async def wait_below(self, size: int) -> None:
         """Wait until at most `size` bytes are being uploaded."""

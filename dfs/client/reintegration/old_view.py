@@ -1,9 +1,10 @@
 """Reading the volume as a lost session knew it."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TypeVar
 
-from dfs.client.session.session import Session
+from dfs.client.session.session import DEADLINE, Session
 from dfs.client.session.stranded import StrandedChanges
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
@@ -18,8 +19,9 @@ async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
         try:
             return op(LocalTxn(view))
         except Missing as e:
-            found = await session.cluster.blobs.get_many(e.hashes, timeout=session.deadline)
-            view.nodes.add(found)
+            timeout = DEADLINE if session.hard else session.deadline
+            get = partial(session.cluster.blobs.get_many, e.hashes, timeout=timeout)
+            view.nodes.add(await session.retrier.call(get))
 
 
 def items_of(stranded: StrandedChanges) -> Iterator[tuple[bytes, bytes | None]]:

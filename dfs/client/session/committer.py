@@ -119,7 +119,7 @@ class Committer:
         """See `Session.outcome`."""
         state, give_up = self._state, self._clock.monotonic() + deadline
         while trace.in_doubt:
-            state.check()
+            state.check_may_wait()
             if trace.nonce != state.nonce and state.active:
                 return trace.result_from(state.last_commits.get(trace.nonce, ()))
             if self._clock.monotonic() >= give_up:
@@ -260,6 +260,7 @@ class Committer:
                 if await waiter.wait():
                     return
             while state.stranded is not None:
+                state.check_may_wait()
                 await self._lease.wait_change()
             state.check()
             if state.incomplete_reintegrations != incomplete:
@@ -484,7 +485,7 @@ class Committer:
                 if isinstance(e, Forbidden) and state.router.access_denied:
                     state.lose(str(e), generation)
                     raise FsError(f"commit refused: {e}", errno.EACCES) from e
-                if batch is None and self._clock.monotonic() > give_up:
+                if batch is None and (self._clock.monotonic() > give_up or state.is_refused):
                     if not self.stall.disk_full_reason:
                         state.lose(f"no commit result within {state.deadline:g} s: {e}", generation)
                         raise state.router.no_quorum(state.deadline, e) from e

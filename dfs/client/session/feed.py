@@ -7,6 +7,7 @@ from functools import partial
 import trio
 
 from dfs.client.connect import BlobSource
+from dfs.client.session.outages import OutageRetrier
 from dfs.client.session.warmup import Warmup
 from dfs.errors import DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import effects as fx
@@ -47,8 +48,9 @@ class JournalFeed:
         is_own: IsOwn,
         on_applied: OnApplied,
         effects_of: EffectsOf = fx.of_entry,
+        retrier: OutageRetrier | None = None,
     ) -> None:
-        """`timeout` is the limit for one fetch of tree nodes, in seconds."""
+        """`timeout` is the limit for one attempt to fetch tree nodes, in seconds."""
         self.nodes = nodes
         self.view: View
         self.fetched = 0
@@ -58,6 +60,7 @@ class JournalFeed:
         self._effects_of = effects_of
         self._on_applied = on_applied
         self._timeout = timeout
+        self._retrier = retrier
         self._pending: dict[int, bytes] = {}
         self._fetching: dict[bytes, trio.Event] = {}
         self.warmup = Warmup(partial(self.fetch, ahead=True))
@@ -145,7 +148,8 @@ class JournalFeed:
             event = trio.Event()
             self._fetching.update(dict.fromkeys(wanted, event))
             try:
-                found = await self._blobs.get_many(wanted, timeout=self._timeout)
+                get = partial(self._blobs.get_many, wanted, timeout=self._timeout)
+                found = await (get() if self._retrier is None else self._retrier.call(get))
                 if ahead:
                     self.nodes.keep(found)
                 else:

@@ -1,9 +1,11 @@
 """Following the journal: what each entry means for the session, and skipping to newer trees."""
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from dfs.client.session.feed import Entries, Gone, JournalFeed
+from dfs.client.session.outages import DEADLINE
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, NoQuorum, UnknownMethod
@@ -26,10 +28,11 @@ class JournalFollower:
             state.cluster.blobs,
             state.volume,
             nodes,
-            state.deadline,
+            DEADLINE if state.hard else state.deadline,
             self._is_own,
             self._on_applied,
             self._effects_of,
+            state.retrier,
         )
 
     def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
@@ -64,9 +67,10 @@ class JournalFollower:
         state, view = self._state, self._state.view
         if view.root != root or not state.active:
             return  # Another task has moved the view, or the next session will.
+        args = (state.volume, entries.SAME)
         try:
-            _, _, covered, newest, *_ = await state.router.ask_any(
-                "vol.mark", (state.volume, entries.SAME), timeout=ATTEMPT_TIMEOUT
+            _, _, covered, newest, *_ = await state.retrier.call(
+                partial(state.router.ask_any, "vol.mark", args, timeout=ATTEMPT_TIMEOUT)
             )
         except UnknownMethod:  # Servers of that version delete no trees.
             raise error from None

@@ -1,5 +1,7 @@
 """The bound on how stale a session's view may be."""
 
+import errno
+
 import trio
 
 from dfs.base.clock import Clock
@@ -21,7 +23,7 @@ class Freshness:
 
     __slots__ = (
         "_clock", "_confirmed", "_ended", "_followed", "_news", "_refresh_wanted", "_refreshes",
-        "denied", "limit",
+        "denied", "denied_errno", "limit",
     )  # fmt: skip
 
     def __init__(self, clock: Clock) -> None:
@@ -29,6 +31,7 @@ class Freshness:
         self._clock = clock
         self.limit = FRESH_SECONDS
         self.denied = ""  # why access is denied, until the next confirmed reply
+        self.denied_errno = errno.EACCES
         self._confirmed = self._followed = float("-inf")
         self._ended = False
         self._news = trio.lowlevel.ParkingLot()
@@ -85,9 +88,9 @@ class Freshness:
         self._ended = True
         self._news.unpark_all()
 
-    def deny(self, why: str) -> None:
+    def deny(self, why: str, number: int = errno.EACCES) -> None:
         """End all waits until the next confirmed reply, because access is denied."""
-        self.denied = why
+        self.denied, self.denied_errno = why, number
         self.invalidate()
         self._news.unpark_all()
 

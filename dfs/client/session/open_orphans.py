@@ -32,7 +32,7 @@ async def query_open_orphans(state: SessionState, seq: int) -> OpenOrphans | Non
         except UnknownMethod:
             return None
         except DfsError as e:
-            state.check()
+            state.check_may_wait()
             if state.clock.monotonic() > give_up:
                 raise router.no_quorum(state.deadline, e) from e
             attempt += 1

@@ -286,9 +286,10 @@ class VolumeRouter:
     def no_quorum(self, deadline: float, last: DfsError | None = None) -> VolumeSilent:
         """The error to raise after `deadline` seconds without a confirmed reply."""
         replicas = ", ".join(map(self._cluster.get_map().name_of, self.replicas()))
+        waited = f" for {deadline:g} s" if deadline < inf else ""
         error = VolumeSilent(
             f"no quorum for volume {self._volume.hex()}: none of its replicas ({replicas}) gave a"
-            f" confirmed answer for {deadline:g} s; `dfs cluster status` shows which are up"
+            f" confirmed answer{waited}; `dfs cluster status` shows which are up"
             + (f"; last: {last}" if last else ""),
             errno.EIO,
         )

@@ -15,7 +15,7 @@ import trio
 
 from dfs.base import ids
 from dfs.client.connect import Cluster
-from dfs.client.session import closing
+from dfs.client.session import closing, outages
 from dfs.client.session.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.committer import Committer
@@ -42,7 +42,8 @@ from dfs.volume.tree import Missing
 from dfs.volume.view import NodeCache, Txn, View
 
 T = TypeVar("T")
-DEADLINE = 30.0  # seconds until an operation fails with EIO
+DEADLINE = outages.DEADLINE
+STALLED_REQUEST = 3.0  # seconds after which an unanswered request suggests an outage
 
 
 class Session(OldSessionNames):
@@ -74,6 +75,7 @@ class Session(OldSessionNames):
         `mode` is "rw", "ro" or "rwx" (exclusive); `force` closes the sessions that block "rwx".
         `delegate` lets a busy session request leases. `nodes` caches tree nodes.
         `succession` names the sessions of a dead process that this one replaces.
+        An infinite `deadline` makes the session *hard*: it waits out outages.
         """
         state = SessionState(cluster, volume, mode, deadline, succession or SessionRecovery())
         self._state = state
@@ -96,6 +98,8 @@ class Session(OldSessionNames):
         self.exclusive = state.exclusive
         self.delegates = delegate
         self.deadline = deadline
+        self.hard = state.hard
+        self.retrier = state.retrier
         self._clock = cluster.clock
         self._feed = self._follower.feed
         self._freshness = state.freshness
@@ -140,6 +144,26 @@ class Session(OldSessionNames):
     def lose(self, why: str, generation: int = 0) -> None:
         """COMPAT(0.1): see `SessionState.lose`."""
         self._state.lose(why, generation)
+
+    def give_up(self, why: str) -> None:
+        """See `SessionState.give_up`."""
+        self._state.give_up(why)
+
+    @property
+    def gave_up(self) -> bool:
+        """Whether `give_up` was called."""
+        return self._state.gave_up
+
+    @property
+    def in_outage(self) -> bool:
+        """Whether the session is hard, and its operations may be waiting for the cluster."""
+        patience = LEASE_SECONDS if self._watcher.sparse else STALLED_REQUEST
+        needs_leader = self._freshness.limit < inf
+        return self.hard and (
+            (needs_leader and self._freshness.journal_age > patience)
+            or self.retrier.longest_wait > STALLED_REQUEST
+            or bool(self.disk_full_reason)
+        )
 
     def end_on_loss(self) -> None:
         """Let all operations fail when the session is lost, instead of replacing it."""

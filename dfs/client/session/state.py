@@ -3,6 +3,7 @@
 import errno
 import logging
 from enum import Enum, auto
+from math import inf
 from typing import TYPE_CHECKING, Any
 
 from dfs.base.gc_epochs import gc_epoch_of
@@ -12,6 +13,7 @@ from dfs.client.session.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
+from dfs.client.session.outages import OutageRetrier
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease
@@ -36,6 +38,7 @@ class SessionPhase(Enum):
     | OPEN    | `lose`           | OPENING, or ENDED if it is exclusive or `single_use`    |
     | OPEN    | `start_closing`  | CLOSING                                                 |
     | CLOSED  | `begin`          | CLOSING: an open request that was in flight succeeded   |
+    | any     | `give_up`        | ENDED                                                   |
     | any     | `volume_deleted` | ENDED                                                   |
     """
 
@@ -63,6 +66,8 @@ class SessionState:
         self.exclusive = mode == "rwx"
         self.mode = "rw" if self.exclusive else mode
         self.deadline = deadline
+        self.hard = deadline == inf
+        self.retrier = OutageRetrier(hard=self.hard, check=self.check_may_wait)
         self.recovery = recovery
         self.router = VolumeRouter(cluster, volume)
         self.freshness = Freshness(cluster.clock)
@@ -74,6 +79,7 @@ class SessionState:
         # Written by the methods of this class, which any task may call.
         self._enter(SessionPhase.OPENING)
         self.end_reason = ""
+        self.gave_up = False
         self.single_use = False  # see `Session.end_on_loss`
         self.stranded: StrandedChanges | None = None  # in OPENING, until `reintegrate` returns
         self.incomplete_reintegrations = 0
@@ -170,15 +176,35 @@ class SessionState:
         self._forget_stranded()
         self.hooks.notify_fenced(True, set())
 
+    def give_up(self, why: str) -> None:
+        """End the session for good. All waits fail, and changes that are not durable are lost."""
+        self.single_use = self.gave_up = True
+        self.lose(why)
+        self._end(why)
+        self._forget_stranded()
+        self.hooks.notify_fenced(True, set())
+
     def _end(self, why: str) -> None:
         self._enter(SessionPhase.ENDED)
         self.end_reason = why
         self.freshness.end()
+        self.retrier.abort()
 
     def check(self) -> None:
         """Raise `FsError` EIO in the phase ENDED."""
         if self.end_reason:
             raise FsError(self.end_reason, errno.EIO) from self._deletion
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether a hard session must not wait, because the cluster answers and refuses it."""
+        return self.hard and bool(self.freshness.denied)
+
+    def check_may_wait(self) -> None:
+        """Raise `FsError` if the session has ended for good, or `is_refused`."""
+        self.check()
+        if self.is_refused:
+            raise FsError(self.freshness.denied, self.freshness.denied_errno)
 
     def note_gc_cycle(self, number: int) -> None:
         """Record that this GC cycle has begun in the volume."""
@@ -201,7 +227,7 @@ class SessionState:
         if not await freshness.wait(give_up, began):
             self.check()
             if freshness.denied:
-                raise FsError(freshness.denied, errno.EACCES)
+                raise FsError(freshness.denied, freshness.denied_errno)
             raise self.router.no_quorum(self.deadline)
 
 

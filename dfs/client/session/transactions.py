@@ -67,7 +67,7 @@ class TransactionRunner:
     ) -> T:
         """See `Session.transact`."""
         lease = self._lease
-        give_up = 0.0
+        give_up = stale_at = 0.0
         conflicts = 0
         while True:
             if self._subtrees.own:
@@ -77,8 +77,9 @@ class TransactionRunner:
             if not self._freshness.is_fresh:
                 give_up = give_up or self._clock.monotonic() + self._state.deadline
                 # The leader validates reads of an older view, but a lease must be valid right now.
-                began = None if lease.held else give_up - self._state.deadline
-                await self._state.wait_fresh(give_up, began)
+                stale_at = stale_at or self._clock.monotonic()
+                began = stale_at if self._state.hard else give_up - self._state.deadline
+                await self._state.wait_fresh(give_up, None if lease.held else began)
                 if lease.held and not self._freshness.is_fresh:
                     continue
                 if self._subtrees.own and self._freshness.age <= FRESH_SECONDS:

@@ -11,6 +11,7 @@ Watches cannot keep the view fresh when the leader is slow, and those of idle se
 its CPU time from busy ones. A session then sends fewer and longer watches and refreshes on demand.
 """
 
+import errno
 import logging
 from collections.abc import Sequence
 from typing import Any, NamedTuple
@@ -22,11 +23,13 @@ from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
+from dfs.client.session.outages import DEADLINE
 from dfs.client.session.quick_look import QuickLook
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
 from dfs.client.session.state import SessionPhase, SessionState
 from dfs.errors import (
+    Corrupt,
     DeadlineExceeded,
     DfsError,
     Fenced,
@@ -84,6 +87,7 @@ class Watcher:
         self._mode = "rwx" if state.exclusive else state.mode
         self._clock = state.clock
         self._nonce = b""  # of an open request whose outcome is still unknown
+        self._failing_since: float | None = None  # with errors that no outage explains
         self._unknown_until = dict.fromkeys(("vol.tail", "vol.follow"), float("-inf"))
 
     # ------------------------------------------------------------------ opening
@@ -167,6 +171,7 @@ class Watcher:
             except (NotFound, InvalidArgument, Fenced):
                 raise
             except DfsError as e:
+                state.check()
                 if isinstance(e, UnknownMethod) and method == "vol.succeed":
                     method, args = "vol.open", args[:-1]  # It waits for the predecessors to expire.
                     continue
@@ -202,17 +207,19 @@ class Watcher:
                 except DfsError as e:
                     volume = state.volume.hex()
                     log.warning("volume %s cannot be opened again: %s", volume, e)
+                    self._note_lasting_error(e)
                     await trio.sleep(DENIED_PAUSE if self._note_denial(e) else 1)
                 continue
             generation = state.generation
             try:
                 await self._watch_once(long=timed_out and attempt > 1)
-                attempt = 0
+                attempt, self._failing_since = 0, None
             except Fenced as e:
                 state.lose(str(e), generation)
             except DfsError as e:
                 log.debug("watch of volume %s: %s", state.volume.hex(), e)
                 attempt, timed_out = attempt + 1, isinstance(e, DeadlineExceeded)
+                self._note_lasting_error(e)
                 if self._note_denial(e):
                     await trio.sleep(DENIED_PAUSE)
                 await state.router.back_off(attempt)
@@ -252,6 +259,20 @@ class Watcher:
         if denied:
             self._state.freshness.deny(str(error))
         return denied
+
+    def _note_lasting_error(self, error: DfsError) -> None:
+        """Fail the callers of a hard session as a deadline would, unless the cause is an outage.
+
+        Other causes are an exclusive session that has taken over, or a lost part of the tree.
+        """
+        state, now = self._state, self._clock.monotonic()
+        if not (state.hard and isinstance(error, InUse | FsError | Corrupt | Forbidden)):
+            self._failing_since = None
+        elif self._failing_since is None:
+            self._failing_since = now
+        elif now > self._failing_since + DEADLINE:
+            state.freshness.deny(str(error), errno.EIO)
+            state.lease.notify_change()
 
     async def serve_refreshes(self) -> None:
         """Serve the callers of `Freshness.request_refresh`, until cancelled."""

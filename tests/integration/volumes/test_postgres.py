@@ -14,6 +14,7 @@ import subprocess
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -132,6 +133,42 @@ def test_pgbench_survives_kills_of_the_server_and_of_a_storage_node(cluster, ser
     cluster.mount("pg", pg.data, "--exclusive")
     pg.start()
     pg.check(acknowledged)
+    pg.stop()
+
+
+@pytest.mark.parametrize("options", [("--hard", "--survive")])
+@pytest.mark.parametrize(
+    "seconds", [pytest.param(35, marks=pytest.mark.full), pytest.param(180, marks=pytest.mark.slow)]
+)
+def test_pgbench_on_a_hard_mount_waits_out_the_loss_of_all_nodes(cluster, server, seconds):
+    pg = server
+    pg.run("pgbench", "-i", "-s", SCALE)
+    pg.sql("CREATE EXTENSION amcheck; CREATE TABLE acked (w int, n int, PRIMARY KEY (w, n))")
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(pg.run, "pgbench", "-n", "-c", CLIENTS, "-t", 40, "--rate", 20)
+        history = "SELECT count(*) FROM pgbench_history"
+        wait_until(lambda: int(pg.sql(history)) > 10, 60, "pgbench commits")
+        for node in cluster.nodes:
+            cluster.kill(node)
+        try:
+            insert = pool.submit(pg.sql, "INSERT INTO acked VALUES (0, 0)")
+            checkpoint = pool.submit(pg.sql, "CHECKPOINT")
+            time.sleep(seconds)
+            assert not any(call.done() for call in (load, insert, checkpoint)), pg.log()
+        finally:
+            cluster.up()
+    insert.result()
+    checkpoint.result()
+    assert "number of failed transactions: 0 " in load.result().stdout
+    assert int(pg.sql(history)) == CLIENTS * 40
+    assert not re.search("PANIC|ERROR|Input/output", pg.log()), pg.log()
+
+    pg.stop()
+    cluster.umount(pg.data)
+    cluster.mount("pg", pg.data, "--exclusive")
+    pg.start()
+    pg.check({(0, 0)})
+    assert int(pg.sql(history)) == CLIENTS * 40
     pg.stop()
 
 

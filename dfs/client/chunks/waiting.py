@@ -1,0 +1,69 @@
+"""The chunk store of a hard session, which waits while chunkservers are unreachable."""
+
+from collections.abc import Iterable
+from functools import partial
+
+import trio
+
+from dfs.base.codec import Buffer
+from dfs.client.chunks.store import ChunkStore, PreparedChunk
+from dfs.client.session.outages import OutageRetrier
+from dfs.env import Buffers
+
+
+class WaitingChunkStore:
+    """A `ChunkStore` that repeats the requests of `inner` during an outage."""
+
+    def __init__(self, inner: ChunkStore, retrier: OutageRetrier) -> None:
+        self.inner = inner
+        self.threads = inner.threads
+        self._call = retrier.call
+
+    @property
+    def encrypts(self) -> bool:
+        """See `ChunkStore`."""
+        return self.inner.encrypts
+
+    async def run(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """See `ChunkStore`."""
+        await self.inner.run(task_status=task_status)
+
+    async def prepare(self, data: Buffers) -> PreparedChunk:
+        """See `ChunkStore`."""
+        return await self.inner.prepare(data)
+
+    async def put_prepared(
+        self, prepared: PreparedChunk, *, durable: bool = False, least: int = 0
+    ) -> int:
+        """Wait until a write quorum has the chunk. A full disk is still an error."""
+        put = partial(self.inner.put_prepared, prepared, durable=durable, least=least)
+        return await self._call(put)
+
+    async def renew(self, ids: Iterable[bytes], *, least: int = 0) -> list[int]:
+        """See `ChunkStore`. The caller reads and puts what was not renewed, and waits there."""
+        return await self.inner.renew(ids, least=least)
+
+    async def keep_stripe(self, stripe_id: bytes, *, least: int = 0) -> int:
+        """Wait until enough fragments are renewed."""
+        return await self._call(partial(self.inner.keep_stripe, stripe_id, least=least))
+
+    async def sync(self) -> None:
+        """Wait until all chunks are durable."""
+        await self._call(self.inner.sync)
+
+    async def read(self, chunk_id: bytes, offset: int, length: int) -> Buffer:
+        """Wait for the bytes, as long as an unreachable server may have them."""
+        return await self._call(partial(self.inner.read, chunk_id, offset, length))
+
+    def read_nowait(self, chunk_id: bytes, offset: int, length: int) -> Buffer | None:
+        """See `ChunkStore`."""
+        return self.inner.read_nowait(chunk_id, offset, length)
+
+    def statistics(self) -> dict[str, int]:
+        """See `ChunkStore`."""
+        return self.inner.statistics()
+
+
+def without_waiting(store: ChunkStore) -> ChunkStore:
+    """Return a store whose requests fail during an outage."""
+    return store.inner if isinstance(store, WaitingChunkStore) else store

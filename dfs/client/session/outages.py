@@ -1,0 +1,83 @@
+"""Waiting out outages in a *hard* session, which is one whose deadline is infinite.
+
+Requests to the leader are resent until the deadline anyway. This module repeats the other requests,
+for tree nodes and chunks, which are idempotent because their content names them.
+"""
+
+import errno
+import logging
+from collections.abc import Awaitable, Callable
+from itertools import count
+from typing import TypeVar
+
+import trio
+
+from dfs.base.backoff import backoff
+from dfs.errors import (
+    Busy,
+    Corrupt,
+    DeadlineExceeded,
+    FsError,
+    NoQuorum,
+    NotHome,
+    StaleEpoch,
+    Unreachable,
+)
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+DEADLINE = 30.0  # seconds until an operation fails with EIO, unless the session is hard
+# These errors prove nothing about the data, unlike `NotFound`, which every server has confirmed.
+OUTAGE_ERRORS = (NoQuorum, Unreachable, DeadlineExceeded, Busy, StaleEpoch, NotHome)
+PAUSE = (0.1, 2.0)  # seconds between attempts: the first and the longest
+# A server quarantines a corrupt copy, so a later attempt shows whether a good one is only away.
+CORRUPT_ATTEMPTS = 5
+
+
+class OutageRetrier:
+    """Repeats the idempotent requests of a hard session. Other sessions make one attempt."""
+
+    def __init__(self, *, hard: bool, check: Callable[[], None]) -> None:
+        """`check` raises `FsError` if further attempts are pointless."""
+        self._hard = hard
+        self._check = check
+        self._running: dict[trio.CancelScope, float] = {}  # with their start, the oldest first
+        self._next_warning = float("-inf")
+
+    @property
+    def longest_wait(self) -> float:
+        """Seconds since the oldest unfinished request began; 0 if there is none."""
+        return next((trio.current_time() - began for began in self._running.values()), 0.0)
+
+    async def call(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `request`, or raise its first error that is not an outage."""
+        if not self._hard:
+            return await request()
+        with trio.CancelScope() as scope:
+            self._running[scope] = trio.current_time()
+            try:
+                return await self._repeat(request)
+            finally:
+                del self._running[scope]
+        raise FsError("the client has stopped waiting for the cluster", errno.EIO)
+
+    async def _repeat(self, request: Callable[[], Awaitable[T]]) -> T:
+        attempts, corrupt = count(), count(1)
+        while True:
+            try:
+                return await request()
+            except Corrupt:
+                if next(corrupt) == CORRUPT_ATTEMPTS:
+                    raise
+            except OUTAGE_ERRORS as e:
+                self._check()
+                if trio.current_time() >= self._next_warning:
+                    self._next_warning = trio.current_time() + 2 * DEADLINE
+                    log.warning("waiting for the cluster: %s", e)
+            await trio.sleep(backoff(next(attempts), *PAUSE))
+
+    def abort(self) -> None:
+        """Fail the unfinished requests with EIO."""
+        for scope in self._running:
+            scope.cancel()

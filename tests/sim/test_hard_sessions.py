@@ -1,0 +1,229 @@
+"""Hard sessions wait out outages of a whole cluster, in virtual time."""
+
+import contextlib
+import errno
+from math import inf
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.ids import ROOT_INO
+from dfs.client.data import dirty
+from dfs.client.data.filelocks import LockClaim
+from dfs.client.session.checkpoints import force_checkpoint
+from dfs.cluster.map import CHUNK
+from dfs.errors import FsError
+from dfs.testing.clusters.whole_cluster import make_whole_cluster
+from dfs.testing.simulator.disk import SimDisk
+
+CLIENTS = ("a", "b")
+OUTAGES = ("power", "followers", "chunkservers", "network", "clients")
+LOCK = LockClaim(1, flock=True)
+
+
+@contextlib.asynccontextmanager
+async def cluster_with_volume(seed=1):
+    async with make_whole_cluster(Random(seed), delay=(0.005, 0.02)) as world:
+        await world.create_volume("v")
+        yield world
+
+
+def mount(world, name, **options):
+    return world.filesystem(world.connect(name), "v", **{"deadline": inf} | options)
+
+
+async def outage(world, kind, seconds, leader=None):
+    machines = [machine.names() for machine in world.machines]
+    if kind == "chunkservers":
+        world.network.partition([CLIENTS, [chunkserver for _, chunkserver in machines]])
+    elif kind == "network":
+        world.network.partition([CLIENTS, *machines])
+    elif kind == "clients":
+        world.network.partition([CLIENTS, [name for names in machines for name in names]])
+    else:
+        for machine in world.machines:
+            if kind == "power" or machine.number != leader:
+                machine.crash()
+    await trio.sleep(seconds)
+    world.network.heal()
+    for machine in world.machines:
+        if not machine.up:
+            await machine.start()
+
+
+async def content(fs, name, parent=ROOT_INO):
+    handle = await fs.open((await fs.lookup(parent, name)).ino)
+    try:
+        return bytes(await fs.read(handle, 0, 1 << 24))
+    finally:
+        await fs.release(handle)
+
+
+async def put(fs, name, data):
+    _, handle = await fs.create(ROOT_INO, name, 0o644)
+    await fs.write(handle, 0, data)
+    await fs.fsync(handle)
+    await fs.release(handle)
+
+
+async def work(fs, name, random, stop, written):
+    """Run operations that fail or leave traces if they are repeated, and count under a lock."""
+    home = (await fs.mkdir(ROOT_INO, name, 0o755)).ino
+    _, log = await fs.create(home, b"log", 0o644)
+    counter = await fs.open((await fs.lookup(ROOT_INO, b"counter")).ino, writable=True)
+    while not stop.is_set():
+        written.append(random.randbytes(random.choice((10, 20_000))))
+        await fs.append(log, written[-1])
+        await fs.mkdir(home, b"new", 0o755)
+        await fs.rename(home, b"new", home, b"%d" % len(written))
+        if random.random() < 0.5:
+            await fs.fsync(log)
+        await fs.lock(counter, LOCK)
+        value = int(bytes(await fs.read(counter, 0, 20)))
+        await trio.sleep(random.uniform(0, 0.3))
+        await fs.write(counter, 0, b"%d" % (value + 1))
+        await fs.unlock(counter, LOCK)
+
+
+async def run_through_outage(seed, kind, modes, seconds, deadline=inf):
+    random, stop, written = Random(seed), trio.Event(), {}
+    async with cluster_with_volume(seed) as world:
+        async with contextlib.AsyncExitStack() as stack:
+            mounts = [
+                await stack.enter_async_context(mount(world, name, mode=mode, deadline=deadline))
+                for name, mode in zip(CLIENTS, modes, strict=False)
+            ]
+            await put(mounts[0], b"counter", b"0")
+            async with trio.open_nursery() as nursery:
+                for fs, name in zip(mounts, (b"a", b"b"), strict=False):
+                    nursery.start_soon(work, fs, name, random, stop, written.setdefault(name, []))
+                await trio.sleep(random.uniform(0.5, 4))
+                await outage(world, kind, seconds, mounts[0].session.statistics()["owner"])
+                nursery.cancel_scope.relative_deadline = 90
+                await trio.sleep(2)
+                stop.set()
+            assert not nursery.cancel_scope.cancelled_caught, "the operations did not resume"
+            assert [fs.session.generation for fs in mounts] == [1] * len(modes)
+        async with mount(world, "reader", mode="ro") as fs:
+            assert int(await content(fs, b"counter")) == sum(map(len, written.values()))
+            for name, records in written.items():
+                home = await fs.lookup(ROOT_INO, name)
+                assert home.nlink == 2 + len(records)
+                assert await content(fs, b"log", home.ino) == b"".join(records)
+
+
+async def test_an_exclusive_session_waits_out_a_power_cut():
+    await run_through_outage(1, "power", ["rwx"], 180)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", OUTAGES)
+async def test_two_sessions_keep_their_locks_and_apply_each_operation_once(kind):
+    await run_through_outage(2, kind, ["rw", "rw"], 70)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("modes", ["rwx", "rw", "rw rw"])
+@pytest.mark.parametrize("kind", OUTAGES)
+@pytest.mark.parametrize("seed", range(10))
+async def test_outages_of_all_kinds_and_lengths(seed, kind, modes):
+    await run_through_outage(seed, kind, modes.split(), (16, 35, 70, 200, 700)[seed % 5])
+
+
+@pytest.mark.slow
+async def test_an_outage_that_is_longer_than_the_life_of_an_idle_session():
+    await run_through_outage(1, "power", ["rwx"], 25 * 3600)
+
+
+@pytest.mark.full
+async def test_the_same_workload_fails_with_a_deadline():
+    with pytest.raises(ExceptionGroup) as caught:
+        await run_through_outage(1, "power", ["rwx"], 180, deadline=30)
+    assert caught.group_contains(FsError)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("cached_tree", [False, True])
+async def test_a_read_waits_for_tree_nodes_and_chunks(cached_tree):
+    data = Random(1).randbytes(100_000)
+    async with cluster_with_volume() as world:
+        async with mount(world, "a") as fs:
+            await put(fs, b"file", data)
+        await force_checkpoint(fs.session.cluster, fs.session.volume)
+        async with mount(world, "b", mode="rwx") as fs:
+            await fs.lookup(ROOT_INO, b"file")
+            if not cached_tree:
+                fs.session.shrink_nodes(0)
+            world.nursery.start_soon(outage, world, "power" if not cached_tree else OUTAGES[2], 70)
+            await trio.sleep(0.001)
+            assert await content(fs, b"file") == data
+
+
+@pytest.mark.full
+async def test_lost_data_gives_eio_once_all_servers_have_answered():
+    async with cluster_with_volume() as world:
+        async with mount(world, "a") as fs:
+            await put(fs, b"file", Random(1).randbytes(100_000))
+        async with mount(world, "b") as fs:
+            for machine in world.machines:
+                machine.crash()
+                machine.disks[CHUNK] = SimDisk(Random(1))
+            await outage(world, "power", 1)
+            with trio.fail_after(30), pytest.raises(FsError) as caught:
+                await content(fs, b"file")
+            assert caught.value.errno == errno.EIO
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["rwx", "rw"])
+async def test_a_session_is_fenced_when_another_has_taken_over(mode):
+    async with cluster_with_volume() as world:
+        with trio.CancelScope() as crash:
+            async with mount(world, "a", mode=mode) as old:
+                await put(old, b"file", b"synced")
+                handle = await old.open((await old.lookup(ROOT_INO, b"file")).ino, writable=True)
+                world.network.isolate("a")
+                await old.write(handle, 0, b"zombie")
+                await trio.sleep(16)
+                async with mount(world, "b", mode="rwx") as new:
+                    world.network.heal()
+                    with trio.fail_after(60), pytest.raises(FsError) as caught:
+                        await old.fsync(handle)
+                    assert caught.value.errno == errno.EIO
+                    assert await content(new, b"file") == b"synced"
+                crash.cancel()
+
+
+async def test_writers_block_at_the_limit_and_closing_names_the_lost_file(monkeypatch):
+    monkeypatch.setattr(dirty, "MAX_DIRTY", 100_000)
+
+    async def write_during_outage(world):
+        async with mount(world, "a") as fs:
+            await put(fs, b"synced", b"data")
+            _, handle = await fs.create(ROOT_INO, b"unsynced", 0o644)
+            await fs.fsync(handle)
+            for machine in world.machines:
+                machine.crash()
+            with trio.move_on_after(60):
+                for _ in range(10):
+                    await fs.append(handle, bytes(30_000))
+            sizes.append(fs.files.dirty.size)
+
+    sizes = []
+    async with cluster_with_volume() as world:
+        with trio.fail_after(100), pytest.raises(FsError, match="were lost in /unsynced:"):
+            await write_during_outage(world)
+    assert sizes == [120_000]
+
+
+async def test_the_append_of_a_killed_program_is_committed_once():
+    async with cluster_with_volume() as world, mount(world, "a", delegate=False) as fs:
+        _, handle = await fs.create(ROOT_INO, b"log", 0o644)
+        await fs.append(handle, b"once")
+        world.network.isolate("a")
+        with trio.move_on_after(2):
+            await fs.fsync(handle)
+        world.network.heal()
+        await fs.fsync(handle)
+        assert await content(fs, b"log") == b"once"
