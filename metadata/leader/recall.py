@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 RECALL_WAIT = 1.0  # seconds that a request waits; shorter than a forwarding replica's timeout
 POLL_INTERVAL = 1.0  # seconds between checks of a recalled lease
 RETRY_DELAY = 1.0  # seconds after a revocation that failed
+OUTAGE = 10.0  # seconds without any request; a client that can reach the leader is never that quiet
 MAX_SUCCEEDED = 100  # succeeded sessions; their requests wait for only a few seconds
 
 Need = tuple[Ino, Ino, int]  # the root of a lease, the inode that is wanted or 0, a `LeaseNeed`
@@ -69,14 +70,23 @@ class LeaseRecall:
         self._report_notified: dict[SessionId, bool] = {}  # must report locks -> was notified
         self._revoking: set[SessionId] = set()  # holders that `_revoke_when_due` watches
         self._ended = False
+        self._contact_at = self._wanted_at = clock.monotonic()  # the last request, and recall
 
     def touch(self, sid: SessionId) -> None:
         """Record that a request of the session arrived or is being answered."""
-        self.timers.touch(sid, self._clock.monotonic())
+        self.timers.touch(sid, self._note_contact(sid))
 
     def heartbeat(self, sid: SessionId) -> None:
         """Like `touch`, for a passive watch."""
-        self.timers.heartbeat(sid, self._clock.monotonic())
+        self.timers.heartbeat(sid, self._note_contact(sid))
+
+    def _note_contact(self, sid: SessionId) -> float:
+        """Return the time. The first session to return from an outage must not evict the others."""
+        now = self._clock.monotonic()
+        if now - self._contact_at > OUTAGE and self.timers.last_seen_ago(sid, now) is not None:
+            self.timers.restart(now)
+        self._contact_at = now
+        return now
 
     def succeeded(self, sid: SessionId) -> None:
         """Record that `sid` has a successor, whose lease its late requests must not recall."""
@@ -283,7 +293,7 @@ class LeaseRecall:
         return 0 if session is None else session.no
 
     def _recall(self, rows: Iterable[Lease], by: SessionId = 0, want: Ino = 0) -> None:
-        now = self._clock.monotonic()
+        now = self._wanted_at = self._clock.monotonic()
         for row in rows:
             holder = row.sid
             if self.timers.begin_recall(row, self._progress(holder), now, by, want):
@@ -301,6 +311,8 @@ class LeaseRecall:
             while not self._ended and (recall := timers.recalls.get(holder)) is not None:
                 now = self._clock.monotonic()
                 due = timers.revoke_delay(holder, self._progress(holder), now)
+                if now - max(self._contact_at, self._wanted_at) > OUTAGE:
+                    due = POLL_INTERVAL  # The client that wanted the lease is cut off too.
                 if due > 0:
                     # The minimum ensures that the clock advances, or this loop would spin.
                     await trio.sleep(min(max(due, 0.001), POLL_INTERVAL))

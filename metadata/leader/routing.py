@@ -49,6 +49,7 @@ from dfs.metadata.leader.control import MAX_SESSIONS
 from dfs.metadata.leader.deletion import answer_for_deleted
 from dfs.metadata.leader.foreign import UnusedSessionIds
 from dfs.metadata.leader.inspection import VolumeInspector
+from dfs.metadata.leader.recall import OUTAGE
 from dfs.metadata.leader.replay import rpc_sealer
 from dfs.metadata.leader.replica import VolumeReplica
 from dfs.metadata.leader.requests import Open
@@ -166,9 +167,21 @@ class VolumeDispatcher:
                     # Every replica needs its service, which trims the journal after checkpoints.
                     service = self._find(volume)
                     if service is not None:
+                        self._excuse_sessions(service, frozen=False)
                         service.tick(self._env.clock.monotonic())
                         self._ticks.visit_at(volume, service.next_tick())
+                asleep_at = self._env.clock.monotonic()
                 await trio.sleep(TICK)
+                if self._env.clock.monotonic() - asleep_at > OUTAGE / 2:
+                    for service in self._services.values():
+                        self._excuse_sessions(service, frozen=True)
+
+    def _excuse_sessions(self, service: VolumeService, *, frozen: bool) -> None:
+        """Restart the sessions' timeouts if this leader was frozen, or is cut off."""
+        if (term := service.replica.term) is not None:
+            members = service.replica.journal.members
+            if frozen or 2 * sum(map(self._is_up, members)) <= len(members):
+                term.recall.timers.restart(self._env.clock.monotonic())
 
     def handlers(self) -> dict[str, Handler]:
         """The methods `vol.*`."""

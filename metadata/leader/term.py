@@ -22,7 +22,7 @@ import trio
 
 from dfs.base.clock import Clock
 from dfs.base.ids import SYSTEM_VOLUME, SessionId
-from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NotHome
+from dfs.errors import Busy, DfsError, DiskFull, Fenced, InvalidArgument, NoQuorum, NotHome
 from dfs.metadata.journal.host import JournalHandle
 from dfs.metadata.leader.batches import Answer
 from dfs.metadata.leader.core import LeaderCore
@@ -137,6 +137,9 @@ class LeaderTerm:
             await self._journal.confirm(self._quorum.stretch(CONFIRM_TIMEOUT))
         except NotHome as e:
             self.end(str(e))
+        except NoQuorum:  # No session can renew or return its leases now.
+            self.recall.timers.restart(self._clock.monotonic())
+            raise
         finally:
             # A timeout counts too.  Waiting longer here delays no failover: callers decide on that.
             self._quorum.note(self._clock.monotonic() - began)

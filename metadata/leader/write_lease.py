@@ -131,6 +131,7 @@ class LeaseTimers:
     __slots__ = (
         "_backoff",
         "_calm_at",
+        "_excused_at",
         "_last_seen",
         "_not_before",
         "_passive",
@@ -143,7 +144,7 @@ class LeaseTimers:
 
     def __init__(self, now: float) -> None:
         """Start a term. Any session may have contacted the previous leader a moment ago."""
-        self.since = now
+        self.since = self._excused_at = now
         self.recalls: dict[SessionId, Recall] = {}  # by holder
         self._last_seen: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.
@@ -153,6 +154,12 @@ class LeaseTimers:
         self._not_before = self._subtrees_from = now
         self._backoff = BACKOFF_MIN
         self._calm_at = now
+
+    def restart(self, now: float) -> None:
+        """Give all sessions their full time again, as a new term does. That is always safe."""
+        self._excused_at = now
+        for holder in self.recalls:
+            self.restart_recall(holder, now)
 
     def touch(self, sid: SessionId, now: float) -> None:
         """Record that a request of the session arrived or was answered."""
@@ -183,7 +190,10 @@ class LeaseTimers:
         return None if at is None else now - at
 
     def idle_time(self, sid: SessionId, now: float) -> float:
-        """Seconds since the session's last request, or since the start of the term."""
+        """Seconds since the session's last request, the start of the term, or `restart`."""
+        return min(self._silence(sid, now), now - self._excused_at)
+
+    def _silence(self, sid: SessionId, now: float) -> float:
         return now - max(self.since, self._last_seen.get(sid, self.since))
 
     def grant_delay(
@@ -202,7 +212,7 @@ class LeaseTimers:
             if not exclusive and (active_at := self._passive.get(other)) is not None:
                 wait = max(wait, active_at + IDLE_BEFORE_GRANT - now)
             else:
-                wait = max(wait, SESSION_TIMEOUT - self.idle_time(other, now))
+                wait = max(wait, SESSION_TIMEOUT - self._silence(other, now))
         return max(0.0, wait)
 
     def may_grant_subtree(self, root: Ino, others: Iterable[SessionId], now: float) -> bool:
@@ -211,7 +221,7 @@ class LeaseTimers:
             return False
         if any(root in recall.roots for recall in self.recalls.values()):
             return False
-        return all(o in self._passive or self.idle_time(o, now) > SESSION_TIMEOUT for o in others)
+        return all(o in self._passive or self._silence(o, now) > SESSION_TIMEOUT for o in others)
 
     def pause_subtree_grants(self, now: float) -> None:
         """Grant no subtree lease for a moment, because a request waits for all of them to end."""

@@ -16,8 +16,9 @@ from dfs.errors import DfsError
 from dfs.mountservice.client import MountRequest
 from dfs.system.mountinfo import mounts_at
 from tests.support.services.mountservice import Service
+from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.mount, pytest.mark.full]
+pytestmark = pytest.mark.mount
 
 WRITER = """
 import os, signal, sys
@@ -52,6 +53,31 @@ def service(cluster, tmp_path):
         service.close()
 
 
+@pytest.mark.full
+def test_a_waiting_program_can_be_killed_and_a_forced_unmount_keeps_its_writes(cluster, tmp_path):
+    cluster.dfs("volume", "create", "v")
+    where = cluster.mount("v", tmp_path / "m", "--hard", "--transport=kernel")
+    patient, killed, idle = (start_writer(where / name) for name in ("patient", "killed", "idle"))
+    for node in cluster.nodes:
+        cluster.kill(node)
+    patient.stdin.close()
+    killed.stdin.close()
+    position = Path(f"/proc/{killed.pid}/fdinfo/3")
+    wait_until(lambda: position.read_text().split()[1] == str(len(WRITTEN)), 30, "the write")
+    patient.send_signal(signal.SIGUSR1)
+    killed.terminate()
+    assert killed.wait(30) == -signal.SIGTERM
+    assert patient.poll() is None
+    cluster.up()
+    assert patient.wait(60) == 0
+    cluster.dfs("umount", "--force", where)
+    idle.stdin.close()
+    assert idle.wait(30) == 1
+    for name in ("patient", "killed"):
+        assert cluster.dfs("cat", f"v:/{name}").stdout.encode() == WRITTEN
+
+
+@pytest.mark.slow
 def test_programs_wait_can_be_killed_and_mounts_can_be_ended(cluster, service, tmp_path):
     """One outage serves all cases, because it has to outlast several timeouts."""
     kinds = {
