@@ -1,5 +1,8 @@
 """The pages about the whole cluster: the overview with its checks, the nodes and the events."""
 
+from collections import Counter
+from typing import Any
+
 from starlette.responses import RedirectResponse, Response
 
 from dfs.admin.status import by_owner
@@ -9,8 +12,38 @@ from dfs.dashboard.visit import PageVisit
 from dfs.errors import InvalidArgument, NotFound
 from dfs.monitor import mutes
 from dfs.monitor.codes import CODES
+from dfs.monitor.report import ClusterReport, VolumeCondition
 
 MUTE_DURATIONS = ("1 hour", "8 hours", "1 day", "1 week")
+_VERDICTS = ("is healthy", "needs attention", "has a serious problem")
+
+
+def _is_up(members: list[dict[str, Any]]) -> bool:
+    """Whether a node's metadata daemon answers, or any of its disks if it has only disks."""
+    daemons = [member["roles"]["metadata"] for member in members if "metadata" in member["roles"]]
+    return any(d["up"] for d in daemons or [m["roles"]["chunkserver"] for m in members])
+
+
+def _count_states(report: ClusterReport) -> dict[VolumeCondition, int]:
+    """The number of volumes in each state that occurs, the worst first."""
+    counts = Counter(volume.health.state for volume in report.volumes if volume.state == "created")
+    return {state: counts[state] for state in VolumeCondition if counts[state]}
+
+
+def _headline(report: ClusterReport, states: dict[VolumeCondition, int]) -> str:
+    """Name the worst state of any volume, even if its check is muted, or else the verdict."""
+    total = sum(states.values())
+    for state, count in states.items():
+        if state not in (VolumeCondition.HEALTHY, VolumeCondition.UNKNOWN):
+            which = f"{count:,} of {total:,} volumes" if total > 1 else "The volume"
+            return f"{which} {'is' if count == 1 else 'are'} {state}"
+    if not report.status["available"] and VolumeCondition.HEALTHY not in states:
+        return "The cluster is unavailable"
+    if not report.verdict and VolumeCondition.UNKNOWN in states:
+        return "Some volumes have not been checked yet"
+    if not report.verdict and any(check.muted_until is not None for check in report.checks):
+        return "The remaining problems are muted"
+    return f"The cluster {_VERDICTS[report.verdict]}"
 
 
 async def overview(visit: PageVisit) -> Response:
@@ -18,20 +51,20 @@ async def overview(visit: PageVisit) -> Response:
     if not visit.user().is_operator:
         return RedirectResponse("/volumes", 303)
     feed, span = visit.feed, visit.choice("span", charts.SPANS)
-    members = [node["roles"] for node in feed.report.status["nodes"]]
-    disks = [roles.get("chunkserver", {}) for roles in members]
-    up = [
-        all(daemon["up"] for member in group for daemon in member["roles"].values())
-        for group in by_owner(feed.report.status["nodes"]).values()
-    ]
+    members = feed.report.status["nodes"]
+    disks = [m["roles"]["chunkserver"]["up"] for m in members if "chunkserver" in m["roles"]]
+    up = [_is_up(group) for group in by_owner(members).values()]
+    any_up = any(daemon["up"] for member in members for daemon in member["roles"].values())
+    states = _count_states(feed.report)
     return visit.render(
         "overview",
+        headline=_headline(feed.report, states) if any_up else "No node answers",
+        states=states,
         nodes_up=sum(up),
         node_count=len(up),
-        any_up=any(daemon["up"] for roles in members for daemon in roles.values()),
-        disk_total=sum(disk.get("disk_total", 0) for disk in disks),
-        disk_free=sum(disk.get("disk_free", 0) for disk in disks),
-        file_bytes=sum(volume.bytes or 0 for volume in feed.report.volumes),
+        disks_up=sum(disks),
+        disk_count=len(disks),
+        any_up=any_up,
         clients=sum(len(volume.clients) for volume in feed.report.volumes),
         charts=charts.draw(feed.samples, visit.cluster.clock.monotonic(), charts.SPANS[span]),
         chart_size=(charts.COLUMNS, charts.HEIGHT),

@@ -34,7 +34,7 @@ async def run(
         listeners = await listen("the dashboard", settings.host, settings.port, log_in)
         settings = replace(settings, port=listeners[0].socket.getsockname()[1])
         python_gc.freeze_startup_objects()
-        monitor = ClusterMonitor(cluster)
+        monitor = ClusterMonitor(cluster, file)
         feed = ReportFeed(monitor, LoadMeter(cluster), cluster.clock, await monitor.poll())
         logins = DashboardLogins(cluster)
         app = DashboardApp(cluster, settings, feed, logins)

@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from dfs.dashboard.files import no_such_volume
 from dfs.dashboard.visit import PageVisit
-from dfs.monitor.report import VolumeSummary
+from dfs.monitor.report import VolumeCondition, VolumeSummary
 
 
 def _quota_share(volume: VolumeSummary) -> float:
@@ -25,6 +25,8 @@ def _last_backup(volume: VolumeSummary) -> float:
 
 _ORDERS: dict[str, Callable[[VolumeSummary], Any]] = {
     "name": lambda volume: volume.name.lower(),
+    "state": lambda volume: [*VolumeCondition].index(volume.health.state),
+    "scheme": lambda volume: (volume.erasure or "", volume.copies),
     "size": lambda volume: volume.bytes or 0,
     "quota": _quota_share,
     "files": lambda volume: volume.inodes or 0,
@@ -41,7 +43,16 @@ def _visible(visit: PageVisit) -> list[VolumeSummary]:
     if user.is_operator:
         return volumes
     granted = (volume for volume in volumes if user.may_read(bytes.fromhex(volume.id)))
-    return [replace(volume, clients=[], backups=[], snapshots=0) for volume in granted]
+    return [
+        replace(
+            volume,
+            clients=[],
+            backups=[],
+            snapshots=0,
+            health=replace(volume.health, reasons=(), damaged_snapshots=()),
+        )
+        for volume in granted
+    ]
 
 
 async def table(visit: PageVisit) -> Response:

@@ -23,6 +23,8 @@ from dfs.monitor.report import (
     DataMovement,
     PeerState,
     Severity,
+    VolumeCondition,
+    VolumeHealth,
     VolumeSummary,
 )
 from tests.support.services.dashboardserver import marked
@@ -36,10 +38,34 @@ VOLUME = VolumeSummary(
     clients=[ClientActivity(1, f"laptop {MARKUP}", "rw", 1, True, 2)],
     peers=[PeerState("seoul", "site", None, MARKUP)],
     backups=[BackupSummary("daily", "photos", "s3://bucket", None, 0, MARKUP)],
+    health=VolumeHealth(
+        VolumeCondition.DAMAGED, reasons=(f"laptop {MARKUP}",), damaged_snapshots=("private",)
+    ),
 )
+DEAD_DISK = {
+    "up": False,
+    "out": False,
+    "address": "a",
+    "error": "refused",
+    "disk_path": "/mnt/hdd7",
+}
+NODE = {"name": "node1", "number": 1, "zone": "z", "host": "h", "rack": "", "disk_of": None}
+NODE["roles"] = {"chunkserver": DEAD_DISK}
+NODE["roles"]["metadata"] = dict.fromkeys(("out", "full", "address", "release", "commit")) | {
+    "up": True
+}
+USABLE = [{"redundancy": "3 copies", "total": 3 << 30, "free": 1 << 30}]
 REPORT = ClusterReport(
     0,
-    {"available": True, "cluster_id": "ab", "copies": 3, "nodes": [], "transition": None},
+    {
+        "available": True,
+        "cluster_id": "ab",
+        "copies": 3,
+        "nodes": [NODE],
+        "transition": None,
+        "machines": [{"host": "h"}],
+        "capacity": {"raw_total": 9 << 30, "stored": 0, "usable": USABLE},
+    },
     [CHECK],
     [DataMovement("Recovery", 10, 4000, "chunks", 600), DataMovement("New", 0, 0, "chunks", None)],
     [VOLUME, VolumeSummary("private", "02")],
@@ -115,6 +141,36 @@ def test_only_the_configured_token_is_accepted():
 
     assert status(TOKEN, TOKEN.encode()) == 200
     assert status(TOKEN, b"t") == status(TOKEN, b"\xff") == status("", b"") == 401
+
+
+@pytest.mark.parametrize(
+    ("states", "headline"),
+    [
+        ("healthy healthy", "The cluster is healthy"),
+        ("healthy unknown", "Some volumes have not been checked yet"),
+        ("degraded degraded", "2 of 2 volumes are degraded"),
+        ("healthy degraded unavailable", "1 of 3 volumes is unavailable"),
+        ("unavailable damaged", "1 of 2 volumes is damaged"),
+    ],
+)
+def test_the_headline_and_the_table_show_the_states_of_the_volumes(site, states, headline):
+    volumes = [
+        VolumeSummary(f"v{n}", "01", erasure="4+2", health=VolumeHealth(VolumeCondition(state)))
+        for n, state in enumerate(states.split())
+    ]
+    site.feed.report = replace(REPORT, checks=[], volumes=volumes)
+    assert f"<h2>{headline}</h2>" in site.ask("/").text
+    table = site.ask("/volumes?sort=-state")
+    assert marked(table, "state") == states.split()
+    assert ">4+2<" in table.text
+
+
+def test_a_dead_disk_is_shown_with_its_path_and_its_node_stays_up(site):
+    overview = site.ask("/").text
+    assert "<strong>1 of 1</strong>" in overview
+    assert "0 of 1 disk up" in overview
+    assert "GiB with 3 copies" in overview
+    assert "<code>/mnt/hdd7</code>" in site.ask("/nodes").text
 
 
 def test_a_login_ends(site):
