@@ -144,7 +144,8 @@ class LeaseTimers:
 
     def __init__(self, now: float) -> None:
         """Start a term. Any session may have contacted the previous leader a moment ago."""
-        self.since = self._excused_at = now
+        self.since = now
+        self._excused_at = float("-inf")
         self.recalls: dict[SessionId, Recall] = {}  # by holder
         self._last_seen: dict[SessionId, float] = {}
         # The passive sessions, with the time of their last request other than `vol.tail`.

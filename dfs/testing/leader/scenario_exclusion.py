@@ -61,7 +61,7 @@ class _AnswersWhileClosing(LeaderCore):
 
 
 class _Unbiased(LeaseTimers):
-    def idle_time(self, sid: SessionId, now: float) -> float:
+    def _silence(self, sid: SessionId, now: float) -> float:
         return now - self._last_seen.get(sid, self.since - 100.0)
 
 

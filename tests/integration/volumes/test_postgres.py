@@ -28,6 +28,7 @@ SECONDS = int(os.environ.get("DFS_PG_SECONDS", "4"))
 LIGHT = "DFS_PG_SECONDS" not in os.environ
 KILLS = int(os.environ.get("DFS_PG_KILLS", "5"))
 CLIENTS = 4
+HISTORY = "SELECT count(*) FROM pgbench_history"
 
 pytestmark = [
     pytest.mark.mount,
@@ -69,6 +70,28 @@ class Pgbench(Postgres):
                 thread.join(60)
 
 
+def load_through_outage(cluster, pg, seconds):
+    """Kill all nodes under pgbench. Every transaction must wait, and then commit once."""
+    before = int(pg.sql(HISTORY))
+    with ThreadPoolExecutor() as pool:
+        load = pool.submit(pg.run, "pgbench", "-n", "-c", CLIENTS, "-t", 40, "--rate", 20)
+        wait_until(lambda: int(pg.sql(HISTORY)) > before + 10, 60, "pgbench commits")
+        for node in cluster.nodes:
+            cluster.kill(node)
+        try:
+            insert = pool.submit(pg.sql, "INSERT INTO acked VALUES (0, 0)")
+            checkpoint = pool.submit(pg.sql, "CHECKPOINT")
+            time.sleep(seconds)
+            assert not any(call.done() for call in (load, insert, checkpoint)), pg.log()
+        finally:
+            cluster.up()
+    insert.result()
+    checkpoint.result()
+    assert "number of failed transactions: 0 " in load.result().stdout
+    assert int(pg.sql(HISTORY)) == before + CLIENTS * 40
+    assert not re.search("PANIC|ERROR|Input/output", pg.log()), pg.log()
+
+
 def tps(done):
     found = re.search(r"tps = ([0-9.]+) \(without", done.stdout)
     return float(found[1]) if found else 0.0
@@ -103,7 +126,7 @@ def server(cluster, base, options):
 
 
 @pytest.mark.full
-def test_pgbench_survives_kills_of_the_server_and_of_a_storage_node(cluster, server):
+def test_pgbench_survives_kills_of_the_server_of_one_node_and_of_all_nodes(cluster, server):
     pg, acknowledged = server, set()
     began = time.monotonic()
     pg.run("pgbench", "-i", "-s", SCALE)
@@ -130,45 +153,26 @@ def test_pgbench_survives_kills_of_the_server_and_of_a_storage_node(cluster, ser
     pg.stop()
     cluster.umount(pg.data)
     cluster.mounts.remove(pg.data)
-    cluster.mount("pg", pg.data, "--exclusive")
+    cluster.mount("pg", pg.data, "--exclusive", "--hard")
     pg.start()
+    load_through_outage(cluster, pg, 35)
     pg.check(acknowledged)
     pg.stop()
 
 
 @pytest.mark.parametrize("options", [("--hard", "--survive")])
-@pytest.mark.parametrize(
-    "seconds", [pytest.param(35, marks=pytest.mark.full), pytest.param(180, marks=pytest.mark.slow)]
-)
-def test_pgbench_on_a_hard_mount_waits_out_the_loss_of_all_nodes(cluster, server, seconds):
+@pytest.mark.slow
+def test_pgbench_on_a_hard_mount_waits_out_the_loss_of_all_nodes(cluster, server):
     pg = server
     pg.run("pgbench", "-i", "-s", SCALE)
     pg.sql("CREATE EXTENSION amcheck; CREATE TABLE acked (w int, n int, PRIMARY KEY (w, n))")
-    with ThreadPoolExecutor() as pool:
-        load = pool.submit(pg.run, "pgbench", "-n", "-c", CLIENTS, "-t", 40, "--rate", 20)
-        history = "SELECT count(*) FROM pgbench_history"
-        wait_until(lambda: int(pg.sql(history)) > 10, 60, "pgbench commits")
-        for node in cluster.nodes:
-            cluster.kill(node)
-        try:
-            insert = pool.submit(pg.sql, "INSERT INTO acked VALUES (0, 0)")
-            checkpoint = pool.submit(pg.sql, "CHECKPOINT")
-            time.sleep(seconds)
-            assert not any(call.done() for call in (load, insert, checkpoint)), pg.log()
-        finally:
-            cluster.up()
-    insert.result()
-    checkpoint.result()
-    assert "number of failed transactions: 0 " in load.result().stdout
-    assert int(pg.sql(history)) == CLIENTS * 40
-    assert not re.search("PANIC|ERROR|Input/output", pg.log()), pg.log()
-
+    load_through_outage(cluster, pg, 180)
     pg.stop()
     cluster.umount(pg.data)
     cluster.mount("pg", pg.data, "--exclusive")
     pg.start()
     pg.check({(0, 0)})
-    assert int(pg.sql(history)) == CLIENTS * 40
+    assert int(pg.sql(HISTORY)) == CLIENTS * 40
     pg.stop()
 
 

@@ -30,7 +30,8 @@ async def test_a_failing_mount_does_not_cut_short_the_wait_for_another():
 async def test_only_a_busy_mount_is_detached_without_waiting(monkeypatch, tmp_path, busy):
     detached = []
 
-    def unmount(_path, *, lazy):
+    def unmount(_path, *, lazy, force=False):
+        assert not force
         if busy and not lazy:
             raise InUse("busy")
         detached.append(lazy)

@@ -1,6 +1,7 @@
 """The timing of grants, recalls and revocations of the write lease, on three metadata nodes."""
 
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -492,7 +493,7 @@ BROKEN = {
     "a new owner grants at once": (
         (
             write_lease.LeaseTimers,
-            "idle_time",
+            "_silence",
             lambda self, sid, now: now - self._last_seen.get(sid, 0.0),
         ),
         lambda _: test_a_new_leader_treats_every_session_as_recently_active(),
@@ -557,3 +558,20 @@ async def test_mutants_are_caught(rule, monkeypatch):
     monkeypatch.setattr(*broken, raising=False)
     with violates(violation):
         await check(monkeypatch)
+
+
+@pytest.mark.parametrize("trouble", ["clients cut off", "leader cut off", "leader frozen"])
+async def test_an_outage_does_not_count_against_a_lease_holder(trouble, monkeypatch):
+    async with cluster() as c:
+        a, b = await two(c)
+        epoch, _ = await a.hold()
+        with monkeypatch.context() as patch:
+            if trouble == "leader cut off":
+                for each in c.nodes.values():
+                    patch.setattr(each.node, "presence", SimpleNamespace(is_up=lambda _: False))
+            elif trouble == "leader frozen":
+                trio.lowlevel.current_clock().jump(60)
+            await trio.sleep(0.1 if trouble == "leader frozen" else 60)
+        with pytest.raises(Busy):
+            await WAITING["commit" if trouble == "clients cut off" else "open"](b)
+        assert (await a.watch(wait=0))[4] == (epoch, a.sid, True)
