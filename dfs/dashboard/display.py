@@ -1,6 +1,7 @@
 """The template environment, and the filters that format values for pages."""
 
 import re
+import shlex
 import stat
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -77,6 +78,7 @@ TEMPLATES = jinja2.Environment(
 TEMPLATES.globals.update(volume_url=volume_url, UNKNOWN=UNKNOWN)
 TEMPLATES.filters.update(
     byte_rate=byte_rate,
+    command=shlex.join,
     counted=lambda number, noun: f"{number:,} {count(number, noun).partition(' ')[2]}",
     duration=duration,
     encode_path=encode_path,

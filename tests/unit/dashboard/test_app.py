@@ -15,6 +15,7 @@ from dfs.dashboard.feed import STALE, ReportFeed
 from dfs.dashboard.settings import DashboardSettings
 from dfs.errors import NotFound
 from dfs.monitor.report import (
+    Advice,
     BackupSummary,
     Check,
     CheckEvent,
@@ -31,7 +32,14 @@ from tests.support.services.dashboardserver import marked
 
 URL, TOKEN = "https://dfs.test", "t" * 16
 MARKUP = "<img src=x>`<img>`\udce9"
-CHECK = Check("DATA_LOST", Severity.ERROR, MARKUP, {MARKUP: MARKUP}, MARKUP)
+CHECK = Check(
+    "DATA_LOST",
+    Severity.ERROR,
+    MARKUP,
+    {MARKUP: MARKUP},
+    MARKUP,
+    commands=(Advice("start", "node1", ("dfs", MARKUP), MARKUP, MARKUP),),
+)
 VOLUME = VolumeSummary(
     "photos",
     "01",
