@@ -56,12 +56,13 @@ def _lost(seen: ClusterObservation) -> Iterator[Finding]:
 
 def _audited(seen: ClusterObservation) -> Iterator[Finding]:
     model = seen.availability()
+    # Otherwise NO_QUORUM names the role, instead of every volume.
+    cluster_works = model.can_change_map() and not model.unwritable_chunks()
     named = {path.partition(":")[0] for path in seen.lost_files}
     for volume in seen.volumes:
         name, audit = volume.name, seen.audits.get(volume.id)
-        # Otherwise NO_QUORUM names the role that stops all volumes.
         if volume.state == CREATED and seen.status["registry_available"]:
-            if not model.unwritable_chunks() and (why := write_obstacle(model, volume)):
+            if cluster_works and (why := write_obstacle(model, volume)):
                 yield "NO_QUORUM", name, why
             elif volume.id in seen.unaudited:
                 yield "DATA_UNCHECKED", name, seen.unaudited[volume.id]
