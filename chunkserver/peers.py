@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from dfs.base.hashing import PARTITIONS, partition_of
+from dfs.base.hashing import PARTITION_SHIFT, PARTITIONS, partition_of
 from dfs.base.ids import Redundancy, Scheme, index_in, scheme_in, whole_id
 from dfs.chunks import format as chunks
 from dfs.cluster import chunk_replicas
@@ -131,7 +131,7 @@ class ChunkPeers:
 
     async def list_partition(self, number: int, partition: int) -> list[ListedChunk]:
         """Return the chunks that a peer stores in a partition."""
-        at = (partition << 4).to_bytes(2, "big") + bytes(30)
+        at = (partition << PARTITION_SHIFT).to_bytes(2, "big") + bytes(30)
         after = b"" if partition == 0 else (int.from_bytes(at, "big") - 1).to_bytes(32, "big")
         found: list[ListedChunk] = []
         while True:

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 
 from blake3 import blake3
 
-from dfs.base.hashing import PARTITIONS
+from dfs.base.hashing import PARTITION_SHIFT, PARTITIONS
 from dfs.errors import Corrupt
 
 Op = tuple[bytes, bytes | None]  # for the store; None: delete
@@ -83,7 +83,7 @@ def row_prefix(table: int, partition: int) -> tuple[bytes, bytes, bytes]:
         prefix = b"r" + partition.to_bytes(2, "big")
         return prefix, b"", prefix + b"\xff" * 1026
     # the top 12 bits of the hash: the upper half of the partition is a byte, the rest half a byte
-    first, end = partition << 4, (partition << 4) + 15
+    first, end = partition << PARTITION_SHIFT, ((partition + 1) << PARTITION_SHIFT) - 1
     prefix = b"b" + first.to_bytes(2, "big")[:1]
     return prefix, b"b" + first.to_bytes(2, "big"), b"b" + end.to_bytes(2, "big") + b"\xff" * 31
 
@@ -95,7 +95,7 @@ def partition_of_row(table: int, row: bytes) -> int:
         if partition < PARTITIONS:
             return partition
     if table == BLOBS and row[:1] == b"b" and len(row) == 1 + DIGEST:
-        return int.from_bytes(row[1:3], "big") >> 4
+        return int.from_bytes(row[1:3], "big") >> PARTITION_SHIFT
     raise ValueError(f"{row[:40]!r} is not a row of table {table}")
 
 

@@ -7,6 +7,7 @@ from blake3 import blake3
 DIGEST_SIZE = 32
 PARTITION_BITS = 12
 PARTITIONS = 1 << PARTITION_BITS
+PARTITION_SHIFT = 16 - PARTITION_BITS  # from the first two bytes of a digest to its partition
 
 crc32 = zlib.crc32  # (data, start): detects torn writes; not a guard against tampering
 
@@ -32,4 +33,4 @@ def hash64(salt: bytes, data: bytes) -> int:
 
 def partition_of(object_digest: bytes) -> int:
     """Partition number, 0..4095: the top 12 bits of a BLAKE3 digest."""
-    return (object_digest[0] << 4) | (object_digest[1] >> 4)
+    return (object_digest[0] << 8 | object_digest[1]) >> PARTITION_SHIFT

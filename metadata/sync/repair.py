@@ -23,6 +23,7 @@ from dfs.metadata.digests import (
     PartitionDigests,
     bucket_row,
     recompute,
+    row_prefix,
 )
 from dfs.metadata.store.losses import Loss
 from dfs.metadata.sync.antientropy import AntiEntropy
@@ -105,8 +106,7 @@ def _ranges(table: int, partition: int) -> Iterable[tuple[bytes, bytes]]:
         head = b"r" + partition.to_bytes(2, "big")
         yield head, head + b"\xff" * 1026
     else:
-        start = (partition << 4).to_bytes(2, "big")
-        yield b"b" + start, b"b" + bytes((start[0], start[1] | 15)) + b"\xff" * 31
+        yield row_prefix(table, partition)[1:]
     yield bucket_row(table, partition, 0), bucket_row(table, partition, 255) + b"\0"
 
 
