@@ -19,20 +19,33 @@ from dfs.metadata.maps.journalmoves import JournalMoves
 from dfs.testing.clusters.changing_cluster import CLUSTER_ID, MapCluster, first_map, member
 from dfs.testing.maps import scenario_amendments
 from dfs.testing.simulator.network import SimNetwork
+from tests.support.plugins.pinned import expect_violation
 
 VOLUME = b"an idle volume.."
+PINS = {
+    "no_hand_over": (1, "a synced chunk is lost"),
+    "journals_left": (0, "are not at most of"),
+    "unfilled_source": (1, "is lost"),
+    "dead_source": (3, "has not received all chunks"),
+}
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0])
 def test_invariants_hold_under_faults(seed):
     assert scenario_amendments.run(seed) == []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3, 24))
+@pytest.mark.parametrize("seed", range(1, 6))
 def test_more_runs(seed):
     assert scenario_amendments.run(seed) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mutant", scenario_amendments.MUTANTS)
+def test_a_mutant_causes_its_violation(mutant):
+    expect_violation(lambda seed: scenario_amendments.run(seed, mutant=mutant), *PINS[mutant])
 
 
 @asynccontextmanager

@@ -26,12 +26,6 @@ PINS = {
         "never": (0, "nobody takes over"),
         "nocalm": (0, "have no power, as many others"),
     },
-    "amendments": {
-        "no_hand_over": (1, "a synced chunk is lost"),
-        "journals_left": (1, "waited in vain"),
-        "unfilled_source": (1, "is lost"),
-        "dead_source": (3, "has not received all chunks"),
-    },
     "appends": {
         "again": (1, "A2:"),
         "fixed": (0, "A1:"),
@@ -314,6 +308,7 @@ PINS = {
 
 # The files that test these scenarios' mutants need more than a seed, and check their own tables.
 OWN_TABLES = {
+    "amendments",  # test_amendments.py
     "gossip",  # test_gossip.py
     "joint",  # tests/property/test_joint.py
     "journal",  # test_journal_cores.py and test_journal_hosts.py

@@ -151,7 +151,16 @@ class AmendmentRun(GrowthRun):
 
     async def redirect(self) -> None:
         await self.edit(Undrain("node4", 9.0), Undrain("node5", 9.0))
-        await self.edit(*_each(Remove, 4, 5), Undrain("node6", 0.2))
+        await self.edit(*_each(Remove, 1, 4, 5), Undrain("node6"))
+        # While an interim server is down, no catch-up pass can find its chunks by chance.
+        self.servers[4].crash()
+        self.held.clear()
+        with trio.move_on_after(15):
+            await self.until(lambda: self.cluster.newest.transition is None, "the end")
+        if self.cluster.newest.transition is None:
+            del self.servers[4]
+        else:
+            await self.servers[4].start()
 
     async def dead_spares(self) -> None:
         for number in (4, 5):
@@ -202,7 +211,7 @@ class AmendmentRun(GrowthRun):
 
     async def finish(self) -> None:
         """Let the change end, and destroy the machines that it has emptied."""
-        if len(self.servers) == self.nodes:
+        if len(self.servers) == self.nodes and self.cluster.newest.transition is not None:
             hosts = self.random.choice([self.servers, self.cluster.machines])
             host = hosts[self.random.choice(sorted(hosts))]
             host.crash()
