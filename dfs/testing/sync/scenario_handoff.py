@@ -152,7 +152,7 @@ class HandoffRun:
             await trio.sleep(10)  # A handoff in progress times out, so that all hints remain.
         await self.restore()
         await trouble(names)
-        if random.random() < 0.5:
+        if random.random() < 0.5 or trouble == self.discard:
             await self.collect(garbage)
         self.steer("handoff", Worker.resume)
         await self.read(names)
