@@ -127,7 +127,8 @@ class HandoffRun:
             await node.rounds.hear(self.cycle)
         writer = self.client()
         for number in down:
-            if random.random() < 0.7:
+            # After a restart, a replica would treat its old copies as recently written.
+            if random.random() < 0.7 and trouble != self.discard:
                 machines[number].crash()
             else:
                 self.network.isolate(machines[number].name)
@@ -148,7 +149,7 @@ class HandoffRun:
             self.check_durable(names, "after a power cut")
         await self.read(names)
         self.steer("handoff", Worker.pause)
-        if trouble == self.discard:
+        if trouble != self.remove_holder:
             await trio.sleep(10)  # A handoff in progress times out, so that all hints remain.
         await self.restore()
         await trouble(names)
@@ -166,7 +167,7 @@ class HandoffRun:
 
     async def hide_holders(self, names: list[bytes]) -> None:
         """Cut a reader off from all copies of a blob."""
-        name = self.random.choice(names)
+        name = min(names, key=lambda x: len(set(self.copies(x)) & set(self.replicas(x))))
         for number in self.copies(name):
             self.network.block("client", f"node{number}")
         await self.read([name], reachable=False)
