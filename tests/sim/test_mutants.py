@@ -98,7 +98,7 @@ PINS = {
         "forgetful": (0, "H1: after a power cut"),
         "replicas_only": (0, "H2: reading a reachable"),
         "hasty_loss": (0, "H2: reading an unreachable"),
-        "no_delivery": (0, "H1: after the handoff"),
+        "no_delivery": (0, "H1: after"),
         "early_discard": (0, "H1: after a GC cycle"),
         "no_veto": (5, "H1: after a removal"),
     },
