@@ -171,10 +171,10 @@ class HandOver(TransferWorker):
         replicas = self._peers.replicas(partition, redundancy)
         if not replicas:  # nothing would be pushed, and everything dropped
             raise NotFound(f"the map has no servers for erasure coding {scheme_in(redundancy)}")
-        asked, epoch = dict(entries), self._peers.map().epoch
+        asked = dict(entries)
         for replica in replicas:
             try:
-                left = await self._push(replica, [*asked.items()], queue, epoch)
+                left = await self._push(replica, [*asked.items()], queue)
             except REPLICA_UNAVAILABLE:
                 self._unavailable.add(replica)
                 raise
@@ -195,13 +195,14 @@ class HandOver(TransferWorker):
         return now is not None and now.stamp == before.stamp
 
     async def _push(
-        self, replica: int, entries: list[tuple[bytes, ChunkEntry]], queue: int, epoch: int
+        self, replica: int, entries: list[tuple[bytes, ChunkEntry]], queue: int
     ) -> list[bytes]:
-        """Make the chunks durable on one replica, unless it knows that `epoch` is outdated.
+        """Make the chunks durable on one replica, unless it knows that they have moved again.
 
         Return the chunks that were skipped because the local copy is corrupt or missing.
         """
         left: list[bytes] = []
+        epoch = self._peers.map().epoch
         # A touch reports which chunks exist, makes them durable and passes the stamps on.
         ids = tuple(i for i, _ in entries)
         stamps = tuple(e.stamp for _, e in entries)
