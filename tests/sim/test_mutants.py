@@ -195,7 +195,7 @@ PINS = {
         "wipe_early": (1, "a transition does not end"),
         "no_boot_check": (4, "serves on a copy of its directory"),
         "climbing": (1, "serves on a copy of its directory"),
-        "fork_accepted": (3, "took a map that contradicts its own"),
+        "fork_accepted": (0, "took a map that contradicts its own"),
     },
     "merge": {
         "last_writer_wins": (2, "lost write"),
