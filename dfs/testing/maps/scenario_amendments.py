@@ -212,7 +212,7 @@ class AmendmentRun(GrowthRun):
     async def finish(self) -> None:
         """Let the change end, and destroy the machines that it has emptied."""
         if len(self.servers) == self.nodes and self.cluster.newest.transition is not None:
-            hosts = self.random.choice([self.servers, self.cluster.machines])
+            hosts: Any = self.random.choice([self.servers, self.cluster.machines])
             host = hosts[self.random.choice(sorted(hosts))]
             host.crash()
             await trio.sleep(self.random.uniform(0, 2))

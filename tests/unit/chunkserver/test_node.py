@@ -251,11 +251,11 @@ async def test_an_unresponsive_server_delays_repairs_only_once():
         node = cluster.nodes[1]
         call = node.peers.call
 
-        async def mute(number, *args):
+        async def mute(number, *args, **options):
             if number == 2:
                 await trio.sleep(10)
                 raise DeadlineExceeded("no answer")
-            return await call(number, *args)
+            return await call(number, *args, **options)
 
         node.peers.call = mute
         for chunk_id in ids:

@@ -73,13 +73,13 @@ async def test_an_empty_disk_fills_four_times_as_fast_as_one_request_at_a_time(w
                 await node.store.put(chunk_id, [data], len(data), plain, 1)
         call, moving, most = node.peers.call, 0, 0
 
-        async def counted(number, method, *args):
+        async def counted(number, method, *args, **options):
             nonlocal moving, most
             moves = method in ("chunk.get", "chunk.put")
             moving += moves
             most = max(most, moving)
             try:
-                return await call(number, method, *args)
+                return await call(number, method, *args, **options)
             finally:
                 moving -= moves
 
@@ -95,7 +95,7 @@ async def test_a_link_that_carries_few_chunks_within_the_timeout_still_fills_the
     async with emptied_server(24) as (_, node, ids):
         call, sharing = node.peers.call, 0
 
-        async def slow(number, method, *args):
+        async def slow(number, method, *args, **options):
             nonlocal sharing
             if method == "chunk.get":
                 sharing += 1
@@ -105,7 +105,7 @@ async def test_a_link_that_carries_few_chunks_within_the_timeout_still_fills_the
                 sharing -= 1
                 if needed > TIMEOUT:
                     raise DeadlineExceeded("the link is too slow")
-            return await call(number, method, *args)
+            return await call(number, method, *args, **options)
 
         node.peers.call = slow
         await node.catch_up.run_once()
