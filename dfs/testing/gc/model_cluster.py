@@ -300,6 +300,9 @@ class SweepCluster:
         if not server.up:
             reply(Unreachable(f"{to} is down"))
             return
+        if method == "ping":
+            reply(((), b""))
+            return
         ctx = RequestContext("", epoch, self.loop.now + 60, 0)
         whole = memoryview(data if isinstance(data, bytes) else _joined(data))
         try:

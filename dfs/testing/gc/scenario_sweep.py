@@ -25,7 +25,7 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.chunkserver import ledger, segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
-from dfs.client import registry, rollback, snapshots, states
+from dfs.client import diagnosis, registry, rollback, snapshots, states
 from dfs.client.chunks import client as chunkclient
 from dfs.client.chunks import dedup, put, touch
 from dfs.client.registry import Registry
@@ -72,7 +72,7 @@ MUTANTS = {
 }
 _WAIT = (  # modules whose coroutines run in `fast_loop`
     *(hedging, blobs, checkpointer, chunkclient, collecting, dedup, groupsync, checkpoints, put),
-    *(gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
+    *(diagnosis, gc_cycle, segmentfiles, segments, selector, touch, transfers, workers),
 )
 _OPEN = (collecting, registry, rollback)  # modules that open sessions
 _PATIENT = [  # older clients, which wait for each server until it answers or times out
