@@ -25,7 +25,7 @@ VOLUME = b"an idle volume.."
 PINS = {
     "no_hand_over": (1, "a synced chunk is lost"),
     "journals_left": (0, "are not at most of"),
-    "unfilled_source": (1, "is lost"),
+    "unfilled_source": (2, "node4 has not reported"),
     "dead_source": (3, "has not received all chunks"),
 }
 
