@@ -27,6 +27,7 @@ from dfs.errors import Corrupt, DfsError, DiskFull, NoQuorum, NotFound, StoreFai
 
 log = logging.getLogger(__name__)
 
+NOT_FOUND = "a reader did not find it on this chunkserver"
 MIN_BACKOFF, MAX_BACKOFF = 1.0, 300.0  # seconds between tries
 CONFIRMATIONS = 2  # failed attempts; the first may miss a chunk that is being moved
 
@@ -74,7 +75,7 @@ class Repair(TransferWorker):
             await self._store.check(chunk_id)
         except NotFound:
             if self._peers.is_replica(chunk_id):
-                self.add(chunk_id, "a reader did not find it on this chunkserver")
+                self.add(chunk_id, NOT_FOUND)
             return "quarantined" if chunk_id in self._store.quarantine.ids else "absent"
         except Corrupt as e:
             await self.handle_corrupt(chunk_id, f"reported by a reader: {e}")
@@ -120,7 +121,7 @@ class Repair(TransferWorker):
     async def run_once(self) -> int:
         """Try each chunk that is due, and return how many left the queue."""
         now = self._env.clock.monotonic()
-        tried = [chunk_id for chunk_id, (_, _, due) in self.queue.items() if due <= now]
+        tried = [i for i, (_, _, due) in self.queue.items() if due <= now or self._has_moved(i)]
         await for_each(tried, self._attempt)
         self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
         if self.queue:
@@ -130,12 +131,21 @@ class Repair(TransferWorker):
             self._interval = 30.0
         return sum(chunk_id not in self.queue for chunk_id in tried)
 
+    def _has_moved(self, chunk_id: bytes) -> bool:
+        """Whether an absent chunk now belongs elsewhere, so that GC would never end its repair."""
+        return (
+            self.queue.get(chunk_id, ("",))[0] == NOT_FOUND
+            and chunk_id not in self._store.quarantine.ids
+            and self._peers.map().transition is None
+            and not self._peers.is_replica(chunk_id)
+        )
+
     async def _attempt(self, chunk_id: bytes) -> None:
         """Try one repair. Remove the chunk from the queue, or schedule the next attempt."""
         self.progress = f"{len(self.queue)} chunks waiting, {self.repaired} repaired"
         try:
             async with self.transfer(0):
-                finished = await self._repair(chunk_id)
+                finished = self._has_moved(chunk_id) or await self._repair(chunk_id)
         except (NotFound, DiskFull) as e:
             # A torn chunk that no other server has was never acknowledged by a quorum.
             finished = isinstance(e, NotFound) and chunk_id in self._doubtful

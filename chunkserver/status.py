@@ -64,8 +64,10 @@ class ChunkserverStatus:
         errors = [*(Counter(store.recovery.errors) + self.repair.errors).items()]
         if self.health.exit_reason:
             errors.append((self.health.exit_reason, 1))
-        # A client may have written a lost chunk again since the last attempt to repair it.
-        lost = {whole_id(chunk_id) for chunk_id in self.repair.lost if not store.has(chunk_id)}
+        # A client may have written a lost chunk again, or GC deleted it, since the last attempt.
+        lost = {
+            whole_id(i) for i in self.repair.lost if not (store.has(i) or store.condemned(i, 0))
+        }
         if wrong := self.rebuilder.wrong_parity:
             errors.append(
                 ("fragments that cannot be rebuilt, because a client wrote wrong parity", wrong)

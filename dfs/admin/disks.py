@@ -51,6 +51,7 @@ from dfs.system.mountinfo import canonical
 
 log = logging.getLogger(__name__)
 
+SALVAGE_TIMEOUT = 20.0  # seconds without progress until `remove --lost` gives a failed disk up
 _POLL = 0.5  # seconds
 
 
@@ -207,6 +208,8 @@ class LocalDisks:
                     f"node weight --role chunk {name} 0`, or use `dfs cluster node remove {name}`"
                 )
             await self._begin_removal(member.number, lost)
+            if lost:
+                await self._abandon_if_failed(member)
             newest = await self._await_removal(member)
             await report_lost_chunks(self._cluster, newest)
         path = canonical(self._host.base / name / CHUNKS)
@@ -346,6 +349,28 @@ class LocalDisks:
                 if edits:
                     await self._members.change(newest, edits)
                 return
+
+    async def _abandon_if_failed(self, member: ClusterNode) -> None:
+        """Declare a failed disk lost once the other servers get nothing more from it.
+
+        Its chunkserver may still answer and serve some reads, but cannot complete a hand-over.
+        """
+        left, since = -1, 0.0
+        while member.number in (newest := await self._members.newest()).leaving:
+            if is_nowhere(newest.address(CHUNK, member.number)):
+                return
+            answers = await self._statuses()
+            own = answers.pop(member.number, None)
+            failed = own is None or "DISK_FAILED" in dict(own.get("problems", ()))
+            waiting = sum(status.get("to_move", 0) for status in answers.values())
+            if waiting != left or not failed:
+                left, since = waiting, trio.current_time()
+            elif trio.current_time() - since >= SALVAGE_TIMEOUT:
+                log.info(f"{member.name} has failed and supplies no more data, so it is given up")
+                async with self._attempt():
+                    await self._members.change(newest, [declare_lost(member)])
+            self._progress(f"copying what {member.name} can still supply")
+            await trio.sleep(2 * _POLL)
 
     async def _check_removal(self, newest: ClusterMap, name: str, lost: bool) -> None:
         """Refuse what `dfs cluster plan` would warn of, because no operator reviews this change."""

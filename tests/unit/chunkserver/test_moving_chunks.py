@@ -10,6 +10,7 @@ from dfs.base.ids import Scheme, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments
 from dfs.chunkserver.handlers import ChunkHandlers
+from dfs.chunkserver.repair import NOT_FOUND
 from dfs.client.chunks.replica_check import check_replicas, find_missing
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
@@ -123,3 +124,21 @@ async def test_a_repaired_copy_that_belongs_elsewhere_is_handed_over_at_once():
         await trio.sleep(1)
         assert repair.repaired == 1
         assert not await cluster.misplaced([stripe_id])
+
+
+async def test_a_former_replica_forgets_a_lost_chunk_that_it_never_had():
+    async with stripe_cluster(SCHEME, 4) as cluster:
+        former = cluster.nodes[stand_in(cluster, CHUNK_ID)]
+        former.repair.add(CHUNK_ID, NOT_FOUND)
+        await trio.sleep(2)
+        assert (former.status()["lost"], former.repair.queue) == (0, {})
+
+
+async def test_a_lost_chunk_is_no_longer_reported_once_it_is_collected():
+    async with stripe_cluster(SCHEME, 4) as cluster:
+        number = replicas_of(cluster.map, CHUNK_ID)[0]
+        await cluster.call(number, "chunk.report", CHUNK_ID)
+        await trio.sleep(20)
+        assert cluster.nodes[number].status()["lost"] == 1
+        await cluster.call(number, "chunk.delete", (CHUNK_ID,), 0)
+        assert cluster.nodes[number].status()["lost"] == 0
