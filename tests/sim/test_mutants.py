@@ -221,6 +221,13 @@ PINS = {
         "loser_keeps_inode": (21, "mixed versions"),
         "kept_not_fetched": (3, "nobody wrote"),
     },
+    "operator": {
+        "no_probe": (25, "O2: health is OK, but the disk"),
+        "no_audit": (35, "O1: coded is called healthy"),
+        "no_snapshots": (35, "O5: `fsck --lost` is wrong"),
+        "no_stand_ins": (36, "works, but is called"),
+        "no_amendments": (50, "O3: the advice does not end {'DISK_FULL'"),
+    },
     "orphans": {
         "deaf": (0, "O1:"),
         "trusting": (1, "O1:"),

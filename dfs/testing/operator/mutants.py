@@ -1,0 +1,48 @@
+"""Mutants of the operator test. Each brings back a fault of release 0.3."""
+
+from typing import Any
+
+from dfs.client import losses
+from dfs.client.membership import Membership
+from dfs.cluster.availability import Availability
+from dfs.cluster.map import CHUNK
+from dfs.daemon.disk_probe import DiskProbe
+from dfs.errors import ConfigError
+from dfs.monitor import loss_audit
+from dfs.testing.simulator.wrapping import Wrapper
+
+
+async def _nothing(*_: object) -> list[object]:
+    return []
+
+
+def _without_stand_ins(_real: Any, model: Availability, _setting: int = 0) -> int:
+    working = model.nodes(CHUNK)
+    return sum(len(working.intersection(row)) < model.map.w for row in model.map.tables[1])
+
+
+async def _only_when_stable(real: Any, members: Membership, *args: Any) -> None:
+    if (await members.newest()).transition is not None:
+        raise ConfigError("another change is under way")
+    await real(members, *args)
+
+
+REVERTED_FIXES: dict[str, tuple[str, list[Wrapper]]] = {
+    "no_probe": ("nothing probes a disk", [(DiskProbe, "run", _nothing)]),
+    "no_audit": (
+        "health does not compare the volumes with the chunks that exist",
+        [(loss_audit, "_judge", lambda _real, empty, *_: empty)],
+    ),
+    "no_snapshots": (
+        "`fsck --lost` checks only the current state",
+        [(losses, "list_restore_points", _nothing)],
+    ),
+    "no_stand_ins": (
+        "health does not count stand-ins for writes",
+        [(Availability, "unwritable_chunks", _without_stand_ins)],
+    ),
+    "no_amendments": (
+        "a running change blocks the commands that would let it finish",
+        [(Membership, "propose", _only_when_stable)],
+    ),
+}

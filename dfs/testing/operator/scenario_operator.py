@@ -1,0 +1,37 @@
+"""Two or three troubles overlap, and an operator does only what `dfs health` advises.
+
+The daemons, the health checks and the commands are the real ones. The invariants are:
+
+- O1: the state of each volume agrees with what a user can read and write.
+- O2: health is not OK while a disk of the cluster is broken, and `fsck` confirms an OK.
+- O3: the advice leads to OK, if necessary through the deletion of lost files.
+- O4: only files that the troubles have destroyed are lost; the advice destroys none.
+- O5: health and `fsck --lost` list exactly the files and snapshots that cannot be read.
+
+Each block of 64 seeds stages every ordered pair of troubles. Of four blocks, the second and the
+fourth add a third trouble, and in the last two the first failing disk holds metadata.
+`python -m dfs.testing.operator SEED` prints the story of a run.
+"""
+
+import json
+import os
+import subprocess
+import sys
+
+from dfs.testing.operator.mutants import REVERTED_FIXES
+
+NAME = "operator"
+MUTANTS = {name: about for name, (about, _) in REVERTED_FIXES.items()}
+
+
+def run(seed: int, *, mutant: str | None = None) -> list[str]:
+    """Play a seed in a new interpreter, which can have fewer partitions."""
+    command = [sys.executable, "-m", "dfs.testing.operator", str(seed), mutant or ""]
+    done = subprocess.run(  # noqa: S603 - this interpreter
+        command,
+        env=os.environ | {"PYTHONHASHSEED": "0"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    return [f"crash: {done.stderr[-3000:]}"] if done.returncode else list(json.loads(done.stdout))

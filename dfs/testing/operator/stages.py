@@ -1,0 +1,180 @@
+"""One run of the operator test. `scenario_operator.py` states its invariants."""
+
+import logging
+import tempfile
+from itertools import product
+from pathlib import Path
+from random import Random
+
+import trio
+
+from dfs.base.ids import Scheme
+from dfs.client.fsck import fsck
+from dfs.client.membership import Membership
+from dfs.errors import DfsError
+from dfs.monitor.poller import ClusterMonitor
+from dfs.monitor.report import ClusterReport
+from dfs.testing.clusters.chunk_cluster import SimClock
+from dfs.testing.operator.follower import AdviceFollower
+from dfs.testing.operator.machines import MachineLayout, MachineRoom, saving_cpu_time
+from dfs.testing.operator.mutants import REVERTED_FIXES
+from dfs.testing.operator.troubles import TROUBLES, TroubleMaker
+from dfs.testing.operator.user_data import SIZES, FileName, UserData
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.seeded import run_judged
+from dfs.testing.simulator.wrapping import wrapped
+
+log = logging.getLogger(__name__)
+
+PAIRS = list(product(TROUBLES, repeat=2))
+LAYOUTS = (
+    MachineLayout(3, 2, Scheme(2, 1)),
+    MachineLayout(3, 2, Scheme(4, 2)),
+    MachineLayout(4, 1, Scheme(2, 1)),
+)
+DETECTION, HANG_DETECTION = 12.0, 32.0  # seconds in which the daemons must notice a trouble
+DEADLINE = 240.0  # seconds in which the advice must lead to OK
+WRITES = 4  # files of which one must be refused if health says that writes fail
+
+
+def troubles_of(seed: int) -> tuple[str, ...]:
+    block, pair = divmod(seed, len(PAIRS))
+    return *PAIRS[pair], *Random(seed).sample(list(TROUBLES), block % 2)
+
+
+def _alarms(report: ClusterReport) -> dict[str, dict[str, str]]:
+    """Return the details of each check. Simulated daemons have no credentials."""
+    return {x.code: x.details for x in report.checks if x.code != "AUTHENTICATION_OFF"}
+
+
+class OperatorRun:
+    """The stages and the checks of one run."""
+
+    def __init__(self, room: MachineRoom, data: UserData, random: Random) -> None:
+        """The daemons do not use `random`, so a seed keeps its story when their code changes."""
+        self._room = room
+        self._data = data
+        self._random = random
+
+    async def health(self) -> ClusterReport:
+        report = await ClusterMonitor(self._room.connect("health")).poll()
+        log.info(
+            "health: %s %s", {v.name: str(v.health.state) for v in report.volumes}, _alarms(report)
+        )
+        return report
+
+    async def stage(self, troubles: tuple[str, ...], *, metadata_disk: bool) -> None:
+        if self._random.random() < 0.5:
+            log.info("the cluster marks disks out before the operator comes")
+            await Membership(self._room.connect("operator")).settings(out_after=10.0)
+        maker = TroubleMaker(self._room, self._random, metadata_disk=metadata_disk)
+        for trouble in troubles:
+            await trio.sleep(self._random.choice((0.0, 0.0, 2.0, 12.0)))
+            log.info("trouble: %s", trouble)
+            await TROUBLES[trouble](maker)
+            self._data.note_destruction()
+        await trio.sleep(HANG_DETECTION if "hung-disk" in troubles else DETECTION)
+
+    async def recover(self) -> None:
+        operator = AdviceFollower(self._room, self._data, has_spares=self._random.random() < 0.5)
+        began, compared = trio.current_time(), None
+        while True:
+            report = await self.health()
+            alarms = _alarms(report)
+            claims = [
+                (v.health.state, v.health.readable, v.health.writable) for v in report.volumes
+            ]
+            only_losses = set(alarms) - {"HISTORY_DAMAGED"} == {"DATA_LOST"}
+            if done := not alarms and self._room.map.transition is None:
+                await self._check_ok(report)
+            if claims != compared or only_losses or done:
+                compared = claims
+                await self._compare(report, check_lists=only_losses or done)
+            if done:
+                return
+            elapsed = trio.current_time() - began
+            assert elapsed < DEADLINE, f"O3: the advice does not end {alarms or 'a change'}"
+            self._room.repair_rate = 0.0
+            await operator.follow(report, may_delete=only_losses)
+            await trio.sleep(5 + elapsed / 10)
+
+    async def _compare(self, report: ClusterReport, *, check_lists: bool) -> None:
+        """Check O1. The cluster heals meanwhile, so a false alarm counts only if it persists."""
+        failed = await self._data.unreadable()
+        if check_lists:
+            await self._check_lists(report, failed)
+        assert len(report.volumes) == len(SIZES) or failed, "O1: health omits a working volume"
+        refuted = []
+        for volume in report.volumes:
+            name, health = volume.name, volume.health
+            own = sorted(file for file in failed if file.volume == name)
+            current = [file for file in own if not file.snapshot]
+            assert not (own and health.state in ("healthy", "degraded")), (
+                f"O1: {name} is called {health.state}, but {own[0]} cannot be read"
+            )
+            assert not (current and health.readable), f"O1: {current[0]} is called readable"
+            wrote = await self._data.can_write(name, WRITES if health.writable is False else 1)
+            assert wrote or not health.writable, f"O1: {name} is called writable, but is not"
+            if (
+                wrote
+                and not own
+                and not self._relies_on_failed_disk(name)
+                and health.state in ("unavailable", "damaged")
+            ):
+                refuted.append((name, health.state))
+        if refuted:
+            for volume in (await self.health()).volumes:
+                assert (volume.name, volume.health.state) not in refuted, (
+                    f"O1: {volume.name} works, but is called {volume.health}"
+                )
+
+    def _relies_on_failed_disk(self, volume: str) -> bool:
+        """A failed disk may still serve from memory, which health rightly does not count."""
+        daemons = (self._room.daemons[x.name] for x in self._room.map.nodes if x.metadata_addr)
+        doomed = self._data.doomed & self._data.files.keys()
+        return any(x.disk.fault for x in daemons) or any(x.volume == volume for x in doomed)
+
+    async def _check_lists(self, report: ClusterReport, failed: set[FileName]) -> None:
+        assert failed <= self._data.doomed, f"O4: lost needlessly: {failed - self._data.doomed}"
+        named = set(_alarms(report).get("DATA_LOST", ()))
+        lost = {f"{x.volume}@{x.snapshot}" if x.snapshot else str(x) for x in failed}
+        assert named == lost, f"O5: health lists {sorted(named)}, but {sorted(lost)} are lost"
+        wrong = await self._data.listed_as_lost() ^ failed
+        assert not wrong, f"O5: `fsck --lost` is wrong about {sorted(map(str, wrong))}"
+
+    async def _check_ok(self, report: ClusterReport) -> None:
+        for member in self._room.map.nodes:
+            fault = self._room.daemons[member.name].disk.fault
+            assert not fault, f"O2: health is OK, but the disk of {member.name} is {fault}"
+        for volume in report.volumes:
+            cluster, healthy = self._room.connect("fsck"), volume.health.state == "healthy"
+            problems = (await fsck(cluster, volume.name, all_copies=healthy)).problems
+            assert not problems, f"O2: health is OK, but fsck finds {problems[0]}"
+
+
+async def _play(seed: int, directory: Path) -> None:
+    random = Random(f"operator {seed}")
+    layout = random.choice(LAYOUTS)
+    log.info("%s", layout)
+    async with SimNetwork(Random(seed), SimClock()) as network, trio.open_nursery() as nursery:
+        room = MachineRoom(layout, network, nursery, directory)
+        with room.controlling_repair_rate():
+            await room.start()
+            data = UserData(room, seed)
+            await data.create(layout.scheme)
+            await trio.sleep(1)
+            stages = OperatorRun(room, data, random)
+            await stages.stage(troubles_of(seed), metadata_disk=seed // len(PAIRS) % 4 >= 2)
+            await stages.recover()
+        nursery.cancel_scope.cancel()
+
+
+def play(seed: int, mutant: str) -> list[str]:
+    wrappers = REVERTED_FIXES[mutant][1] if mutant else ()
+    with tempfile.TemporaryDirectory() as directory, saving_cpu_time(), wrapped(wrappers):
+        return run_judged(
+            lambda: _play(seed, Path(directory)),
+            seed=seed,
+            name="operator",
+            wanted=(AssertionError, DfsError),
+        )

@@ -1,0 +1,32 @@
+"""After overlapping troubles, `dfs health` tells the truth and its advice leads to OK."""
+
+import pytest
+
+from dfs.testing.operator import scenario_operator
+from dfs.testing.operator.stages import PAIRS, troubles_of
+from dfs.testing.operator.troubles import TROUBLES
+from tests.support.plugins.tiers import tiered
+
+COVERING = [
+    1,  # The alarm about lost data ends, although a former home had queued its repair.
+    14,  # A hung disk is removed while its chunkserver still answers.
+    21,  # A destroyed machine is replaced while a disk is full.
+    35,  # A snapshot loses data.
+    50,  # A disk is added to a change that has run out of space.
+    64,  # Two disks die before a power cut.
+    128,  # A metadata disk and a chunk disk die.
+]
+SEEDS = [*dict.fromkeys([*COVERING, *range(len(PAIRS)), *range(64, 128, 3), *range(192, 256, 5)])]
+
+
+def describe(seed):
+    return f"{seed}-{'+'.join(troubles_of(seed))}"
+
+
+@pytest.mark.parametrize("seed", tiered(SEEDS, 0, len(COVERING)), ids=describe)
+def test_the_advice_of_health_ends_overlapping_troubles(seed):
+    assert scenario_operator.run(seed) == []
+
+
+def test_the_full_tier_stages_every_trouble():
+    assert {trouble for seed in COVERING for trouble in troubles_of(seed)} == set(TROUBLES)
