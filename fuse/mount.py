@@ -20,7 +20,7 @@ from dfs.client.data.atimes import AccessTimes
 from dfs.client.diskcache.cache import DiskCache
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
-from dfs.client.session.outages import DEADLINE
+from dfs.client.outages import DEADLINE
 from dfs.daemon.metrics import MetricsServer
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.cache.coherence import KernelCache

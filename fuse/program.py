@@ -20,7 +20,7 @@ from dfs.client.diskcache.directory import CacheDirectory
 from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.opening import open_volume
-from dfs.client.session.outages import OUTAGE_ERRORS
+from dfs.client.outages import OUTAGE_ERRORS
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire

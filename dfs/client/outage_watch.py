@@ -7,7 +7,7 @@ import trio
 
 from dfs.client.data.handles import HandleTable
 from dfs.client.data.write_errors import WriteErrors
-from dfs.client.session.outages import DEADLINE
+from dfs.client.outages import DEADLINE
 from dfs.client.session.session import Session
 
 log = logging.getLogger(__name__)

@@ -7,7 +7,7 @@ from functools import partial
 import trio
 
 from dfs.client.connect import BlobSource
-from dfs.client.session.outages import OutageRetrier
+from dfs.client.outages import OutageRetrier
 from dfs.client.session.warmup import Warmup
 from dfs.errors import DfsError, FsError, NoQuorum, NotFound
 from dfs.volume import effects as fx

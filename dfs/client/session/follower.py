@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from dfs.client.outages import DEADLINE
 from dfs.client.session.feed import Entries, Gone, JournalFeed
-from dfs.client.session.outages import DEADLINE
 from dfs.client.session.router import ATTEMPT_TIMEOUT
 from dfs.client.session.state import SessionState
 from dfs.errors import DfsError, NoQuorum, UnknownMethod

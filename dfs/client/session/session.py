@@ -14,8 +14,9 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.base import ids
+from dfs.client import outages
 from dfs.client.connect import Cluster
-from dfs.client.session import closing, outages
+from dfs.client.session import closing
 from dfs.client.session.change_recorder import ChangeRecorder, Ranges
 from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.committer import Committer

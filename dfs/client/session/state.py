@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 from dfs.base.gc_epochs import gc_epoch_of
 from dfs.base.ids import SessionId
 from dfs.client.connect import Cluster
+from dfs.client.outages import OutageRetrier
 from dfs.client.session.freshness import FRESH_SECONDS, Freshness
 from dfs.client.session.hooks import SessionHooks
 from dfs.client.session.lease_planner import LeasePlanner
 from dfs.client.session.open_sessions import OpenSessions
-from dfs.client.session.outages import OutageRetrier
 from dfs.client.session.recovery import LastCommit, SessionRecovery
 from dfs.client.session.router import VolumeRouter
 from dfs.client.session.write_lease import WriteLease

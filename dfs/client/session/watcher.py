@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 import trio
 
 from dfs.base.ids import ROOT_INO, Ino
+from dfs.client.outages import DEADLINE
 from dfs.client.session import closing
 from dfs.client.session.feed import Entries
 from dfs.client.session.follower import JournalFollower
 from dfs.client.session.lease_holder import NO_LEASE, LeaseHolder
-from dfs.client.session.outages import DEADLINE
 from dfs.client.session.quick_look import QuickLook
 from dfs.client.session.router import ATTEMPT_TIMEOUT, blocker_is_alive
 from dfs.client.session.stall import wait_until_disks_full
