@@ -9,6 +9,7 @@ import gc
 import inspect
 import os
 import random
+import re
 import sys
 from pathlib import Path
 
@@ -36,6 +37,8 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 # A test that selects no cluster must not reach the developer's current context.
 os.environ["DFS_CONTEXT_DIR"] = os.devnull
 
+MARKED_MODULE = re.compile(r"^pytestmark = .*pytest\.mark\.(full|slow)\b", re.MULTILINE)
+
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="leave out the tests marked `full`")
@@ -60,8 +63,10 @@ def pytest_configure(config):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """The default tier does not install Playwright, so it cannot even import the browser tests."""
-    return (config.getoption("--quick") and collection_path.name == "test_web_browser.py") or None
+    """The default tier does not import modules that it leaves out, and may lack their libraries."""
+    if config.getoption("--quick") and collection_path.match("test_*.py"):
+        return bool(MARKED_MODULE.search(collection_path.read_text())) or None
+    return None
 
 
 def pytest_collection_modifyitems(config, items):

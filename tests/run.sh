@@ -16,8 +16,8 @@ BIN="$VENV/bin"
 
 # The pytest options of the tier, and the tests that run a second time, on the pyfuse3 transport.
 case "$*" in
-"") tier=(--quick) on_pyfuse3=(--quick tests/mount/test_posix_{files,io}.py -k "not exclusive") ;;
---full) tier=() on_pyfuse3=(--quick tests/mount) ;;
+"") tier=(--quick) on_pyfuse3=(--quick tests/mount/test_posix_{files,io}.py -k shared) ;;
+--full) tier=() on_pyfuse3=(tests/mount -m "not full or both_transports") ;;
 --slow) tier=(--slow) on_pyfuse3=(tests/mount) ;;
 *) [ "$1" != --full ] || shift ;;
 esac
@@ -58,6 +58,9 @@ if [[ " $* " == *" --slow "* ]]; then
     from_conda s3-slow-clients aws "awscli>=2"
     from_conda s3-duckdb duckdb duckdb-cli duckdb-extension-httpfs
 fi
+# Otherwise, each lane would compile the same modules at the same time.
+unset PYTHONDONTWRITEBYTECODE
+"$BIN/python" -m compileall -q -j 0 dfs metadata chunkserver fuse tests/support || exit 1
 summary=("$(printf '%5d s  setup' "$SECONDS")")
 
 linters() {

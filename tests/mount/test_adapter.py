@@ -41,6 +41,8 @@ def of_a_user():
         yield point
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @pytest.mark.parametrize("transport", ["kernel", "pyfuse3"])
 def test_the_mount_of_an_ordinary_user_is_closed_to_other_users(of_a_user, monkeypatch, transport):
     monkeypatch.setenv("DFS_FUSE_TRANSPORT", transport)
@@ -101,6 +103,8 @@ def test_common_shell_commands_work(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_errors_are_those_of_linux(mount):
     m = mount()
     p = m.path
@@ -119,6 +123,8 @@ def test_errors_are_those_of_linux(mount):
     raises(errno.ENOTSUP, os.setxattr, p / "d", "user.a", b"1")
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_deleted_file_lives_until_it_is_closed(mount):
     m = mount()
     with (m.path / "f").open("w+b") as f:
@@ -132,6 +138,8 @@ def test_a_deleted_file_lives_until_it_is_closed(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_times_and_modes_are_updated(mount):
     m = mount()
     f = m.path / "f"
@@ -172,6 +180,8 @@ def test_a_large_directory_is_listed_and_emptied(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_changes_by_another_client_are_visible(mount):
     m = mount()
     f = m.path / "f"
@@ -195,6 +205,8 @@ def test_changes_by_another_client_are_visible(mount):
         time.sleep(0.02)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_reads_of_a_constantly_rewritten_small_file_are_never_stale(mount):
     """Data that is pushed to the kernel at an open is never older than the kernel's cache.
 
@@ -251,6 +263,8 @@ def test_reads_of_a_constantly_rewritten_small_file_are_never_stale(mount):
         assert path.read_bytes() == body(done[path])
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_file_replaced_elsewhere_is_found_by_its_name(mount):
     m = mount()
     (m.path / "f").write_text("one")
@@ -259,6 +273,8 @@ def test_a_file_replaced_elsewhere_is_found_by_its_name(mount):
     assert (m.path / "f").read_text() == "two"  # ESTALE makes the kernel look again
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_names_in_a_directory_removed_elsewhere_are_gone_and_not_stale(mount):
     """This holds for every way to reach it, as when `rm -rf` has it open while another client
     cleans up.
@@ -281,6 +297,8 @@ def test_names_in_a_directory_removed_elsewhere_are_gone_and_not_stale(mount):
     os.close(fd)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_directory_replaced_elsewhere_is_found_by_its_name(mount):
     m = mount()
     (m.path / "d").mkdir()
@@ -293,6 +311,8 @@ def test_a_directory_replaced_elsewhere_is_found_by_its_name(mount):
         (m.path / "d" / "x").unlink()
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_write_error_comes_at_fsync_and_the_data_can_still_be_saved(mount):
     m = mount()
     with (m.path / "f").open("wb", buffering=0) as f:
@@ -304,6 +324,8 @@ def test_a_write_error_comes_at_fsync_and_the_data_can_still_be_saved(mount):
     assert (m.path / "f").read_bytes() == b"x" * 50_000
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
     m = mount()
     size = 50_000
@@ -325,6 +347,8 @@ def test_a_write_behind_error_is_reported_once_by_the_next_call(mount):
         assert (m.path / how).read_bytes() == b"x" * size
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
     """The kernel does not pass syncfs to the mount process; `docs/mounting.md` says so."""
     m = mount()
@@ -339,6 +363,8 @@ def test_syncfs_does_not_wait_for_the_mount_and_fsync_does(mount):
     assert any(line.startswith("| `sync`, `syncfs` |") for line in manual.splitlines())
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_without_a_quorum_calls_end_with_eio_and_work_again_later(mount):
     m = mount()
     (m.path / "f").write_text("x")
@@ -359,6 +385,8 @@ def test_without_a_quorum_calls_end_with_eio_and_work_again_later(mount):
     assert sorted(os.listdir(m.path)) == ["d", "f"]
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_bug_in_a_handler_gives_eio_and_the_mount_keeps_working(mount):
     m = mount()
     os.symlink("target", m.path / "l")
@@ -368,6 +396,8 @@ def test_a_bug_in_a_handler_gives_eio_and_the_mount_keeps_working(mount):
     assert "Traceback" in m.log.read_text()
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_quota_limits_writes_and_shows_in_statfs(mount):
     m = mount("quota")
     stats = os.statvfs(m.path)
@@ -383,6 +413,8 @@ def test_a_quota_limits_writes_and_shows_in_statfs(mount):
     assert (1 << 20) - stats.f_bfree * stats.f_frsize == pytest.approx(100_000, abs=8192)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_extended_attributes_work_when_enabled(mount):
     m = mount("xattrs")
     f = m.path / "f"
@@ -394,6 +426,8 @@ def test_extended_attributes_work_when_enabled(mount):
     raises(errno.ENODATA, os.getxattr, f, "user.a")
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @pytest.mark.parametrize("make", [Path.mkdir, Path.touch])
 def test_setting_an_acl_from_outside_the_group_clears_set_group_id(mount, make):
     """chmod has the same effect, but there the kernel clears the bit itself."""
@@ -408,6 +442,8 @@ def test_setting_an_acl_from_outside_the_group_clears_set_group_id(mount, make):
         assert path.stat().st_mode & 0o7777 == left, (who, groups)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @pytest.mark.parametrize("size", [4, 4096, 100_000])
 def test_an_access_time_is_new_as_soon_as_the_file_was_read(mount, size):
     f = mount("relatime").path / "f"
@@ -420,6 +456,8 @@ def test_an_access_time_is_new_as_soon_as_the_file_was_read(mount, size):
     assert f.stat().st_atime_ns == after  # it is newer than the last change
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_sigterm_commits_written_data_and_unmounts(mount):
     m = mount()
     fd = os.open(m.path / "f", os.O_CREAT | os.O_WRONLY)
@@ -431,6 +469,8 @@ def test_sigterm_commits_written_data_and_unmounts(mount):
     assert not os.path.ismount(m.path)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_stop_request_during_mounting_leaves_no_dead_mount(tmp_path):
     command = [sys.executable, HERE / "fakemount.py", tmp_path, "unwanted"]
     environment = {**os.environ, "PYTHONPATH": str(HERE.parents[1])}
@@ -442,6 +482,8 @@ def test_a_stop_request_during_mounting_leaves_no_dead_mount(tmp_path):
         subprocess.run(["umount", "-l", tmp_path], check=False, capture_output=True)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_parallel_writers_keep_their_data(mount):
     m = mount()
     failures = []
@@ -465,6 +507,8 @@ def test_parallel_writers_keep_their_data(mount):
     assert m.unmount() == 0
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_the_read_ahead_of_the_kernel_is_raised(mount):
     m = mount()
     minor = os.minor(os.stat(m.path).st_dev)

@@ -155,6 +155,7 @@ def test_umount_reports_data_that_found_no_space(small, mounted):
     assert content(where / "kept") == b"kept" * MIB
 
 
+@pytest.mark.full
 def test_disks_full_of_history_accept_writes_again_automatically(small, mounted):
     """Overwritten and deleted data that is kept as history expires before a write is refused."""
     name, where = mounted

@@ -77,6 +77,8 @@ MAKES = """if True:
 """
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @pytest.mark.parametrize("held", [False, True])
 def test_a_mount_killed_inside_the_kernel_releases_all_callers(mount, held):
     """A mount thread waits for a directory lock whose holder waits for the mount.

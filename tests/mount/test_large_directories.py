@@ -28,6 +28,8 @@ def lookups(m):
     return int(m.other("lookups"))
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @NAME_ONLY
 @caches_kept()
 def test_a_plain_listing_returns_names_inode_numbers_and_types(large):

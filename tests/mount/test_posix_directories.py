@@ -114,6 +114,8 @@ def test_a_directory_of_20_000_entries_is_listed_completely(crowd):
     assert not (crowd / "entry20000").exists()
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_telldir_and_seekdir_come_back_to_any_entry(crowd):
     d = Dir(crowd)
     order, places = [], []

@@ -291,6 +291,8 @@ def test_writes_of_threads_do_not_tear(mnt):
     os.close(fd)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_file_that_is_written_over_and_over_stays_whole(mnt):
     """All bytes of a chunk are overwritten while the chunk is being uploaded."""
     f = mnt / "f"

@@ -50,6 +50,8 @@ def test_vectored_io_and_its_flags_match_tmpfs(same):
     same(script)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_one_write_of_many_megabytes_is_complete(same):
     def script(s):
         data = random.Random(1).randbytes(20 << 20)

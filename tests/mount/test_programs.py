@@ -94,6 +94,8 @@ def test_a_git_clone_with_history_passes_git_fsck(mnt, tmp_path):
     sh("git", "fsck", "--full", "--strict", cwd=mnt / "clone", **GIT)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_an_extracted_tar_archive_equals_its_source(mnt, tmp_path):
     src = tree(tmp_path / "src")
     sh("tar", "-cf", tmp_path / "a.tar", "-C", tmp_path, "src")
@@ -173,6 +175,8 @@ def test_editor_saves_by_rename(mnt):
     assert target.read_text() == "new\n"
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_a_large_file_supports_random_access(mnt):
     rnd = random.Random(5)
     size = 24 << 20

@@ -203,6 +203,8 @@ def test_other_users_are_not_affected(mount):
         assert outcome(reads, "../file") == "EACCES"  # although the kernel has cached the path
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_access_control_lists_apply_to_the_squashed_root(mount):
     m = squashed(mount, "acls")
     with contextlib.chdir(m.path):
@@ -223,6 +225,8 @@ def test_access_control_lists_apply_to_the_squashed_root(mount):
         assert os.stat("own").st_uid == NOBODY
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_open_files_are_written_back_although_root_cannot_enter_the_mount(mount):
     m = squashed(mount)
     with contextlib.chdir(m.path), user(ALICE):

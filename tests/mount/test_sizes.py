@@ -34,6 +34,8 @@ def append(path, data):
     os.close(fd)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 @pytest.mark.parametrize(
     ("command", "argument", "left"),
     [("append", "-two", "one-two"), ("cut", "0", ""), ("cut", "2", "on")],
@@ -96,6 +98,8 @@ def test_a_copy_inside_the_kernel_is_complete(changed, tmp_path):
             assert changed.other("append", "f", "x") == "ok"
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_many_threads_open_at_once(changed):
     """Each open is retried to refresh the size, and all of them succeed."""
     path = changed("", "append", "1")

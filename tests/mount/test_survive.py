@@ -243,6 +243,8 @@ def test_lost_writes_are_reported_once(sides):
     assert (other / "f0").read_bytes()[:6] == b"synced"
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_another_version_takes_over_under_running_programs(sides):
     mount = Mount(sides, "upgraded")
     server = mount.server()

@@ -90,6 +90,8 @@ def test_locks_in_a_snapshot_survive_a_kill(mount, opened):
     fcntl.flock(theirs, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
 
+@pytest.mark.full
+@pytest.mark.both_transports
 def test_unnamed_temporary_files_survive_a_kill(mount, opened):
     root = opened(mount.where, os.O_RDONLY)
     kept = opened(mount.where, os.O_TMPFILE | os.O_RDWR)

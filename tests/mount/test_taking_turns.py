@@ -19,7 +19,10 @@ from tests.turns.run import OPTIONS, taking_turns
 pytestmark = pytest.mark.mount
 
 
-@pytest.mark.parametrize("seeds", [[1], pytest.param([2, 3, 4], marks=pytest.mark.full)], ids=str)
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "seeds", [pytest.param([1], marks=pytest.mark.both_transports), [2, 3, 4]], ids=str
+)
 def test_random_programs_on_three_mounts_see_what_they_see_on_ext4(sides, seeds):
     survives = transport.default_transport() == transport.KERNEL
     options = OPTIONS if survives else [["--xattrs"]] * 3

@@ -3,6 +3,7 @@
 import errno
 import random
 
+import pytest
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -115,6 +116,7 @@ async def run(seed, lossy):
     return a.session.statistics()["conflicts"] + b.session.statistics()["conflicts"]
 
 
+@pytest.mark.full
 @settings(max_examples=20)
 @given(st.integers(0, 2**32), st.sampled_from([0, 0.1]))
 def test_clients_converge(seed, lossy):

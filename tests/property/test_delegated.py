@@ -221,6 +221,7 @@ def test_lease_holder_matches_the_oracle(steps, bits, latency):
     run_seeded(run, steps, bits, latency)
 
 
+@pytest.mark.full
 @quick
 @given(histories, st.sampled_from([63, 63, 2]), latencies, st.booleans())
 def test_a_revocation_leaves_a_prefix_until_the_holder_returns(steps, bits, latency, rolled_back):

@@ -1,5 +1,6 @@
 """The paged diff of two trees equals the diff that is computed at once."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -48,6 +49,7 @@ def test_paged_diff_equals_the_whole_diff(one, other, related, target, limit, st
     assert in_parts(blobs, old, new, limit, start)[0] == later
 
 
+@pytest.mark.full
 def test_paged_diff_reads_only_differing_nodes():
     content = {b"%07d" % n: b"v" * 90 for n in range(50_000)}
     old, blobs = tree.build(sorted(content.items()), SALT)

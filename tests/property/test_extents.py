@@ -2,6 +2,7 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ def test_file_equals_a_bytearray(operations, random):
     check_file(operations, random)
 
 
+@pytest.mark.full
 def test_punching_many_extents_removes_them_as_a_range():
     f = File()
     for i in range(600):

@@ -186,6 +186,7 @@ def test_achievable_shares_match_worked_examples():
     assert achievable(heavy, 2) == pytest.approx([1, 1 / 3, 1 / 3, 1 / 3])
 
 
+@pytest.mark.full
 def test_uneven_weights_are_calibrated():
     nodes = uneven()
     assert worst(nodes, Placer(nodes).table(2)) > 0.12
@@ -204,6 +205,7 @@ def test_even_weights_are_left_alone():
     assert worst(nodes, table) <= TOLERANCE
 
 
+@pytest.mark.full
 def test_calibrated_weights_do_not_depend_on_the_order_of_the_candidates():
     nodes = uneven()
     table, weights = calibrate(nodes, 2, [c.weight for c in nodes])

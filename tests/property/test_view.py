@@ -36,12 +36,14 @@ def test_view_and_checkpoint_follow_the_journal(journal, data):
     check_journal(journal, data)
 
 
+@pytest.mark.full
 @given(*TRANSACTIONS)
 @settings(max_examples=400)
 def test_transactions_see_their_own_effects(in_tree, in_overlay, own, data):
     check_transaction(in_tree, in_overlay, own, data)
 
 
+@pytest.mark.full
 @given(batch, st.lists(st.tuples(batch, st.booleans()), max_size=8), st.data())
 @settings(max_examples=200)
 def test_local_operations_reach_the_journal_as_a_prefix(in_tree, operations, data):

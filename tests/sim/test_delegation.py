@@ -26,6 +26,7 @@ def test_invariants_hold_for_many_seeds():
     assert [v for seed in range(BLOCK, SEEDS) for v in scenario_delegation.run(seed)] == []
 
 
+@pytest.mark.full
 def test_schedules_cover_the_intended_situations():
     worlds = [world for world, _ in first_block()]
     counts = {name: sum(world.counts[name] for world in worlds) for name in worlds[0].counts}

@@ -402,6 +402,7 @@ async def test_both_versions_stay_if_each_site_keeps_its_own_and_collects_the_ot
             assert sorted((await site.files()).values()) == sorted(versions.values())
 
 
+@pytest.mark.full
 async def test_a_site_hides_its_trees_refuses_a_rollback_and_leaves_nothing_behind():
     async with linked() as (a, b):
         await write(a, f=b"1")

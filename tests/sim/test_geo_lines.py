@@ -71,6 +71,7 @@ async def copying(files, role=MIRROR, *, seed=1, coded=False):
         assert (await b.files()).items() >= files.items()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("role", "count", "size", "coded"),
     [

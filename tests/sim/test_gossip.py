@@ -87,6 +87,7 @@ def test_updates_reach_all_members_in_few_rounds():
     assert boots == {2}
 
 
+@pytest.mark.full
 def test_no_member_is_suspected_without_faults():
     sim = GossipSimulation(2, strict=False)
     for number in range(30):

@@ -75,6 +75,7 @@ async def test_an_idle_session_costs_the_writer_no_round_trip(mode):
         assert writer.session.statistics()["delegation"] == epoch
 
 
+@pytest.mark.full
 async def test_a_reader_sees_every_file_that_the_holder_has_closed():
     async with two_clients() as (_, writer, other):
         for n in range(3):
@@ -99,10 +100,12 @@ async def stalled_holder():
         assert (await other.getattr(ino)).mode & 0o777 == 0o600
 
 
+@pytest.mark.full
 def test_a_following_view_is_not_fresh():
     run_seeded(stalled_holder, seed=1)
 
 
+@pytest.mark.full
 def test_the_mutant_whose_following_view_is_fresh_is_found(monkeypatch):
     monkeypatch.setattr(Freshness, "follow", Freshness.confirm)
     with violates("a stale view has answered"):
@@ -120,6 +123,7 @@ async def test_writers_that_take_turns_do_not_pass_the_lease_back_and_forth():
     assert 2 <= grants <= 10
 
 
+@pytest.mark.full
 async def test_an_open_orphan_of_an_idle_session_outlives_the_holders_purge():
     async with two_clients() as (_, writer, other):
         ino = await write_file(writer, ROOT_INO, b"file", b"content")
@@ -135,11 +139,13 @@ async def test_an_open_orphan_of_an_idle_session_outlives_the_holders_purge():
         assert (await writer.statfs()).inodes == used - 1
 
 
+@pytest.mark.full
 async def test_an_exclusive_session_gets_no_lease_that_a_reader_could_revoke():
     async with two_clients(writer_mode="rwx") as (_, writer, _other):
         assert (await write_for(writer, 5, think=0.3)).keys() == {"remote"}
 
 
+@pytest.mark.full
 async def test_a_write_on_an_idle_mount_clears_set_id_bits_that_the_holder_has_set():
     async with two_clients("rw") as (_, writer, other):
         ino = await write_file(writer, ROOT_INO, b"file", b"")
@@ -151,6 +157,7 @@ async def test_a_write_on_an_idle_mount_clears_set_id_bits_that_the_holder_has_s
         assert (await other.getattr(ino)).mode & 0o7777 == 0o777
 
 
+@pytest.mark.full
 async def test_the_kernel_caches_no_reply_once_another_session_has_the_lease():
     async with two_clients() as (_, writer, other):
         validity = CacheValidity(other.session, lambda _names: None)
@@ -161,6 +168,7 @@ async def test_the_kernel_caches_no_reply_once_another_session_has_the_lease():
         assert validity.for_open_file(ROOT_INO) == 0
 
 
+@pytest.mark.full
 async def test_a_write_on_an_idle_mount_gets_the_quota_that_the_holder_has_just_freed():
     async with two_clients("rw") as (_, writer, other):
         large = await write_file(writer, ROOT_INO, b"large", bytes(40_000))
@@ -172,6 +180,7 @@ async def test_a_write_on_an_idle_mount_gets_the_quota_that_the_holder_has_just_
         assert await other.write(handle, 0, bytes(30_000)) == 30_000
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("older", ["leader", "client"])
 async def test_beside_an_older_program_the_writer_commits_without_the_lease(older, monkeypatch):
     if older == "leader":

@@ -29,6 +29,7 @@ def test_hosts_whose_disks_are_quick_agree_too(monkeypatch):
     assert sum(w.crashes for w in worlds) > 50
 
 
+@pytest.mark.full
 def test_a_node_that_ends_after_the_last_fault_starts_again():
     assert play(113407420913).violations == []
 
@@ -56,6 +57,7 @@ def test_host_mutants_are_caught(mutant):
     expect_violation(lambda seed: play(seed, mutant=mutant).violations, *PINS[mutant])
 
 
+@pytest.mark.full
 def test_the_scenario_plays_both_schedules():
     assert NAME == "journal"
     assert run(1) == []

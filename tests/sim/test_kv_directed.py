@@ -23,6 +23,7 @@ def test_directed_schedules_keep_the_invariants(schedule):
 FORGETTING = (home_again, home_again_to_a_new_value)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("schedule", FORGETTING)
 def test_former_replicas_discard_their_data(schedule):
     schedule(None)

@@ -141,6 +141,7 @@ def test_an_idle_session_returns_the_lease_that_blocks_a_larger_one(whole):
     run_seeded(story, seed=1)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("blocked", [1, writeback.PARALLEL + 1])
 def test_files_that_wait_for_a_hung_holder_do_not_delay_the_write_back_of_others(blocked):
     async def story():

@@ -42,6 +42,7 @@ def record_replies(cluster, *, unknown=()):
     return sizes
 
 
+@pytest.mark.full
 async def test_the_replies_to_an_idle_mount_do_not_grow_with_the_number_of_volumes():
     async with make_whole_cluster(Random(1)) as world:
         (info,) = await add_volumes(world, [0])
@@ -113,6 +114,7 @@ async def count_visits(cluster, seconds):
     return counts["lookups"], counts["ticks"]
 
 
+@pytest.mark.full
 async def test_idle_volumes_are_visited_only_by_the_full_scan(monkeypatch):
     monkeypatch.setattr(schedule, "FULL_SCAN", 20.0)
     async with cluster_with_volumes() as (cluster, _):

@@ -107,6 +107,7 @@ async def test_a_monitor_follows_changes_through_crashes_and_checkpoints(seed):
         assert events[True] == events[False] > 0
 
 
+@pytest.mark.full
 async def test_the_search_for_lost_files_continues_across_polls(monkeypatch):
     async def slow_page(*args):
         await trio.sleep(0.75 * poller.SEARCH)

@@ -118,6 +118,7 @@ async def successor_with_an_open_orphan_beside_a_dead_holder():
         assert bytes(await mount.fs.read(orphan, 0, 7)) == b"content"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "story",
     [

@@ -27,6 +27,7 @@ def test_every_scenario_has_the_interface(name):
     assert parameters["mutant"].default is None
 
 
+@pytest.mark.full
 def test_the_joint_scenario_plays_every_shape():
     assert [scenario_joint.run(seed) for seed in range(3)] == [[], [], []]
 

@@ -1,4 +1,4 @@
-"""Who may use a file, as one value that a replacement of the file can take over."""
+"""The access rights of a file, as one value that a replacement of the file can take over."""
 
 from typing import NamedTuple
 

@@ -462,7 +462,11 @@ class SimEndpoint:
         if isinstance(made, Deferred):
             made.bind(lambda answer: self._made(source, stream, method, answer))
         elif inspect.isawaitable(made):
-            nursery.start_soon(self._finish, source, stream, method, made)
+            try:
+                nursery.start_soon(self._finish, source, stream, method, made)
+            except RuntimeError:  # the server stopped in this step, so the request is lost
+                if inspect.iscoroutine(made):
+                    made.close()
         else:
             self._reply(source, stream, method, made)
 

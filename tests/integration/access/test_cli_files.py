@@ -93,6 +93,7 @@ def test_put_and_get_preserve_a_tree(dfs, tmp_path):
     assert dfs("ls", "files:/box").split() == [b"src"]
 
 
+@pytest.mark.full
 def test_only_unknown_chunks_are_sent(dfs, tmp_path):
     data = random.Random(2).randbytes(9 << 20)
     (tmp_path / "a").write_bytes(data)

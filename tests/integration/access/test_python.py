@@ -35,7 +35,9 @@ def file(cluster):
     return cluster.dir / "cluster.json"
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/python.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/python.md", marks=pytest.mark.full)]
+)
 def test_documented_examples_run_unchanged(cluster, page):
     examples = re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     assert examples
@@ -161,6 +163,7 @@ with dfs.blocking.open_volume("cluster.json", "photos") as photos, dfs.blocking.
 """
 
 
+@pytest.mark.full
 def test_a_forked_child_gets_an_error_and_can_open_the_volume_itself(cluster):
     done = subprocess.run(
         [sys.executable, "-c", FORKING], cwd=cluster.dir, capture_output=True, text=True, timeout=90

@@ -151,6 +151,7 @@ def test_an_error_names_its_subject(volume, args, message):
     assert message in refused(volume, *args)
 
 
+@pytest.mark.full
 def test_an_unreadable_file_does_not_stop_the_rest_of_a_copy(volume, tmp_path):
     for name in ("a", "z"):
         (tmp_path / name).write_text(name)
@@ -177,6 +178,7 @@ def test_a_slash_at_the_end_means_a_directory(volume):
     volume.dfs("rm", "v:/file", "v:/kept")
 
 
+@pytest.mark.full
 def test_get_writes_into_special_files_without_replacing_them(volume, tmp_path):
     """This covers pipes, devices and descriptor paths, including a file that the shell appends to."""
     volume.dfs("put", "-", "v:/line", input="text\n")
@@ -195,6 +197,7 @@ def test_get_writes_into_special_files_without_replacing_them(volume, tmp_path):
     assert log.read_text() == "before\ntext\n"
 
 
+@pytest.mark.full
 def test_nothing_is_deleted_without_confirmation(volume):
     volume.dfs("volume", "create", "kept")
     for answer in ("", "n\n", "y"):  # end of input, a refusal, and an incomplete line
@@ -255,6 +258,7 @@ def test_a_port_of_another_service_is_reported(tmp_path, answer, message):
     assert f"tcp://127.0.0.1:{port}" in line
 
 
+@pytest.mark.full
 def test_the_cluster_file_of_another_cluster_is_refused(volume, tmp_path):
     c = LocalCluster(tmp_path)
     c.dir.mkdir()

@@ -168,6 +168,7 @@ def test_snapshots_and_clones_contain_the_earlier_writes(driver):
     assert "csi-deleted" not in driver.cluster.dfs("volume", "list").stdout  # that was the last one
 
 
+@pytest.mark.full
 def test_a_volume_is_never_smaller_than_its_source(driver):
     def too_small(size, **source):
         wanted = {"capacity_range": {"required_bytes": size}, "volume_content_source": source}

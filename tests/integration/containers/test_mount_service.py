@@ -249,6 +249,7 @@ def test_a_restarted_service_finishes_interrupted_operations(service, mount):
     assert [m.target for m in service.ask("mounts")] == [coming.target]
 
 
+@pytest.mark.full
 def test_mounts_of_an_earlier_boot_are_forgotten(service, mount):
     wanted = mount()
     service.end()

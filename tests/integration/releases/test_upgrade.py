@@ -272,7 +272,7 @@ def used(where):
     return found.f_files - found.f_ffree
 
 
-@pytest.mark.parametrize("how", ["upgrade", "kill"])
+@pytest.mark.parametrize("how", ["upgrade", pytest.param("kill", marks=pytest.mark.full)])
 @pytest.mark.parametrize(
     "release",
     [pytest.param("released_with_survive", marks=pytest.mark.full), "released_with_sites"],

@@ -320,6 +320,7 @@ def test_programs_with_large_buffers_use_huge_pages(monkeypatch):
     assert environment("fuse")["GLIBC_TUNABLES"] == "glibc.malloc.hugetlb=0"
 
 
+@pytest.mark.full
 def test_stopping_the_whole_cluster_includes_removed_members(tmp_path, cluster):
     directory = ClusterDir(tmp_path / "c")
     directory.create(cluster, cluster.nodes)

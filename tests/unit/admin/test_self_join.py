@@ -37,6 +37,7 @@ def format_(tmp_path):
     return run
 
 
+@pytest.mark.full
 def test_a_node_that_the_cluster_does_not_know_joins_and_waits_for_its_share(
     cluster, format_, tmp_path
 ):

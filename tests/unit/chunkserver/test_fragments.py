@@ -24,6 +24,7 @@ async def plant_many(cluster, count=12):
     return [await cluster.plant() for _ in range(count)]
 
 
+@pytest.mark.full
 async def test_m_replaced_disks_are_rebuilt_from_k_fragments_each():
     async with stripe_cluster(WIDE, 6) as cluster:
         ids = [await cluster.plant(size=1 << 19) for _ in range(3)]
@@ -36,6 +37,7 @@ async def test_m_replaced_disks_are_rebuilt_from_k_fragments_each():
         assert cluster.nodes[1].status()["to_move"] == 0
 
 
+@pytest.mark.full
 async def test_only_intact_fragments_of_enabled_schemes_are_stored():
     async with stripe_cluster(NARROW, 5) as cluster:
         _, whole = chunks.encode(b"data", SALT)

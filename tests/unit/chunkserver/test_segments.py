@@ -116,6 +116,7 @@ async def test_a_clean_restart_reads_hints_only(kit):
         await kit.check(chunk_id)
 
 
+@pytest.mark.full
 async def test_synced_chunks_survive_power_loss_and_others_are_whole_or_absent():
     lost = torn = 0
     for seed in range(25):

@@ -109,6 +109,7 @@ def test_edits_are_staged_shown_and_dropped(cluster):
     assert f"--epoch {cluster.map.epoch + 1}\n" in node("staged")
 
 
+@pytest.mark.full
 def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
     nodes = "its nodes are node1, node2, node3, node4"
     for command in (("drain", "x"), ("undrain", "x"), ("remove", "x"),
@@ -145,6 +146,7 @@ def test_edits_that_cannot_be_staged_are_refused_with_a_reason(cluster):
         assert CliRunner().invoke(cli, ["cluster", "node", *usage]).exit_code == 2
 
 
+@pytest.mark.full
 def test_a_node_of_another_machine_is_described_by_options(cluster):
     node("add", "far", *FAR, "--zone", "z", "--rack", "r", "--host", "h", "--weight", "2")
     (edit,) = staged(cluster)
@@ -161,6 +163,7 @@ def test_a_node_of_another_machine_is_described_by_options(cluster):
     assert (new.metadata_addr, new.chunk_addr) == ("", FAR[3])
 
 
+@pytest.mark.full
 def test_a_replacement_inherits_the_location_of_the_old_node(cluster):
     cluster.map = cluster.map.successor(
         [replace(n, zone="zone1", rack="rack7") if n.number == 1 else n for n in cluster.map.nodes]
@@ -191,6 +194,7 @@ def test_a_replacement_has_the_capacity_of_the_old_one_by_default(cluster):
         node("reset")
 
 
+@pytest.mark.full
 def test_on_a_local_cluster_ports_and_zones_are_chosen(cluster, local, monkeypatch):
     taken = {7408, 7411}
 
@@ -549,6 +553,7 @@ def test_the_map_shows_the_change_in_progress_and_removed_nodes(cluster):
     assert json.loads(run("cluster", "map", "--json"))["banned"] == [4]
 
 
+@pytest.mark.full
 def test_any_voter_can_serve_the_map_history(cluster):
     node("weight", "--role", "chunk", "node1", 2)
     run("cluster", "apply", "--epoch", 2)
@@ -676,6 +681,7 @@ def test_the_files_of_a_machine_can_be_brought_up_to_date(cluster, installed):
 
 def test_status_uses_the_current_map(cluster, installed, monkeypatch):
     """The copy of the map beside the cluster file may be outdated."""
+    monkeypatch.setattr("dfs.admin.status.REGISTRY_TIMEOUT", 0.1)  # the fake has no registry
     cluster.answers["node.status"] = lambda _address, _args: ({"map_epoch": cluster.map.epoch},)
     old = cluster.map
     cluster.map = old.successor([replace(n, name=f"new-{n.name}") for n in old.nodes])

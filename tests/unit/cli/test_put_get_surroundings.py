@@ -161,6 +161,7 @@ async def test_get_enters_an_existing_link_to_a_directory(link):
         assert Path("disk").stat().st_mode & 0o777 == 0o700
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("existing", [None, "new", "../d/new/sub/"])
 async def test_get_never_follows_a_link_that_it_has_made(existing):
     async with filesystem(new_leader()) as fs:

@@ -29,7 +29,11 @@ def cluster(monkeypatch, tmp_path):
     async def volumes(_self, wanted):
         return {name.encode() * 4: (name, writes) for name, writes in wanted.items()}
 
+    async def volume_ids(_self):
+        return {b"vvvv", b"wwww"}
+
     monkeypatch.setattr(UserAdmin, "_volumes", volumes)
+    monkeypatch.setattr(UserAdmin, "volume_ids", volume_ids)
     return made
 
 
@@ -47,6 +51,7 @@ def record(cluster, who=ALICE):
     return Grants.decode(value)
 
 
+@pytest.mark.full
 def test_each_command_prints_the_new_state_and_the_next_step(cluster):
     output = run("add", "alice", "--grant", "v:rw", "--grant", "w:ro")
     assert "dfs --cluster alice.dfs mount v DIR" in output
@@ -62,6 +67,7 @@ def test_each_command_prints_the_new_state_and_the_next_step(cluster):
     assert record(cluster, (CLUSTER_SPACE, b"user/dora")).keys == (b"\xff",)
 
 
+@pytest.mark.full
 def test_an_expiring_grant_can_be_extended(cluster):
     run("add", "alice", "--grant", "v:rw", "--expires", "1s")
     first = record(cluster)
@@ -79,7 +85,7 @@ def test_nothing_is_changed_for_a_file_that_cannot_be_written(cluster, monkeypat
     for command, name in (("add", "bob"), ("rotate", "alice")):
         assert "no/such/x.dfs" in run(command, name, "-o", "no/such/x.dfs", fails=OSError)
     assert cluster.registers == before
-    assert os.listdir() == ["alice.dfs", "cluster.json"] or len(os.listdir()) == 2
+    assert sorted(os.listdir()) == ["alice.dfs", "cluster.json"]
 
 
 class Other:

@@ -25,6 +25,7 @@ def short_stripes(monkeypatch):
     monkeypatch.setattr(ids, "MIN_STRIPE", 100_000)
 
 
+@pytest.mark.full
 async def test_conversion_in_both_directions_frees_the_old_fragments():
     async with coded_cluster() as c:
         for scheme in (WIDE, NARROW):
@@ -36,6 +37,7 @@ async def test_conversion_in_both_directions_frees_the_old_fragments():
         assert (await c.collect(), await c.classes()) == (0, [0, 0, 0])
 
 
+@pytest.mark.full
 async def test_an_interrupted_conversion_is_reported_and_continues(monkeypatch):
     monkeypatch.setattr(conversion, "BATCH", 1)
     async with coded_cluster() as c:
@@ -100,6 +102,7 @@ async def test_a_stripe_that_was_never_committed_is_deleted_and_not_rebuilt():
         assert c.fragments() == 8
 
 
+@pytest.mark.full
 async def test_a_stripe_is_measured_with_its_parity():
     async with coded_cluster(erasure="2+2") as c:
         state = await create_snapshot(c.volumes, "v", "now")

@@ -87,6 +87,7 @@ async def test_incompatible_edits_are_not_staged(cluster):
     assert cluster.registers == before
 
 
+@pytest.mark.full
 async def test_edits_of_concurrent_operators_are_merged(cluster):
     ours, theirs = Drain("node1"), Add(new("node5"))
     both = SetWeight("node3", CHUNK, 2.0)  # staged before they parted: once is enough

@@ -39,6 +39,7 @@ def before_the_next_proposal(cluster, action):
     cluster.answers["map.propose"] = propose
 
 
+@pytest.mark.full
 async def test_enabling_is_idempotent_and_leaves_staged_changes(cluster):
     members = Membership(cluster.client())
     await members.stage([Drain("node1")])
@@ -87,6 +88,7 @@ async def test_a_forced_table_does_not_admit_new_volumes(cluster):
         await enable_scheme(cluster.client(), Scheme(4, 1))
 
 
+@pytest.mark.full
 async def test_only_an_unused_scheme_is_disabled(cluster):
     await enable_scheme(cluster.client(), SCHEME)
     before_the_next_proposal(cluster, lambda: cluster.users.append("late"))
@@ -104,6 +106,7 @@ async def test_only_an_unused_scheme_is_disabled(cluster):
     assert not cluster.map.schemes
 
 
+@pytest.mark.full
 async def test_a_client_with_an_old_map_enables_a_disabled_scheme_again(cluster):
     await enable_scheme(cluster.client(), SCHEME)
     client = cluster.client()

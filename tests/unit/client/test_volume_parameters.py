@@ -117,6 +117,7 @@ async def invalid_settings(monitor):
     return next((check.details for check in checks if check.code == "SETTING_INVALID"), {})
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("key", "value"),
     [("quota_bytes", "10G"), ("quota_bytes", None), ("quota_inodes", -1), ("history", 7)],

@@ -272,6 +272,7 @@ def test_fewer_zones_than_copies():
     assert "3 chunk replicas but 1 zone (z)" in warned(flat, [Drain("node1")])
 
 
+@pytest.mark.full
 def test_a_plan_warns_of_misleading_labels():
     assert "same host" not in warned(MAP, [Drain("node1")])
     text = warned(MAP, [Add(new(7, host="h2"))])
@@ -280,6 +281,7 @@ def test_a_plan_warns_of_misleading_labels():
     assert "node2, node7 are on the same host 10.0.0.2" in text
 
 
+@pytest.mark.full
 def test_removal_of_a_quorum():
     assert "fewer than" not in warned(MAP, [Remove("node1")])
     text = warned(MAP, [Remove("node1"), Remove("node2")])
@@ -314,6 +316,7 @@ def test_addresses_that_cannot_be_changed():
             apply_edits(MAP, edits)
 
 
+@pytest.mark.full
 def test_the_plan_warns_if_a_chunkserver_leaves_while_it_is_down():
     disks = {(CHUNK, x.number): (1 << 40, 1 << 40) for x in MAP.nodes if x.name != "node2"}
     edits = Remove("node2"), Replace("node2", new(7)), Drain("node2"), Remove("node3")

@@ -3,6 +3,8 @@
 from collections import Counter
 from dataclasses import replace
 
+import pytest
+
 from dfs.base.hashing import PARTITIONS, digest
 from dfs.base.ids import copies_of, with_copies
 from dfs.cluster import chunk_replicas
@@ -39,6 +41,7 @@ def test_there_are_no_more_replicas_than_servers_that_take_chunks():
         assert sorted(chunk_replicas.partition_replicas(drained, p, 9)) == [1, 3, 4, 5]
 
 
+@pytest.mark.full
 def test_a_new_server_takes_its_share_and_little_else_moves():
     few, more = cluster_map(6), cluster_map(7)
     for copies in (1, 2, 5):

@@ -60,6 +60,7 @@ def test_no_host_has_a_majority_of_the_voters():
     assert sorted(Counter(m.node(voter).host for voter in m.voters).values()) == [2, 2, 3]
 
 
+@pytest.mark.full
 def test_a_map_with_a_zone_for_each_disk_is_reported_and_repaired_by_a_planned_move():
     nodes = (replace(node, zone=node.name) for node in cluster_map(6, per_host=2).nodes)
     old = ClusterMap.create(bytes(16), nodes)

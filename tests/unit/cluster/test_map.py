@@ -106,6 +106,7 @@ def test_a_node_of_weight_zero_comes_last():
     assert m.preference(CHUNK, 3)[-1] == 6
 
 
+@pytest.mark.full
 def test_every_machine_prefers_the_same_nodes():
     golden = ClusterMap.decode(GOLDEN.read_bytes())
     rows = tuple(golden.preference(r, p) for r in (METADATA, CHUNK) for p in range(PARTITIONS))

@@ -291,6 +291,7 @@ def uneven():
     return ClusterMap.create(CLUSTER, UNEVEN, params=ReplicationParams(2, 2, 1, 2))
 
 
+@pytest.mark.full
 def test_uneven_weights_are_calibrated_and_kept_in_the_map():
     m = uneven()
     assert m.encode()[7] == 2
@@ -304,6 +305,7 @@ def test_uneven_weights_are_calibrated_and_kept_in_the_map():
     assert got == pytest.approx(PARTITIONS * 2 * 5 / 14, rel=0.02)
 
 
+@pytest.mark.full
 def test_calibration_is_kept_by_a_change_and_moves_little():
     m = uneven()
     added = m.begin([*UNEVEN, node(11, zone="z11")])

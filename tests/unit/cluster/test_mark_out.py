@@ -31,6 +31,7 @@ def without(m, *numbers, chunk=None):
     return ended(made)
 
 
+@pytest.mark.full
 def test_a_marked_out_node_holds_nothing_keeps_its_weight_and_regains_its_partitions():
     out = without(FIVE, 2)
     assert [out.out(role) for role in ROLES] == [(2,), (2,)]
@@ -109,6 +110,7 @@ def test_an_admitted_node_is_out_until_it_has_been_up_for_a_while():
         admit_node(joined, new)
 
 
+@pytest.mark.full
 def test_a_plan_does_not_warn_about_the_share_of_a_marked_out_node():
     found = plan(without(FIVE, 2), [SetWeight("n3", CHUNK, 1.1)], {})
     assert not any("less than their" in text for text in found.warnings)

@@ -53,6 +53,7 @@ def test_the_golden_map_stays_readable():
     assert {(table.old[p][i], table.rows[p][i], x) for p, i, x in table.claims} == {(2, 1, 2)}
 
 
+@pytest.mark.full
 def test_only_a_map_with_a_scheme_has_the_new_format(coded):
     plain = coded.without_scheme(SCHEME)
     check_step(coded, plain)

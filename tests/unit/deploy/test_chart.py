@@ -105,6 +105,7 @@ def test_the_copies_in_the_chart_are_current():
         assert (CHART / name).read_text() == text, "run: python deploy/k8s/chart.py"
 
 
+@pytest.mark.full
 def test_a_new_installation_is_deterministic_and_has_no_secret_or_job(tmp_path):
     objects = render()
     assert objects == render() == render_over({}, tmp_path) == render_over(objects, tmp_path)
@@ -292,6 +293,7 @@ def test_an_empty_pod_of_a_used_cluster_needs_its_answer(tmp_path, has_data, in_
     assert (done.returncode, done.stdout) == ((1, "") if zone is None else (0, f"--zone={zone}\n"))
 
 
+@pytest.mark.full
 def test_the_disk_cache_is_a_host_directory_of_the_mount_service():
     assert "cache" not in json.dumps(pods(render())["DaemonSet/mounts"])
     pod = pods(render({"mounts": {"cacheDir": "/nvme", "cacheSize": "2Ti"}}))["DaemonSet/mounts"]

@@ -189,6 +189,7 @@ def test_a_lost_identity_must_be_restored(lost):
     assert model.settle().ready
 
 
+@pytest.mark.full
 def test_an_existing_secret_must_be_complete_and_match_the_data():
     source, new, used = (KubernetesModel(a="") for _ in range(3))
     source.settle()

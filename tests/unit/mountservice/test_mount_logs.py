@@ -42,6 +42,7 @@ def test_an_error_quotes_the_last_warning(tmp_path):
     assert describe_log(file).endswith(WARNING)
 
 
+@pytest.mark.full
 def test_a_process_that_exits_without_a_report_is_quoted(tmp_path):
     with pytest.raises(DfsError, match=r"exited with status 2: .*--cache") as caught:
         start_mount(tmp_path / "cluster.json", "v", tmp_path / "mnt", ["--cache=much"])

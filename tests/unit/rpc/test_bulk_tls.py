@@ -230,6 +230,7 @@ async def test_the_socket_is_closed_only_after_the_send(credential, watch, ended
             await peer.put()
 
 
+@pytest.mark.full
 async def test_stopped_peers_occupy_no_threads(credential, watch, monkeypatch):
     resumed, receive = trio.Event(), TlsChannel.receive
 

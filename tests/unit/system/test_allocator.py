@@ -25,6 +25,7 @@ print(faults())
 """
 
 
+@pytest.mark.full
 def test_large_buffers_are_kept_for_reuse():
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 COMMAND = """
 import atexit, gc
 from dfs.cli.main import main
@@ -13,6 +15,7 @@ main(["ls", "--cluster", "nowhere", "v:/"])
 """
 
 
+@pytest.mark.full
 def test_no_collection_scans_the_modules_at_import_or_exit():
     done = subprocess.run(
         [sys.executable, "-c", COMMAND], capture_output=True, text=True, check=False

@@ -114,6 +114,7 @@ def fail(store, error, where=""):
     store.before = before
 
 
+@pytest.mark.full
 async def test_chains_expire_whole_and_restore_to_the_same_root():
     async with make_site(keep=2, full_every=2) as site:
         runs = [await site.back_up() for _ in range(4)]
@@ -131,6 +132,7 @@ async def test_chains_expire_whole_and_restore_to_the_same_root():
         assert await site.problems() == ["", ""]
 
 
+@pytest.mark.full
 async def test_a_snapshot_policy_expires_only_its_own_snapshots():
     async with make_site(target="", keep=2) as site:
         await create_snapshot(site.volumes, "v", "p-20000101T000000Z")
@@ -141,6 +143,7 @@ async def test_a_snapshot_policy_expires_only_its_own_snapshots():
         assert await site.snapshots() == ["p-20000101T000000Z", *names[1:]]
 
 
+@pytest.mark.full
 async def test_failures_are_recorded_and_do_not_stop_other_policies():
     async with make_site() as site:
         for name in ("bug", "gone"):

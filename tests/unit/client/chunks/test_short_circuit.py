@@ -218,6 +218,7 @@ async def test_another_machine_reads_over_the_network(tmp_path):
             assert w.held() == 0
 
 
+@pytest.mark.full
 async def test_descriptors_are_closed_when_their_server_stops(tmp_path):
     async with world(tmp_path, 2) as w:
         data = random.Random(2).randbytes(SIZE)

@@ -80,6 +80,7 @@ def other(number):
     return b"%8d" % number + bytes(MIN_STRIPE)
 
 
+@pytest.mark.full
 async def test_large_chunks_take_half_as_much_again_and_small_ones_are_replicated():
     async with written() as (cluster, client, _, _):
         stripe_id = await client.put(cluster.random.randbytes(chunks.MAX_CHUNK))
@@ -128,6 +129,7 @@ async def test_a_damaged_fragment_is_decoded_and_repaired():
         assert not await cluster.misplaced([stripe_id])
 
 
+@pytest.mark.full
 async def test_errors_distinguish_an_outage_from_a_loss():
     async with written() as (cluster, client, stripe_id, replicas):
         for number in replicas[:3]:
@@ -143,6 +145,7 @@ async def test_errors_distinguish_an_outage_from_a_loss():
             await client.read_encoded(stripe_id)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("fault", ["crash", "silence"])
 async def test_writes_are_replicated_only_during_an_outage(fault):
     async with written() as (cluster, client, _, _):
@@ -197,6 +200,7 @@ async def test_a_full_server_is_remembered_until_it_has_space(monkeypatch):
         assert scheme_of(await client.put(other(2))) == SCHEME
 
 
+@pytest.mark.full
 async def test_a_stripe_from_a_backup_keeps_its_id_or_fails():
     async with written() as (cluster, client, stripe_id, _):
         whole = await client.read_encoded(stripe_id)
@@ -242,6 +246,7 @@ async def test_a_stripe_received_during_an_outage_survives_the_loss_of_any_host(
         assert not await cluster.misplaced([stripe_id])
 
 
+@pytest.mark.full
 async def test_a_mirror_keeps_the_fragments_on_stand_ins_through_a_new_gc_cycle():
     async with written() as (cluster, client, _, _):
         cluster.crash(1)
@@ -273,6 +278,7 @@ async def test_a_silent_server_delays_only_the_first_received_stripe():
         assert not await cluster.misplaced([await receive(client, other(2))])
 
 
+@pytest.mark.full
 async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments():
     async with written() as (cluster, _, stripe_id, replicas):
         client = connect(cluster, "second", DedupChunkClient)
@@ -289,6 +295,7 @@ async def test_deduplication_needs_the_write_quorum_and_renewal_only_k_fragments
             await renew_chunks(client, cluster.clock, {stripe_id: SIZE})
 
 
+@pytest.mark.full
 async def test_misplaced_fragments_are_found_and_renewed():
     async with written() as (cluster, client, _, _):
         stripe = await client.prepare(other(0))
@@ -302,6 +309,7 @@ async def test_misplaced_fragments_are_found_and_renewed():
         assert [args[0] for args in client.rpc.take("chunk.put")] == stored_ids(stripe.chunk_id)
 
 
+@pytest.mark.full
 async def test_only_an_unreadable_stripe_counts_as_lost_in_a_renewal():
     async with written() as (cluster, client, stripe_id, replicas):
         lost, sizes = {}, {stripe_id: SIZE}
@@ -314,6 +322,7 @@ async def test_only_an_unreadable_stripe_counts_as_lost_in_a_renewal():
         assert list(lost) == [stripe_id]
 
 
+@pytest.mark.full
 async def test_a_writer_learns_that_its_scheme_was_disabled():
     async with written() as (cluster, client, _, _):
         cluster.publish(cluster.map.without_scheme(SCHEME))
@@ -358,6 +367,7 @@ async def test_a_client_fetches_the_map_that_has_the_scheme(monkeypatch):
         assert await connect(cluster, "writer", node_map=old).put(DATA) == stripe_id
 
 
+@pytest.mark.full
 async def test_the_replica_check_counts_repairs_and_misses_fragments():
     async with written() as (cluster, client, stripe_id, replicas):
         connection = SimpleNamespace(rpc=client.rpc, get_map=client.get_map)

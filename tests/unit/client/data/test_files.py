@@ -358,6 +358,7 @@ async def test_a_file_that_an_older_program_removed_is_stale():
         await a.release(fh)
 
 
+@pytest.mark.full
 async def test_a_writer_that_is_faster_than_the_cluster_waits():
     leader = new_leader()
     leader.chunks.delay = 0.5

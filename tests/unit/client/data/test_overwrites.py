@@ -47,6 +47,7 @@ class Image:
         await fs.release(handle)
 
 
+@pytest.mark.full
 async def test_a_window_is_rewritten_only_after_many_overwrites():
     leader = new_leader()
     async with filesystem(leader) as fs:
@@ -66,6 +67,7 @@ async def test_an_eager_compaction_is_detected(monkeypatch):
         await test_a_window_is_rewritten_only_after_many_overwrites()
 
 
+@pytest.mark.full
 async def test_inline_overwrites_leave_the_metadata_without_a_rewrite_of_their_window():
     leader = new_leader()
     async with filesystem(leader) as fs:

@@ -109,6 +109,7 @@ def test_a_buffer_that_forgets_the_wrong_bytes_is_found(monkeypatch, mutant):
         run([("w", 0, 30), ("s", 0, 0), ("w", 5, 3), ("f", 0, 0)])
 
 
+@pytest.mark.full
 def test_nothing_is_copied():
     buffer = WriteBuffer()
     pages = [bytes([i]) * 4096 for i in range(100)]

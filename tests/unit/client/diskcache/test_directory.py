@@ -27,6 +27,7 @@ def allocated(cache):
     return sum(path.lstat().st_blocks * 512 for path in cache.path.rglob("*"))
 
 
+@pytest.mark.full
 def test_the_size_limit_holds_and_recently_read_files_stay(tmp_path):
     caches = CacheDirectory(tmp_path, 16 * MIB), CacheDirectory(tmp_path)
     for step in range(20):

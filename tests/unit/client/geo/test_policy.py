@@ -152,6 +152,7 @@ def test_binary_and_large_files_are_not_united(text, monkeypatch):
     assert converge(a, b) == f"f=b\n f~a={text}"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("command", ["write f {}", "write t {}; mv t f"])
 def test_only_the_last_conflict_copies_stay_and_the_others_are_saved(command):
     a, b = make_sites("write f 0")

@@ -21,6 +21,7 @@ async def change_summaries(p, old, new):
     return [(c.what, text(c.path), *([text(c.before)] if c.before else [])) for c in found]
 
 
+@pytest.mark.full
 async def test_every_kind_of_change_is_reported():
     async with past() as p, p.open() as v:
         await v.mkdir("a/deep", parents=True)

@@ -31,6 +31,7 @@ async def restore(p, v, state, source, target=None, *, force=False, unreadable=r
         return done
 
 
+@pytest.mark.full
 async def test_a_tree_is_restored_with_all_data_and_attributes():
     async with past() as p, p.open() as v:
         await fill(v)
@@ -77,6 +78,7 @@ async def test_every_step_leaves_a_sound_volume(monkeypatch):
         assert await described(v, "copy") == before
 
 
+@pytest.mark.full
 async def test_an_existing_target_is_replaced_only_by_force():
     async with past() as p, p.open() as v:
         await fill(v)
@@ -174,6 +176,7 @@ async def lose(p, v, path, which=0):
         await p.cluster.rpc.call(node.chunk_addr, "chunk.delete", ((chunk_id,), 0), timeout=10)
 
 
+@pytest.mark.full
 async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
     async with past() as p, p.open() as v:
         await fill(v)
@@ -204,6 +207,7 @@ async def test_a_file_whose_data_is_lost_is_reported_and_the_rest_restored():
         assert await sound(p, v) == []
 
 
+@pytest.mark.full
 async def test_a_partly_restored_file_is_removed_if_its_other_data_is_lost(monkeypatch):
     monkeypatch.setattr(module, "PAGE", 3)
     monkeypatch.setattr(module, "BATCH_BYTES", 300)
@@ -238,6 +242,7 @@ async def test_a_restore_obeys_the_quota():
         assert await v.list() == ["f"]
 
 
+@pytest.mark.full
 async def test_replaced_files_do_not_count_against_the_quota():
     async def limit(size, inodes):
         async with p.open() as other:

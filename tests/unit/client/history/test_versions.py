@@ -74,6 +74,7 @@ async def test_the_versions_of_a_file_follow_every_kind_of_change():
         ]
 
 
+@pytest.mark.full
 async def test_adding_and_removing_links_is_not_reported_as_a_move():
     async with past() as p, p.open() as v:
         await v.write_bytes("a", b"one")
@@ -100,6 +101,7 @@ async def test_adding_and_removing_links_is_not_reported_as_a_move():
         ]
 
 
+@pytest.mark.full
 async def test_a_replaced_file_counts_as_changed_regardless_of_its_mtime():
     async with past() as p, p.open() as v:
         for name in ("small", "large", "same"):
@@ -125,6 +127,7 @@ async def test_a_replaced_file_counts_as_changed_regardless_of_its_mtime():
         assert [c.path for c in changes] == [(b"large",), (b"link",), (b"small",)]
 
 
+@pytest.mark.full
 async def test_a_directory_changes_with_its_names():
     async with past() as p, p.open() as v:
         await v.mkdir("d/e", parents=True)
@@ -139,6 +142,7 @@ async def test_a_directory_changes_with_its_names():
         ]
 
 
+@pytest.mark.full
 async def test_a_former_name_in_a_large_directory_is_not_searched_for(monkeypatch):
     async with past() as p, p.open() as v:
         for i in range(30):

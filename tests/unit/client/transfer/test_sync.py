@@ -85,6 +85,7 @@ def as_nobody():
 
 
 @as_root
+@pytest.mark.realtime  # a virtual clock would race through the timers while threads wait for the disk
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_random_trees_in_every_direction(tmp_path, seed):
     random = Random(seed)

@@ -26,6 +26,7 @@ sys.exit(supervisor.main(sys.argv[1:]))
 """
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("serves", "cause"),
     [

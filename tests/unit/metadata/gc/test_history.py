@@ -65,6 +65,7 @@ async def test_a_volume_that_is_deleted_during_the_cycle_gets_no_restore_point(n
         assert await restore_points(registry, volumes) == [1, 0, 1]
 
 
+@pytest.mark.full
 async def test_an_unreadable_retention_policy_affects_only_its_volume():
     async with new_volumes(3) as (world, registry, volumes):
         await registry.note("v1", {"history": "from a later release"})

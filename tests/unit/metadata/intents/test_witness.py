@@ -116,6 +116,7 @@ async def test_witnesses_do_not_delay_unsynced_changes():
         assert s.core.seq == seq + 1
 
 
+@pytest.mark.full
 async def test_a_partitioned_holder_is_replayed_and_keeps_its_session():
     async with stage() as s:
         before = s.journaled
@@ -229,6 +230,7 @@ def test_a_generation_begins_after_an_entry_of_this_leader_and_never_twice():
         made.permit(core, 3)
 
 
+@pytest.mark.full
 async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journal(monkeypatch):
     seal = Witness._seal
 

@@ -78,6 +78,7 @@ async def test_a_key_can_be_deleted_after_a_put_that_full_replicas_have_refused(
         assert (await keys.get(b"k")).values == ()
 
 
+@pytest.mark.full
 async def test_plain_puts_to_a_busy_key_succeed_although_its_first_replica_is_full(monkeypatch):
     async with running() as world:
         keys = client_of(world)

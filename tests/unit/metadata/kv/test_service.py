@@ -229,6 +229,7 @@ async def test_registers_survive_a_power_loss_of_everything():
         assert (await w.call(1, "kv.get", 0, b"k", {}))[0] == (b"w",)
 
 
+@pytest.mark.full
 async def test_a_slow_scan_of_differing_rows_returns_each_key_once_in_timely_pages():
     async with running() as world:
         keys = sorted(b"k%d" % n for n in range(150))

@@ -167,6 +167,7 @@ async def test_deleting_everything_leaves_the_empty_tree():
     assert estimate(NodeCache().get, b"") == 0
 
 
+@pytest.mark.full
 @pytest.mark.realtime
 async def test_a_worker_process_builds_large_checkpoints_over_the_network():
     stored = {}

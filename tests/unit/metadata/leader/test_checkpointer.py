@@ -13,6 +13,7 @@ from dfs.volume.items import inode_key
 from tests.unit.metadata.leader.routed_cluster import VOLUME, cluster, opened, put, replicas_of, txn
 
 
+@pytest.mark.full
 async def test_a_checkpoint_covers_entries_and_a_new_leader_starts_from_it(monkeypatch):
     monkeypatch.setattr(checkpointer, "CHECKPOINT_BYTES", 6000)
     async with cluster() as c:

@@ -241,6 +241,7 @@ async def test_a_holder_that_only_sends_heartbeats_is_eventually_revoked(commits
         assert limit <= trio.current_time() - start < limit + 2
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("stall", [40, 130])
 async def test_a_holder_gets_time_to_commit_after_the_journal_was_full(stall, monkeypatch):
     def refuse(_journal, _payload, _timeout, then):

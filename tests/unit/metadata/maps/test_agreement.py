@@ -71,6 +71,7 @@ def test_only_the_first_of_two_successors_counts(kind, expected):
     assert service._counted[1][3] == relabelled(old, "q")
 
 
+@pytest.mark.full
 async def test_racing_proposals_leave_one_map():
     async def body(cluster, client):
         old = cluster.newest

@@ -130,6 +130,7 @@ async def test_a_copy_is_refused_however_often_it_is_started(repeated, monkeypat
     await run_cluster(body)
 
 
+@pytest.mark.full
 async def test_a_start_that_was_cut_short_does_not_lock_the_node_out(monkeypatch):
     """A node that is killed after peers may have recorded its number uses the next number."""
     taken = trio.Event()

@@ -86,6 +86,7 @@ def test_large_partitions_go_page_by_page():
     assert one.total(9) == two.total(9)
 
 
+@pytest.mark.full
 def test_replicas_converge_when_either_side_is_empty():
     for a, b in [(0, 3000), (3000, 0), (1, 1), (0, 0)]:
         nodes, _ = make()

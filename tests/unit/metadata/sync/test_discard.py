@@ -208,6 +208,7 @@ async def test_a_regained_partition_is_pulled_and_written_under_a_new_actor():
         assert await one.discard.run_once() == 0
 
 
+@pytest.mark.full
 async def test_a_removal_that_comes_after_a_new_map_is_refused():
     async with moved(MOVING, READING, AFTER, keys=1) as (cluster, rows, _):
         one = cluster.nodes[1]
@@ -235,6 +236,7 @@ async def test_an_emptied_partition_does_not_wait_any_more():
         assert one.store.get(rows[0]) is None
 
 
+@pytest.mark.full
 async def test_discarding_waits_for_the_digests():
     async with moved(MOVING, READING, AFTER, keys=1) as (cluster, rows, _):
         one = cluster.nodes[1]

@@ -218,6 +218,7 @@ async def test_a_block_that_spans_two_kinds_of_rows_is_repaired(kind, mutant):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("passes", [syncworkers.ACCEPTANCES, 1])
 async def test_one_round_repairs_all_bad_blocks_of_a_table_of_which_one_was_met(
     passes, monkeypatch

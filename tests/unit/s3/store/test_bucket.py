@@ -162,6 +162,7 @@ async def test_links_are_not_followed_and_files_and_directories_exclude_each_oth
         assert await usage(bucket) == (1, 4)
 
 
+@pytest.mark.full
 async def test_the_deepest_key_and_concurrent_deletes_leave_no_directory():
     leader, keys = new_leader(), [b"d/%d" % n for n in range(30)] + [b"x/" * 511 + b"yz"]
     async with open_bucket(leader) as bucket, open_bucket(leader, 2) as other:

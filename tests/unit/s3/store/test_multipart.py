@@ -137,6 +137,7 @@ async def test_paging_through_changing_uploads_takes_linear_work(delimiter, monk
         assert len(reads) < 4 * len(begun)
 
 
+@pytest.mark.full
 async def test_random_listings_of_uploads_equal_a_sorted_list(monkeypatch):
     monkeypatch.setattr(name_index, "SMALL", 3)
     random, leader, live = Random(1), new_leader(), []
