@@ -32,8 +32,9 @@ from dfs.cluster.joint_quorum import ChunkProgress
 from dfs.cluster.map import CHUNK
 from dfs.daemon.arrivals import ArrivalLog
 from dfs.daemon.gc_cycle import GcCycleKeeper
+from dfs.daemon.health import Health
 from dfs.env import Env, Handler, Reply, RequestContext
-from dfs.errors import Corrupt, DiskFull, InvalidArgument, NotFound
+from dfs.errors import Corrupt, DiskFull, InvalidArgument, NotFound, StoreFailed
 from dfs.rpc.mapkeeper import MapKeeper, stale_epoch_error
 
 INLINE = 72 << 10  # bytes (a block and its header) that are verified without a thread
@@ -65,6 +66,7 @@ class ChunkHandlers:
     repair: Repair
     catch_up: CatchUp
     hand_over: HandOver
+    health: Health
     served_bytes: int = 0  # by `chunk.get`
     _checks: dict[bytes, _PendingCheck] = field(default_factory=dict)
 
@@ -96,6 +98,7 @@ class ChunkHandlers:
     async def _put(self, ctx: RequestContext, args: tuple[Any, ...], data: memoryview) -> Reply:
         """Store a chunk, or renew its stamp if it exists. Sync it if the caller asks for that."""
         chunk_id, durable, stamp, *more = args
+        self._check_disk()
         self._check_write(ctx, chunk_id)
         self._check_storable(chunk_id, ctx.epoch)
         store = self.store
@@ -134,6 +137,7 @@ class ChunkHandlers:
 
     async def _touch(self, ctx: RequestContext, args: tuple[Any, ...], _data: memoryview) -> Reply:
         ids, _, *more = args
+        self._check_disk()
         for chunk_id in ids:
             self._check_write(ctx, chunk_id)
         if more and len(more[0]) != len(ids):
@@ -161,6 +165,7 @@ class ChunkHandlers:
         return tuple(i in found for i in ids)
 
     async def _sync(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
+        self._check_disk()
         await self.store.sync()
         return (self.run_id,), b""
 
@@ -275,6 +280,11 @@ class ChunkHandlers:
 
     def _check_write(self, ctx: RequestContext, chunk_id: Any) -> None:
         self._check_epoch(ctx, _partition(chunk_id))
+
+    def _check_disk(self) -> None:
+        """A disk that fails its probe may still accept data, but must not count as a replica."""
+        if fault := self.health.disk_fault:
+            raise StoreFailed(f"writes are refused, because {fault}")
 
     def _check_epoch(self, ctx: RequestContext, partition: int) -> None:
         node_map = self.keeper()

@@ -106,7 +106,7 @@ class ChunkNode:
         self.workers = (self.repair, self.catch_up, self.hand_over, self.scrub, self.compaction)
         self.chunk_handlers = self.handlers_class(
             env, self.run_id, self._keeper, peers, store, self.cycles, arrivals, self.accounts,
-            self.repair, self.catch_up, self.hand_over,
+            self.repair, self.catch_up, self.hand_over, self.health,
         )  # fmt: skip
         self._status = ChunkserverStatus(
             env, started, self.health, peers, store, self.accounts, self.repair, self.catch_up,

@@ -13,6 +13,7 @@ from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.repair import NOT_FOUND
 from dfs.client.chunks.replica_check import check_replicas, find_missing
 from dfs.cluster.chunk_replicas import replicas_of
+from dfs.errors import StoreFailed
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
 
@@ -142,3 +143,19 @@ async def test_a_lost_chunk_is_no_longer_reported_once_it_is_collected():
         assert cluster.nodes[number].status()["lost"] == 1
         await cluster.call(number, "chunk.delete", (CHUNK_ID,), 0)
         assert cluster.nodes[number].status()["lost"] == 0
+
+
+async def test_a_server_confirms_no_copy_while_its_disk_fails_the_probe():
+    async with stripe_cluster(SCHEME, 4) as cluster:
+        number = replicas_of(cluster.map, CHUNK_ID)[0]
+        await put(cluster, number, CHUNK_ID, ENCODED)
+        cluster.nodes[number].health.disk_fault = "the disk cannot be read"
+        for request in (
+            ("chunk.put", CHUNK_ID, True, 0),
+            ("chunk.touch", (CHUNK_ID,), 0),
+            ("chunk.sync",),
+        ):
+            with pytest.raises(StoreFailed, match="the disk cannot be read"):
+                await cluster.call(number, *request)
+        cluster.nodes[number].health.disk_fault = ""
+        await put(cluster, number, CHUNK_ID, ENCODED)
