@@ -13,6 +13,7 @@ from tests.combined.visibility import Visibility
 from tests.support.plugins import forkserver
 
 QUORUM_TIMEOUT = 60  # seconds
+CACHE_DIRECTORY = "cache"
 S3_USER = "gateway"  # it outlives the seeds of a cluster
 
 
@@ -21,7 +22,7 @@ class Rig:
         self.cluster = cluster  # a `LocalCluster`
         self.far_cluster = far_cluster  # the second one, if the seed has mirrors or sites
         self.directory = directory  # for mount points and local files; empty at the start
-        self.cache_dir = directory / "cache"
+        self.cache_dir = directory / CACHE_DIRECTORY
         self.visibility = Visibility(self, model)
         self.fds = {}  # handle -> descriptor
         self.mappings = {}  # handle -> mmap

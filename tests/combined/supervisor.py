@@ -22,8 +22,9 @@ from dfs.system.mountinfo import mounts
 from tests.combined.actions import CLEANUPS, enabled
 from tests.combined.features.volumes import final_check
 from tests.combined.model import Model
-from tests.combined.rig import Rig
+from tests.combined.rig import CACHE_DIRECTORY, Rig
 from tests.support.clusters.localcluster import LocalCluster
+from tests.support.hosts.cachedisk import cache_disk
 from tests.support.plugins import forkserver
 
 STEP_TIMEOUT = 180  # seconds
@@ -64,13 +65,13 @@ class Supervisor:
         scratch.mkdir()
         ours, theirs = multiprocessing.Pipe(duplex=False)
         sys.stdout.flush()
-        if (worker := os.fork()) == 0:
-            try:
-                _work(self._cluster, self._far_cluster, scratch, features, steps, theirs)
-            finally:
-                os._exit(0)
-        theirs.close()
-        with ours:
+        with ours, cache_disk(scratch / CACHE_DIRECTORY):
+            if (worker := os.fork()) == 0:
+                try:
+                    _work(self._cluster, self._far_cluster, scratch, features, steps, theirs)
+                finally:
+                    os._exit(0)
+            theirs.close()
             failure = _watch(worker, ours)
         if failure:
             logs = self._cluster.logs(8)

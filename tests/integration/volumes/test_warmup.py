@@ -12,6 +12,7 @@ import pytest
 from dfs.errors import InvalidArgument
 from dfs.mountservice.client import MountRequest
 from tests.support.clusters.localcluster import LocalCluster, free_ports
+from tests.support.hosts.cachedisk import cache_disk
 from tests.support.services.mountservice import Service
 
 pytestmark = [pytest.mark.mount, pytest.mark.full]
@@ -32,6 +33,12 @@ def cluster(tmp_path_factory):
         yield cluster.up()
     finally:
         cluster.destroy()
+
+
+@pytest.fixture
+def cache(tmp_path):
+    with cache_disk(tmp_path / "cache") as path:
+        yield path
 
 
 def write_tree(top):
@@ -57,8 +64,8 @@ def warmup(cluster, *arguments):
 
 
 @pytest.mark.parametrize("volume", VOLUMES)
-def test_a_warm_cache_needs_no_chunkserver_and_damage_is_harmless(volume, cluster, tmp_path):
-    where, option = tmp_path / "m", f"--cache-dir={tmp_path}/cache"
+def test_a_warm_cache_needs_no_chunkserver_and_damage_is_harmless(volume, cluster, cache, tmp_path):
+    where, option = tmp_path / "m", f"--cache-dir={cache}"
     expected = write_tree(tmp_path / "local")
 
     def read_in_new_mount():
@@ -78,7 +85,7 @@ def test_a_warm_cache_needs_no_chunkserver_and_damage_is_harmless(volume, cluste
     assert (first["files"], first["fits"], second["fetched_bytes"]) == (4, True, 0)
     assert second["already_cached_bytes"] == first["fetched_bytes"] > 9 * MIB
 
-    files = sorted((tmp_path / "cache").rglob("*.blocks"), key=lambda file: file.stat().st_size)
+    files = sorted(cache.rglob("*.blocks"), key=lambda file: file.stat().st_size)
     assert any(TEXT in file.read_bytes() for file in files) == (volume != "encrypted")
     try:
         for node in cluster.nodes:
@@ -96,12 +103,12 @@ def test_a_warm_cache_needs_no_chunkserver_and_damage_is_harmless(volume, cluste
     assert warmup(cluster, option, f"{volume}:/")["fetched_bytes"] == 0  # the mount repaired it
 
 
-def test_problems_are_explained(cluster, tmp_path):
+def test_problems_are_explained(cluster, cache, tmp_path):
     cluster.dfs("volume", "create", "big")
     (tmp_path / "file").write_bytes(b"".join(bytes([n + 1]) * MIB for n in range(80)))
     cluster.dfs("put", tmp_path / "file", "big:/file")
     assert "no cache is selected" in cluster.dfs("warmup", "big:/", check=False).stderr
-    options = f"--cache-dir={tmp_path}", "--cache-size=64M"
+    options = f"--cache-dir={cache}", "--cache-size=64M"
     done = cluster.dfs("warmup", *options, "big:/absent", "big:/file", check=False)
     assert done.returncode == 1
     assert re.search(r"(?s)big:/absent.*too small to keep all of 80", done.stderr)
@@ -140,9 +147,9 @@ def test_whether_a_tree_fits_does_not_follow_from_its_size(cluster, tmp_path):
         subprocess.run(["umount", disk], check=True)
 
 
-def test_only_the_operator_chooses_the_cache_of_the_mount_service(cluster, tmp_path_factory):
+def test_only_the_operator_chooses_the_cache_of_the_mount_service(cluster, cache, tmp_path_factory):
     base = tmp_path_factory.mktemp("service")
-    expected, option = write_tree(base / "local"), f"--cache-dir={base}/cache"
+    expected, option = write_tree(base / "local"), f"--cache-dir={cache}"
     cluster.dfs("volume", "create", "served")
     cluster.dfs("sync", base / "local", "served:/")
     service, target = Service(base, cluster), str(base / "m")
@@ -160,12 +167,12 @@ def test_only_the_operator_chooses_the_cache_of_the_mount_service(cluster, tmp_p
     assert result["capacity_bytes"] == 100 * MIB
 
 
-def test_fsck_reports_lost_chunks_that_are_cached_and_put_stores_them_again(tmp_path):
+def test_fsck_reports_lost_chunks_that_are_cached_and_put_stores_them_again(cache, tmp_path):
     cluster, file = LocalCluster(tmp_path, nodes=1), tmp_path / "file"
     file.write_bytes(random.Random(2).randbytes(MIB))
     try:
         cluster.init()
-        (cluster.dir / "dfs.toml").write_text(f'[mount]\ncache-dir = "{tmp_path}/cache"\n')
+        (cluster.dir / "dfs.toml").write_text(f'[mount]\ncache-dir = "{cache}"\n')
         cluster.up().dfs("volume", "create", "v")
         cluster.dfs("put", file, "v:/file")
         assert warmup(cluster, "v:/")["fetched_bytes"] == MIB
@@ -174,8 +181,8 @@ def test_fsck_reports_lost_chunks_that_are_cached_and_put_stores_them_again(tmp_
             segment.unlink()
         cluster.up()
         assert warmup(cluster, "v:/")["already_cached_bytes"] == MIB
-        (tmp_path / "cold").mkdir()
-        assert "v:/file" in cluster.refused("warmup", f"--cache-dir={tmp_path}/cold", "v:/")
+        (cache / "cold").mkdir()
+        assert "v:/file" in cluster.refused("warmup", f"--cache-dir={cache}/cold", "v:/")
         assert "replica of chunk" in cluster.dfs("fsck", "v", check=False).stdout
         cluster.dfs("put", file, "v:/again")
         cluster.dfs("fsck", "v")
