@@ -72,7 +72,7 @@ class DamagedFile:
         if not self.ranges:
             return f"{self.volume}:{self.path}: a part of the metadata is lost; {advice}"
         where = count(len(self.ranges), "place")
-        if points := describe_points(self.snapshots, len(self.history)):
+        if points := describe_points(self.snapshots, 0 if self.current else len(self.history)):
             where += f", {'also' if self.current else 'only'} in {points}"
         return f"{self.volume}:{self.path}: {human_size(self.size)} lost in {where}; {advice}"
 

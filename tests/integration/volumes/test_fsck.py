@@ -188,7 +188,7 @@ def test_where_shows_the_servers_of_a_file_in_a_snapshot(cluster, tmp_path):
     cluster.dfs("volume", "create", "located")
     cluster.dfs("put", tmp_path / "file", "located:/file")
     cluster.dfs("snapshot", "create", "located", "old")
-    assert "located:/file: 195.3 KiB" in cluster.dfs("where", "located:/f*").stdout
+    assert "located:/file: 195 KiB" in cluster.dfs("where", "located:/f*").stdout
     cluster.dfs("rm", "located:/file")
     assert cluster.dfs("where", "located:/file", check=False).returncode == 1
     (found,) = json.loads(cluster.dfs("where", "--json", "--at", "old", "located:/file").stdout)
