@@ -64,6 +64,8 @@ async def restore_chain(
                         " --keep, and restore a newer backup"
                     ) from e
                 raise Corrupt(f"{e}; {_advice(chain, index)}") from e
+            if backup.base and got.history is not None:
+                await volumes.update_params(staging, {"history": got.history})
         await discard_staging(volumes, staging)  # of a later increment that could not be read
         for state in await list_snapshots(volumes, staging):
             if state.name != chain[-1].name:

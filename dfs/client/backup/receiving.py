@@ -73,6 +73,7 @@ class ReceiveResult:
     settings: VolumeSettings = field(default_factory=VolumeSettings)  # in the tree that has arrived
     repeated: bool = False  # the volume had this state already
     applied: bool = True  # False: the volume's files were left as they were
+    history: str | None = None  # the source's retention policy, which an increment does not apply
 
 
 class _Group(NamedTuple):

@@ -84,7 +84,7 @@ async def receive(
         received = await apply_increment(
             volumes, name, head, params, fill, state, by=by, force=force, skip=reader.skip
         )
-    received.root = head.root
+    received.root, received.history = head.root, params.get("history")
     return received
 
 

@@ -57,7 +57,7 @@ class ClusterBackupJob:
         # because new backups would soon expire all older ones.
         amends = last is not None and bool(last.failed_volumes) and self._is_current(last)
         existing = await self._existing()
-        wanted = before if amends else {f: before.get(f, new) for f, new in existing.items()}
+        wanted = {f: v for f, v in (existing | before).items() if amends or f in existing}
         included = await self._back_up_volumes(wanted.values(), jobs)
         failed = [volume for volume in included if volume.error]
         if not (amends and failed and _results(included) == _results(before.values())):
@@ -173,6 +173,8 @@ class ClusterBackupJob:
         folders = {*filter(VOLUME_FOLDER.fullmatch, (await store.list(VOLUMES)).folders)}
         deleted = folders - (await self._existing()).keys()
         kept = await retained(store, chains, self.policy.keep)
+        needed = _last_backups_of_predecessors(chains)
+        kept = tuple(chain for chain in chains if chain in kept or chain[0].id in needed)
         self.catalog = replace(self.catalog, chains=kept)
         await self.writer.commit_and_sweep(self.catalog)
         self.outcome.expired += [chain[0].name for chain in chains if chain not in kept]
@@ -180,6 +182,16 @@ class ClusterBackupJob:
             name, _, volume_id = folder.rpartition(".")
             await delete_own_snapshots(self.volumes, self.policy.for_volume(name, volume_id))
             await VolumeFolder(store, folder).erase()
+
+
+def _last_backups_of_predecessors(chains: tuple[Chain, ...]) -> set[str]:
+    """For each volume that has no backup yet, find the newest backup with a volume of its name.
+
+    A restored volume has a new ID, so its only backups are those of the volume that it replaces.
+    """
+    newest = {v.name: chain[0].id for chain in chains for v in chain[0].volumes if v.backup}
+    lacking = {v.name for chain in chains[-1:] for v in chain[0].volumes if not v.backup}
+    return {newest[name] for name in lacking & newest.keys()}
 
 
 def _results(volumes: Collection[IncludedVolume]) -> set[tuple[str, str, bool]]:

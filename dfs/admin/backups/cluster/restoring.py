@@ -24,12 +24,14 @@ from dfs.admin.users import UserAdmin
 from dfs.auth import access_keys, grants
 from dfs.base.codec import unpack
 from dfs.base.formatting import count, local_time
+from dfs.base.hashing import digest
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.client import links
+from dfs.client.backup.following import ReceiveRecord
 from dfs.client.backup.stores import ObjectStore
 from dfs.client.backup.target import MakeChunks
 from dfs.client.kv import BLIND, KV
-from dfs.client.registry import Registry
+from dfs.client.registry import Registry, VolumeInfo
 from dfs.client.states import CLUSTER_BACKUP
 from dfs.cluster import settings
 from dfs.errors import AlreadyExists, Corrupt, DfsError, TooManySiblings, WrongCluster
@@ -134,6 +136,12 @@ class ClusterRestore:
     async def _restore_volumes(self, backup: StoredBackup, index: RecordIndex) -> None:
         included = {bytes.fromhex(volume.volume_id): volume for volume in backup.volumes}
         done = await self._new_ids(index)
+        present = {info.volume_id: info for info in await self._volumes.list()}
+        for old_id in sorted(included.keys() - index[records.VOLUME].keys()):
+            self._report.warnings.append(
+                f"volume {included[old_id].name} with the ID {old_id.hex()} is not restored: it was"
+                " deleted before the backup ended; restore it with --volume if you need it"
+            )
         for old_id, (name, params) in index[records.VOLUME].items():
             if (volume := included.get(old_id)) is None:
                 self._report.warnings.append(
@@ -141,9 +149,25 @@ class ClusterRestore:
                 )
                 continue
             with self._item(f"volume {volume.name}"):
-                if old_id not in done:
+                if (info := present.get(done.get(old_id, b""))) is None:
                     await self._restore_volume(volume, params)
+                elif volume.backup:
+                    await self._check_restored(volume, info)
                 self._report.volumes.append(volume.name)
+
+    async def _check_restored(self, volume: IncludedVolume, info: VolumeInfo) -> None:
+        """Raise `AlreadyExists` if an earlier restore took the volume from an older backup."""
+        _, chain = await volume_chain(self._store, volume)
+        received = ReceiveRecord.of(info.params)
+        if received.root.hex() == chain[-1].root:
+            return
+        state = (
+            f"state of {local_time(received.time)} from an earlier restore; to replace it, delete"
+            " the volume and repeat the command"
+        )
+        if received.time < chain[-1].time:
+            raise AlreadyExists(f"it keeps the older {state}")
+        self._report.warnings.append(f"volume {volume.name} keeps the newer {state}")
 
     async def _restore_volume(self, volume: IncludedVolume, packed: bytes) -> None:
         name, old_id, params = volume.name, bytes.fromhex(volume.volume_id), unpack(packed)
@@ -183,6 +207,11 @@ class ClusterRestore:
         (origin,) = index[records.ORIGIN]
         whole = f"data/{origin.hex()}".encode()
         if await restore_marks.is_done(self._kv, whole):
+            if not await restore_marks.is_done(self._kv, whole + f"/{backup.id}/1".encode()):
+                self._report.warnings.append(
+                    "the key-value data is left as another backup restored it: use a new cluster"
+                    " to get that of this backup"
+                )
             return
         data, errors = KV(self._cluster, timeout=self._timeout), len(self._report.errors)
         different = 0
@@ -236,7 +265,7 @@ class ClusterRestore:
         self, backup: StoredBackup, index: RecordIndex, new_ids: dict[bytes, bytes]
     ) -> None:
         report = self._report
-        if await self._is_newest_access(backup, index):
+        if newest := await self._is_newest_access(backup, index):
             await self._restore_users(index)
             await self._restore_keys(index)
         else:
@@ -246,11 +275,48 @@ class ClusterRestore:
         for name, found in (await users.list()).items():
             if found.volumes.keys() & new_ids.keys():
                 await users.move_grants(name, new_ids)
-            if await restore_marks.is_done(self._kv, grants.PREFIX + name.encode()):
+            if not await restore_marks.is_done(self._kv, grants.PREFIX + name.encode()):
+                continue
+            if newest and await self._is_outdated(name, found, index, new_ids):
+                report.errors.append(
+                    f"user {name}: an earlier restore gave it other rights than it has in backup"
+                    f" {backup.name}: correct them with `dfs user`, or restore on a new cluster"
+                )
+            else:
                 report.users.append(name)
         for key, state in (await AccessKeyStore(self._cluster, self._timeout).list()).items():
-            if state != "revoked" and key.id.encode() in index[records.ACCESS_KEY]:
+            if state == "revoked":
+                continue
+            if key.id.encode() in index[records.ACCESS_KEY]:
                 report.access_keys.append(key.id)
+            elif newest and key.user in report.users:
+                source = _source_key(index, access_keys.PREFIX + key.id.encode())
+                if (await self._kv.get(source)).values:
+                    report.errors.append(
+                        f"access key {key.id}: an earlier restore created it, but it was revoked"
+                        f" before backup {backup.name}: run `dfs user key remove {key.id}`"
+                    )
+
+    async def _is_outdated(
+        self, name: str, found: grants.Grants, index: RecordIndex, new_ids: dict[bytes, bytes]
+    ) -> bool:
+        """Whether a user was restored from another record, and does not agree with `index`."""
+        sources = (await self._kv.get(_source_key(index, grants.PREFIX + name.encode()))).values
+        if not (values := index[records.USER].get(name.encode())):
+            return bool(sources)
+        wanted = grants.Grants.decode(values[0])
+        here, there = (
+            replace(rights, volumes={new_ids.get(v, v): g for v, g in rights.volumes.items()})
+            for rights in (found, wanted)
+        )
+        return here != there and digest(wanted.encode()) not in sources
+
+    async def _restore_right(self, index: RecordIndex, key: bytes, value: bytes) -> bool:
+        """Like `restore_once`, and remember the record so that other backups can be compared."""
+        if not ((await self._kv.get(key)).values or await restore_marks.is_done(self._kv, key)):
+            source = await self._kv.get(_source_key(index, key))
+            await self._kv.put(source.key, digest(value), context=source.context)
+        return await restore_marks.restore_once(self._kv, key, value)
 
     async def _is_newest_access(self, backup: StoredBackup, index: RecordIndex) -> bool:
         """Record the time of these access rights, unless later ones have been restored."""
@@ -264,7 +330,7 @@ class ClusterRestore:
     async def _restore_users(self, index: RecordIndex) -> None:
         for name, (value,) in index[records.USER].items():
             encoded = grants.Grants.decode(value).encode()
-            if not await restore_marks.restore_once(self._kv, grants.PREFIX + name, encoded):
+            if not await self._restore_right(index, grants.PREFIX + name, encoded):
                 self._report.errors.append(
                     f"user {name.decode()}: a different user has this name: delete it with `dfs"
                     " user revoke`"
@@ -275,7 +341,7 @@ class ClusterRestore:
         for key in (access_keys.AccessKey.decode(values[0]) for values in found.values() if values):
             if key.state(await keys.grants(key.user), 0) != "revoked":
                 name = access_keys.PREFIX + key.id.encode()
-                await restore_marks.restore_once(self._kv, name, key.encode())
+                await self._restore_right(index, name, key.encode())
         if omitted := sum(not values for values in found.values()):
             self._report.warnings.append(
                 f"the backup is not encrypted, so it lacks {count(omitted, 'S3 access key')}:"
@@ -297,3 +363,9 @@ class ClusterRestore:
         else:
             cause = "its name is taken" if policy.volume_id else "its volume is missing"
             self._report.warnings.append(f"policy {policy.name} is not restored: {cause}")
+
+
+def _source_key(index: RecordIndex, key: bytes) -> bytes:
+    """Return the key of the digest of the record that `key` got from the cluster of `index`."""
+    (origin,) = index[records.ORIGIN]
+    return restore_marks.PREFIX + f"source/{origin.hex()}/".encode() + key

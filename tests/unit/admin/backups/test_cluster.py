@@ -377,3 +377,82 @@ async def test_stalling_and_dying_runners_without_the_lock_leave_restorable_back
                 await old.volumes.create(f"v{number + 1}")
             assert await target.problems() == [""]
         assert (await old.back_up()).result == "cluster"
+
+
+@full
+async def test_a_restore_over_a_rehearsal_names_what_it_has_not_replaced(target):
+    async with cluster(target, 1, "changed", "same") as old, cluster(target, 2) as new:
+        await old.add_policy()
+        key = await old.add_user("alice", "same")
+        await old.add_user("bob", "same")
+        await old.add_user("carol", "same")
+        await old.back_up()
+        await new.restore()
+        await new.users.grant("alice", {"changed": False}, ())
+        await old.change("changed", b"later")
+        await old.keys.remove(key.id)
+        await old.users.revoke("bob", (), ())
+        await old.users.revoke("carol", ("same",), ())
+        await old.back_up()
+        stale = {"volume changed", "user bob", "user carol", f"access key {key.id}"}
+        for _ in range(2):
+            report = await new.restore()
+            assert {error.split(":")[0] for error in report.errors} == stale
+            assert report.volumes == ["same"]
+            assert "key-value data is left" in report.warnings[0]
+        await new.volumes.delete("changed")
+        await new.keys.remove(key.id)
+        await new.users.revoke("bob", (), ())
+        await new.users.revoke("carol", ("same",), ())
+        assert ((await new.restore()).errors, await new.roots()) == ([], await old.roots())
+        report = await new.restore(at=0)
+        assert report.errors == []
+        assert report.warnings[0].startswith("volume changed keeps the newer state")
+
+
+@full
+async def test_the_last_backup_of_a_restored_volume_stays_until_it_has_a_new_one(target):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy(keep=1)
+        await old.back_up()
+    (first,), parts = await target.backups(), target.parts("volumes/")
+    async with cluster(target, 2) as new:
+        await new.restore()
+        await new.runner.adopt("all")
+        target.refuse("volumes/")
+        for _ in range(2):
+            assert (await new.back_up()).error
+            assert ((await target.backups())[:-1], target.parts("volumes/")) == ([first], parts)
+        target.refuse("nothing")
+        assert first.name in (await new.back_up()).expired
+
+
+@full
+async def test_a_retry_includes_the_volume_that_has_replaced_a_failed_one(target):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy()
+        await old.add_user("alice", "a")
+        await old.back_up()
+        target.refuse("volumes/")
+        await old.back_up()
+        target.refuse("nothing")
+        await old.volumes.delete("a")
+        await old.volumes.create("a")
+        await old.add_user("bob", "a")
+        assert (await old.back_up(force=False)).result == "cluster"
+        roots = await old.roots()
+    async with cluster(target, 2) as new:
+        await new.restore()
+        assert (await new.roots(), await new.access()) == (roots, {"alice": [], "bob": ["a"]})
+
+
+@full
+async def test_a_history_policy_that_changed_after_the_full_backup_is_restored(target):
+    async with cluster(target, 1, "a") as old:
+        await old.add_policy()
+        await old.back_up()
+        await old.volumes.set_retention("a", "1d:1y")
+        await old.back_up()
+    async with cluster(target, 2) as new:
+        await new.restore()
+        assert (await new.volumes.find("a")).params["history"] == "1d:1y"
