@@ -427,7 +427,7 @@ async def test_the_last_backup_of_a_restored_volume_stays_until_it_has_a_new_one
         assert first.name in (await new.back_up()).expired
 
 
-@full
+@pytest.mark.slow
 async def test_a_retry_includes_the_volume_that_has_replaced_a_failed_one(target):
     async with cluster(target, 1, "a") as old:
         await old.add_policy()
