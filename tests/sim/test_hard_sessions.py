@@ -12,7 +12,8 @@ from dfs.base.ids import ROOT_INO
 from dfs.client.data import dirty
 from dfs.client.data.filelocks import LockClaim
 from dfs.client.session.checkpoints import force_checkpoint
-from dfs.cluster.map import CHUNK
+from dfs.client.session.fixed import FixedSession
+from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import FsError
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
@@ -227,3 +228,42 @@ async def test_the_append_of_a_killed_program_is_committed_once():
         world.network.heal()
         await fs.fsync(handle)
         assert await content(fs, b"log") == b"once"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("deadline", [5, inf])
+async def test_a_session_leaves_a_collected_tree_while_a_node_is_down(deadline):
+    async with cluster_with_volume() as world:
+
+        async def checkpoint_with(name):
+            async with mount(world, "a") as writer:
+                await put(writer, name, name)
+            await force_checkpoint(writer.session.cluster, writer.session.volume)
+
+        await checkpoint_with(b"old")
+        async with mount(world, "b", mode="ro", deadline=deadline) as fs:
+            world.network.partition([["b"], [x for m in world.machines for x in m.names()]])
+            await checkpoint_with(b"new")
+            for node in world.nodes(METADATA):
+                assert await node.blobs.discard([fs.session.view.root], lambda: True)
+            fs.session.shrink_nodes(0)
+            world.machines[0].crash()
+            world.network.heal()
+            with trio.fail_after(100):
+                await fs.session.fetch([fs.session.view.root])
+                assert await content(fs, b"new") == b"new"
+
+
+@pytest.mark.full
+async def test_a_restore_point_waits_for_its_own_tree():
+    async with cluster_with_volume() as world:
+        async with mount(world, "a") as fs:
+            await put(fs, b"file", b"data")
+        live, root = fs.session, b"x" * 32
+        await force_checkpoint(live.cluster, live.volume)
+        world.machines[0].crash()
+        fixed = FixedSession(live.cluster, live.volume, live.params, root, 0, deadline=inf)
+        with trio.move_on_after(40) as waiting:
+            await fixed.fetch([root])
+        assert waiting.cancelled_caught
+        assert fixed.view.root == root

@@ -1,7 +1,7 @@
 """Applying journal entries to a view in order, and fetching the tree nodes that the view lacks."""
 
 import errno
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
 import trio
@@ -61,6 +61,8 @@ class JournalFeed:
         self._on_applied = on_applied
         self._timeout = timeout
         self._retrier = retrier
+        # Tries to move the view off a root, before the retrier waits for nodes that may be deleted.
+        self.leave_tree: Callable[[bytes], Awaitable[bool]] | None = None
         self._pending: dict[int, bytes] = {}
         self._fetching: dict[bytes, trio.Event] = {}
         self.warmup = Warmup(partial(self.fetch, ahead=True))
@@ -148,7 +150,7 @@ class JournalFeed:
             event = trio.Event()
             self._fetching.update(dict.fromkeys(wanted, event))
             try:
-                get = partial(self._blobs.get_many, wanted, timeout=self._timeout)
+                get = partial(self._get, wanted, self.view.root if self.leave_tree else b"")
                 found = await (get() if self._retrier is None else self._retrier.call(get))
                 if ahead:
                     self.nodes.keep(found)
@@ -165,3 +167,12 @@ class JournalFeed:
                 event.set()
         for event in others:
             await event.wait()
+
+    async def _get(self, names: Sequence[bytes], root: bytes) -> dict[bytes, bytes]:
+        """Make one attempt; return nothing if it fails and the view no longer needs `root`."""
+        try:
+            return await self._blobs.get_many(names, timeout=self._timeout)
+        except NoQuorum:
+            if self.leave_tree is not None and await self.leave_tree(root):
+                return {}
+            raise

@@ -41,6 +41,7 @@ class FixedSession(Session):
         self.time = time
         self._freshness.limit = inf
         self._follower.begin(0, root, seq, params)
+        self._feed.leave_tree = None
         self.locks.keep_local()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -34,6 +34,8 @@ class JournalFollower:
             self._effects_of,
             state.retrier,
         )
+        if state.hard:
+            self.feed.leave_tree = self._leave_unreachable_tree
 
     def begin(self, sid: int, root: bytes, seq: int, params: dict[str, Any]) -> None:
         """Start the view of a new session at the checkpoint `root`, which covers entry `seq`."""
@@ -64,27 +66,39 @@ class JournalFollower:
 
     async def _leave_deleted_tree(self, root: bytes, error: Gone) -> None:
         """Move the view to the newest tree; raises `error` if none is newer than `root`."""
-        state, view = self._state, self._state.view
-        if view.root != root or not state.active:
-            return  # Another task has moved the view, or the next session will.
-        args = (state.volume, entries.SAME)
+        if not self._state.active:
+            return  # The next session will move the view.
         try:
-            _, _, covered, newest, *_ = await state.retrier.call(
-                partial(state.router.ask_any, "vol.mark", args, timeout=ATTEMPT_TIMEOUT)
-            )
-        except UnknownMethod:  # Servers of that version delete no trees.
-            raise error from None
+            left = await self._state.retrier.call(partial(self._leave_tree, root))
         except DfsError:
             if isinstance(error.__cause__, NoQuorum):  # The outage includes the leader.
                 raise error from error.__cause__
             raise
+        if not left:
+            raise error
+
+    async def _leave_tree(self, root: bytes) -> bool:
+        """Move the view from `root` to the newest tree, and return whether it has moved."""
+        state, view = self._state, self._state.view
+        if view.root != root:
+            return True  # Another task has moved the view.
+        try:
+            _, _, covered, newest, *_ = await state.router.ask_any(
+                "vol.mark", (state.volume, entries.SAME), timeout=ATTEMPT_TIMEOUT
+            )
+        except UnknownMethod:  # Servers of that version delete no trees.
+            return False
         if covered <= view.root_seq:
-            if view.root == root:
-                raise error
-        elif covered > view.seq:
+            return view.root != root
+        if covered > view.seq:
             self.jump(newest, covered)
         else:
             view.rebase(newest, covered)
+        return True
+
+    async def _leave_unreachable_tree(self, root: bytes) -> bool:
+        """Like `_leave_tree`, but a lost session keeps the view for its stranded changes."""
+        return self._state.active and await self._leave_tree(root)
 
     def jump(self, root: bytes, seq: int) -> None:
         """Skip to the checkpoint `root`, because the leader has dropped the entries up to `seq`."""
