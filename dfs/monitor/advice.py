@@ -51,7 +51,12 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
             yield there("start", argv=("dfs", "cluster", "up", name))
     if not model.can_change_map():
         return
-    if broken == [CHUNK]:
+    if node.metadata_addr and node.number in seen.map.leaving:
+        if CHUNK in broken:
+            removal = "dfs", "cluster", "node", "remove", "--lost", name
+            when = "its chunkserver is stopped and lost for good (then run `dfs cluster plan`)"
+            yield Advice("remove-node", name, removal, when=when)
+    elif broken == [CHUNK]:
         path = seen.disk_path(node.number, CHUNK) or "its path"
         when = f"the disk has failed, and a new one is mounted at {path} (keep the old one)"
         yield there("replace-disk", argv=("dfs", "node", "disk", "replace", name), when=when)
@@ -60,12 +65,8 @@ def _revive(seen: ClusterObservation, node: ClusterNode, code: str) -> Iterator[
             yield there("remove-disk", argv=argv, when="the disk will not be replaced")
     elif broken:
         when = "its metadata disk is lost for good (then run `dfs cluster plan`)"
-        if seen.map.transition and node.number in seen.map.transition.leaving:
-            removal = "dfs", "cluster", "node", "remove", "--lost", name
-            yield Advice("remove-node", name, removal, when=when)
-        else:
-            replacement = "dfs", "cluster", "node", "replace", name, "NEW"
-            yield Advice("replace-node", name, replacement, when=when)
+        replacement = "dfs", "cluster", "node", "replace", name, "NEW"
+        yield Advice("replace-node", name, replacement, when=when)
 
 
 def _is_dispensable(seen: ClusterObservation, disk: ClusterNode) -> bool:

@@ -7,6 +7,7 @@ import pytest
 from dfs.admin.spec import local_nodes
 from dfs.admin.status import summarise
 from dfs.base.ids import Scheme
+from dfs.cluster.edits import Remove, apply_edits, declare_lost
 from dfs.cluster.map import CHUNK, METADATA, ROLES, ClusterMap
 from dfs.cluster.mark_out import with_out
 from dfs.errors import Busy, Corrupt, DeadlineExceeded, Forbidden, UnknownMethod, Unreachable
@@ -291,3 +292,17 @@ def test_the_stored_form_of_mutes():
 def test_a_file_name_cannot_forge_a_log_line():
     (check,) = evaluate(observe(**LOST, lost_files={"v:/a\nb": 1}, lost_files_complete=True))
     assert str(CheckEvent(NOW, True, check)) == r"DATA_LOST began (ERROR): v:/a\nb (1 B lost)"
+
+
+@pytest.mark.full
+def test_a_dead_chunkserver_of_a_departing_node_can_be_given_up_once():
+    def advised(node_map, **down):
+        checks = evaluate(observe(node_map, **down))
+        return [" ".join(advice.argv) for check in checks for advice in check.commands]
+
+    removal, leaving = "dfs cluster node remove --lost node4", apply_edits(MAP, [Remove("node4")])
+    for down in ({"c4": DOWN}, {"c4": DOWN, "m4": DOWN}):
+        assert advised(leaving, **down) == ["dfs cluster up node4", removal]
+    assert removal not in advised(leaving, m4=DOWN)
+    lost = apply_edits(leaving, [declare_lost(MAP.node(4))])
+    assert removal not in advised(lost, c4=DOWN, m4=DOWN)
