@@ -175,14 +175,14 @@ class Membership:
 
     async def cancel(self) -> ClusterMap:
         """Turn the current change back, and return the map that does so. Raises as `begin`."""
-        present = stable = await self.newest()
+        present = first = stable = await self.newest()
         if present.transition is None:
             raise ConfigError(
                 "no change is under way; `dfs cluster node reset` discards staged changes"
             )
         while stable.transition is not None:
-            stable = await self._predecessor(stable)
-        new = cancelled(present, stable)
+            first, stable = stable, await self._predecessor(stable)
+        new = cancelled(present, stable, first)
         await self._check_releases(present, new)
         await self.propose(new, f"cancel the change of epoch {stable.epoch + 1}")
         return new

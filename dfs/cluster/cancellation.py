@@ -7,11 +7,12 @@ from dfs.cluster.map import ROLES, ClusterMap, ClusterNode
 from dfs.errors import ConfigError
 
 
-def cancelled(m: ClusterMap, stable: ClusterMap) -> ClusterMap:
+def cancelled(m: ClusterMap, stable: ClusterMap, first: ClusterMap | None = None) -> ClusterMap:
     """The map after `m` that undoes all changes since `stable`; raises `ConfigError`.
 
     Nodes get their weights and failure domains back. Those that had no data stay members with
-    weight 0, and those that were marked out meanwhile stay out.
+    weight 0, and those that were marked out meanwhile stay out. Those that were marked in after
+    `first`, the map that began the change (by default `m`), stay in.
     """
     if any(m.copies(role) > stable.copies(role) for role in ROLES):
         raise ConfigError(
@@ -24,24 +25,29 @@ def cancelled(m: ClusterMap, stable: ClusterMap) -> ClusterMap:
             f"this change cannot be cancelled, because {', '.join(map(m.name_of, lost))} was"
             " declared lost or replaced: add capacity, or amend it with `dfs cluster node`"
         )
-    nodes = tuple(_restored(node, m, stable) for node in m.nodes)
+    # The change itself brought these nodes in. With a weight, they would come back by themselves.
+    entered = [
+        set(stable.out(role)).difference((first or m).out(role), m.out(role), m.leaving)
+        for role in ROLES
+    ]
+    nodes = tuple(_restored(node, stable, entered) for node in m.nodes)
     if nodes == m.nodes and not m.leaving:
         raise ConfigError(
             "there is nothing to cancel: the change is cancelled already, or only re-replicates the"
             " data of nodes that are down"
         )
-    metadata, chunk = ({*m.out(role), *stable.out(role)} for role in ROLES)
+    weighted = {role: {x.number for x in m.nodes if x.weight(role)} for role in ROLES}
+    metadata, chunk = (
+        {*m.out(role), *(x for x in stable.out(role) if x not in weighted[role])} for role in ROLES
+    )
     return m.begin(nodes, leaving=(), out=(metadata, chunk), bend=False, origin=stable)
 
 
-def _restored(node: ClusterNode, m: ClusterMap, stable: ClusterMap) -> ClusterNode:
+def _restored(node: ClusterNode, stable: ClusterMap, entered: list[set[int]]) -> ClusterNode:
     before = next((x for x in stable.nodes if x.number == node.number), None)
     if before is None:
         return replace(node, metadata_weight=0.0, chunk_weight=0.0)
-    # A node that was out would come back in by itself if it kept its weight.
-    metadata, chunk = (
-        node.number in set(stable.out(role)).difference(m.out(role), m.leaving) for role in ROLES
-    )
+    metadata, chunk = (node.number in numbers for numbers in entered)
     return replace(
         node,
         zone=before.zone,

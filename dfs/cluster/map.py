@@ -385,7 +385,8 @@ class ClusterMap(MapContent):
     @property
     def interim_servers(self) -> frozenset[int]:
         """The chunkservers that may have data from a placement that an amendment has abandoned."""
-        return self.marks.servers
+        # COMPAT(0.3): its driver ends a change without clearing the marks.
+        return self.marks.servers.intersection(self._by_number if self.phase(CHUNK) else ())
 
     def is_redirected(self, partition: int) -> bool:
         """Whether a partition's journals may be on, or on their way to, abandoned replicas."""

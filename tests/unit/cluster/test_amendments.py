@@ -6,7 +6,7 @@ import pytest
 
 from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import Scheme
-from dfs.cluster.amendments import ChangeMustWait
+from dfs.cluster.amendments import AmendmentMarks, ChangeMustWait
 from dfs.cluster.cancellation import cancelled
 from dfs.cluster.edits import Add, Remove, Undrain, admit_node, apply_edits, declare_lost
 from dfs.cluster.joint_quorum import ChunkProgress, MetadataProgress, bitmap, blockers_of
@@ -110,3 +110,23 @@ def test_a_disk_that_a_scheme_cannot_spare_is_marked_out_for_its_replicas(coded)
     assert (back.tables, back.stripes) == (coded.tables, coded.stripes)
     rebuilt = apply_edits(m, [Add(new_disk(0, 2))])
     assert all(set(row) == {1, 3, 4, 5, 6, 7} for row in rebuilt.stripes[0].rows)
+
+
+@pytest.mark.parametrize("layout", ["stable", "coded"])
+def test_a_disk_that_returned_during_the_change_survives_its_cancellation(request, layout):
+    whole = request.getfixturevalue(layout)
+    degraded = after_transition(ClusterMap.decode(with_out(whole.encode(), (), (2,))))
+    first = apply_edits(degraded, [Add(MACHINE)])
+    returned = ClusterMap.decode(with_out(first.encode(), (), ()))
+    back = cancelled(returned, degraded, first)
+    check_step(returned, back)
+    assert back.chunkservers() == whole.chunkservers()
+
+
+def test_marks_that_a_driver_of_release_0_3_left_behind_block_nothing(stable):
+    marked = replace(stable, banned=AmendmentMarks(0, frozenset({2, 99})).written_to(()))
+    assert not marked.interim_servers
+    m = apply_edits(marked, [Remove("h0d1")])
+    check_step(marked, m)
+    reports = dict.fromkeys(range(1, 7), ChunkProgress(m.epoch, ALL, ALL, True))
+    assert not blockers_of(m, CHUNK, reports)
