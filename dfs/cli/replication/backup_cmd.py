@@ -1,4 +1,4 @@
-"""`dfs backup`, which schedules, runs, lists, checks and restores backups."""
+"""`dfs backup`, which schedules, runs, lists and checks backups."""
 
 import itertools
 from dataclasses import asdict
@@ -8,14 +8,13 @@ from typing import TYPE_CHECKING, TypeVar
 
 import click
 
-from dfs.base.formatting import count, local_time, printable
+from dfs.base.formatting import count, printable
 from dfs.cli.common.completion import policy_names, volume_names
 from dfs.cli.common.invocation import (
     cluster_file,
     cluster_option,
     echo_json,
     json_option,
-    quorum_timeout,
     run_async,
     warn,
 )
@@ -23,49 +22,32 @@ from dfs.cli.common.spellings import CommandGroup
 from dfs.cli.common.suggestions import files
 from dfs.cli.common.units import duration
 from dfs.cli.replication import backup_output as output
-from dfs.cli.volumes.oldcopies import warn_if_too_small
-from dfs.errors import Corrupt, DfsError, InUse, NotFound, WrongVersion
+from dfs.cli.replication.backup_restore_cmd import claims, restore
+from dfs.cli.replication.backup_sources import (
+    find_policies,
+    from_option,
+    identity_option,
+    policy_store,
+    warn_printable,
+)
+from dfs.errors import Corrupt, InUse, NotFound, WrongVersion
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from dfs.admin.backups.age import AgeIdentities
-    from dfs.admin.backups.catalog import BackupCatalog, Chain, StoredBackup
+    from dfs.admin.backups.catalog import Chain, StoredBackup
     from dfs.admin.backups.inspection import BackupVerdict
-    from dfs.admin.backups.policies import BackupPolicy, PolicyStatus
+    from dfs.admin.backups.policies import BackupPolicy
     from dfs.admin.backups.runner import BackupRunner
-    from dfs.client.backup.stores import ObjectStore
     from dfs.client.registry import Registry
 
 T = TypeVar("T")
-
-_from_option = click.option(
-    "--from",
-    "target",
-    metavar="TARGET",
-    shell_complete=files,
-    help="Read the backups in this directory or s3:// URL. The policy need not exist in the "
-    "cluster. [default: the target of the policy]",
-)
-_identity_option = click.option(
-    "--identity",
-    "identity_files",
-    type=click.Path(path_type=Path),
-    multiple=True,
-    metavar="FILE",
-    shell_complete=files,
-    help="A file with the age secret key of encrypted backups. May be repeated.",
-)
 
 
 def _seconds(text: str) -> int:
     if (seconds := duration(text)) < 1:
         raise click.BadParameter(f"{text!r} is not a duration of at least one second")
     return round(seconds)
-
-
-def _warn(text: str) -> None:
-    warn(printable(text))
 
 
 def _with_runner(
@@ -85,30 +67,6 @@ def _with_runner(
                 return await work(BackupRunner(volumes, chunks, progress=progress), volumes)
 
     return run_async(main)
-
-
-async def _policies(cluster_path: str | None, name: str | None) -> "list[PolicyStatus]":
-    """Return the named policy, or all."""
-    from dfs.admin.backups.policies import PolicyTable
-    from dfs.client.diagnosis import reached
-
-    async with reached(cluster_file(cluster_path)) as cluster:
-        table = PolicyTable(cluster, timeout=quorum_timeout())
-        return await table.all() if name is None else [await table.find(name)]
-
-
-async def _store(cluster_path: str | None, target: str | None, name: str) -> "ObjectStore":
-    """Open the backups of a policy. The cluster is asked only if no target is given."""
-    from dfs.admin.backups.targets import normalize_target, open_store
-
-    if target is None:
-        (status,) = await _policies(cluster_path, name)
-        if not (target := status.readable().target):
-            raise NotFound(
-                f"policy {name} makes only snapshots: `dfs snapshot list {status.volume}` shows"
-                " them, and `dfs restore` restores files from them"
-            )
-    return open_store(normalize_target(target), name)
 
 
 @click.group(cls=CommandGroup)
@@ -362,7 +320,7 @@ def run(
 @backup.command("list")
 @cluster_option
 @json_option
-@_from_option
+@from_option
 @click.argument("policy", required=False, shell_complete=policy_names)
 def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: str | None) -> None:
     """List the policies, or the stored backups.
@@ -377,7 +335,7 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
     from dfs.admin.backups.targets import normalize_target, open_target
 
     if policy is None and target is None:
-        statuses = run_async(_policies, cluster_path, None)
+        statuses = run_async(find_policies, cluster_path, None)
         output.print_policies(statuses, as_json=as_json)
         if not as_json and not any(s.policy and s.policy.whole_cluster for s in statuses):
             warn("no policy covers all volumes, users and keys: see `dfs backup add --all`")
@@ -390,7 +348,7 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
         else:
             names = [policy]
         for name in names:
-            store = await _store(cluster_path, target, name)
+            store = await policy_store(cluster_path, target, name)
             try:
                 catalog = await read_catalog(store)
                 judge = list_cluster_backups if catalog.whole_cluster else list_backups
@@ -409,8 +367,8 @@ def list_(cluster_path: str | None, as_json: bool, target: str | None, policy: s
 @backup.command()
 @cluster_option
 @json_option
-@_from_option
-@_identity_option
+@from_option
+@identity_option
 @click.option(
     "--at",
     metavar="BACKUP|TIME",
@@ -445,17 +403,19 @@ def check(
     identities = AgeIdentities(identity_files)
 
     async def work() -> "tuple[list[BackupVerdict], Chain]":
-        store = await _store(cluster_path, target, policy)
+        store = await policy_store(cluster_path, target, policy)
         catalog = await read_catalog(store)
         chosen = select_chain(catalog, at, SystemClock().time_ns())
         chains = catalog.chains if at is None else (chosen,)
         with ProgressMeter("check") as meter:
             progress = ByteProgress(meter.expect, meter.done)
             if catalog.whole_cluster:
-                verdicts = await check_cluster_backups(store, chains, identities, _warn, progress)
+                verdicts = await check_cluster_backups(
+                    store, chains, identities, warn_printable, progress
+                )
             else:
                 verdicts = await check_backups(store, chains, identities, progress)
-                await record_verdicts(store, verdicts, _warn)
+                await record_verdicts(store, verdicts, warn_printable)
         return verdicts, catalog.chains[-1]
 
     verdicts, newest = run_async(work)
@@ -493,202 +453,5 @@ async def _report_damage(runner: "BackupRunner", policy: str, damaged: "StoredBa
             return
 
 
-@backup.command()
-@cluster_option
-@json_option
-@_from_option
-@_identity_option
-@click.option(
-    "--at",
-    metavar="BACKUP|TIME",
-    help="Restore the backup with this name, or the newest one that is not later than a time such "
-    'as "2 days ago" or "2026-12-23 14:30". [default: the newest backup]',
-)
-@click.option(
-    "--all", "whole_cluster", is_flag=True, help="Restore a whole cluster into this new one."
-)
-@click.option("--volume", metavar="VOLUME", help="Restore this volume from a backup of a cluster.")
-@click.option(
-    "--old-access",
-    is_flag=True,
-    help="With --all and --at, take users, grants and access keys from that backup instead of the "
-    "newest. This brings back access that was revoked in between.",
-)
-@click.argument("policy", shell_complete=policy_names)
-@click.argument("new_volume", required=False)
-def restore(
-    cluster_path: str | None,
-    as_json: bool,
-    target: str | None,
-    identity_files: tuple[Path, ...],
-    at: str | None,
-    policy: str,
-    new_volume: str | None,
-    whole_cluster: bool,
-    volume: str | None,
-    old_access: bool,
-) -> None:
-    """Restore a backup of POLICY as NEW_VOLUME, or a whole cluster.
-
-    With --from, nothing is needed from the cluster that made the backup. The volume appears only
-    when it is complete and verified. If the command is interrupted, repeat it to resume.
-
-    --all overwrites nothing. It continues after a failed volume, and then exits with 1.
-
-    \b
-    Examples:
-      dfs backup restore photos photos-old --at "3 days ago"
-      dfs backup restore photos photos --from s3://backups/dfs --identity backup.key
-      dfs backup restore cluster --all --from s3://backups/dfs --identity backup.key
-    """
-    from dfs.admin.backups.age import AgeIdentities
-    from dfs.admin.backups.catalog import read_catalog
-    from dfs.admin.backups.cluster.inspection import select_volume
-    from dfs.admin.backups.contents import ByteProgress
-    from dfs.admin.backups.inspection import select_chain
-    from dfs.admin.backups.restoring import restore_chain
-    from dfs.cli.common.client import connect_registry, session_name
-    from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.backup.target import chunk_client
-
-    if whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
-        raise click.UsageError("give either NEW_VOLUME, with or without --volume, or --all")
-    if old_access and not (whole_cluster and at):
-        raise click.UsageError("--old-access needs --all and --at")
-    identities = AgeIdentities(identity_files)
-    store = run_async(_store, cluster_path, target, policy)
-    catalog = run_async(read_catalog, store)
-    if catalog.whole_cluster != (whole_cluster or volume is not None):
-        raise click.UsageError(
-            f"policy {policy} backs up a whole cluster: give --all, or --volume with NEW_VOLUME"
-            if catalog.whole_cluster
-            else f"policy {policy} backs up only volume {catalog.volume}: give only NEW_VOLUME"
-        )
-    if new_volume is None:
-        _restore_cluster(
-            cluster_path,
-            policy,
-            store,
-            catalog,
-            identities,
-            at,
-            old_access=old_access,
-            as_json=as_json,
-        )
-        return
-
-    async def work() -> "tuple[ObjectStore, StoredBackup]":
-        async with connect_registry(cluster_file(cluster_path)) as volumes:
-            now = volumes.cluster.clock.time_ns()
-            if volume is None:
-                folder, chain = store, select_chain(catalog, at, now)
-            else:
-                folder, chain = await select_volume(store, catalog, volume, at, now)
-            chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
-            with ProgressMeter("restore") as meter:
-                progress = ByteProgress(meter.expect, meter.done)
-                await restore_chain(
-                    volumes, new_volume, folder, chain, chunks, identities, by=by, progress=progress
-                )
-            warn_if_too_small(volumes.cluster)
-        return folder, chain[-1]
-
-    folder, done = run_async(work)
-    if as_json:
-        path = f"{policy}{folder.location.removeprefix(store.location)}/{done.folder}"
-        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | {"folder": path})
-    else:
-        click.echo(f"restored backup {done.name} of {local_time(done.time)} as volume {new_volume}")
-
-
-def _restore_cluster(
-    cluster_path: str | None,
-    policy: str,
-    store: "ObjectStore",
-    catalog: "BackupCatalog",
-    identities: "AgeIdentities",
-    at: str | None,
-    *,
-    old_access: bool,
-    as_json: bool,
-) -> None:
-    from dfs.admin.backups.cluster.restoring import ClusterRestore, ClusterRestoreReport
-    from dfs.admin.backups.contents import ByteProgress
-    from dfs.admin.backups.inspection import select_chain
-    from dfs.base.clock import SystemClock
-    from dfs.cli.common.client import connect_registry
-    from dfs.cli.display.progress import ProgressMeter
-    from dfs.client.backup.target import chunk_client
-
-    chosen = select_chain(catalog, at, SystemClock().time_ns())[-1]
-    access = chosen if old_access else catalog.backups[-1]
-
-    async def work() -> ClusterRestoreReport:
-        async with connect_registry(cluster_file(cluster_path)) as volumes:
-            chunks = partial(chunk_client, volumes.cluster)
-            with ProgressMeter("restore") as meter:
-                progress = ByteProgress(meter.expect, meter.done)
-                attempt = ClusterRestore(volumes, policy, store, chunks, identities, progress)
-                report = await attempt.run(chosen, access)
-            warn_if_too_small(volumes.cluster)
-        return report
-
-    report = run_async(work)
-    if as_json:
-        echo_json({"policy": policy, "name": chosen.name, "time": chosen.time} | asdict(report))
-    else:
-        output.print_cluster_restore(report, chosen, access)
-    for problem in (*report.warnings, *report.errors):
-        _warn(problem)
-    if report.errors:
-        raise DfsError("the restore is incomplete: remove the causes above, and repeat the command")
-
-
-@backup.command()
-@cluster_option
-@json_option
-@click.option(
-    "--storage-class",
-    default="dfs",
-    show_default=True,
-    metavar="NAME",
-    help="The StorageClass that the claims ask for.",
-)
-@click.option(
-    "--key-secret",
-    default="",
-    metavar="NAME",
-    help="The Secret, in the namespace of each claim, with the `key` of an encrypted volume.",
-)
-@click.argument("names", metavar="[VOLUME]...", nargs=-1, shell_complete=volume_names)
-def claims(
-    cluster_path: str | None,
-    as_json: bool,
-    storage_class: str,
-    key_secret: str,
-    names: tuple[str, ...],
-) -> None:
-    """Print PersistentVolumes that bind claims to restored volumes.
-
-    Apply them before the claims exist, because Kubernetes otherwise creates empty volumes.
-    Without VOLUME, all volumes that have a claim are printed.
-
-    \b
-    Example:
-      dfs backup claims | kubectl apply -f -
-    """
-    import yaml
-
-    from dfs.cli.common.registry import with_registry
-    from dfs.csi.claims import persistent_volumes
-
-    async def work(volumes: "Registry") -> list[dict[str, object]]:
-        named = [await volumes.find(name) for name in dict.fromkeys(names)]
-        return persistent_volumes(named or await volumes.list(), storage_class, key_secret, _warn)
-
-    if not (manifests := with_registry(cluster_path, work, mode="ro")):
-        warn("none of the volumes was created for a Kubernetes claim")
-    if as_json:
-        echo_json({"apiVersion": "v1", "kind": "List", "items": manifests})
-    else:
-        click.echo(yaml.safe_dump_all(manifests, sort_keys=False), nl=False)
+backup.add_command(restore)
+backup.add_command(claims)

@@ -242,7 +242,9 @@ async def _find(file: Path, volume: str, at: str | None) -> "State | None":
 
 @click.command()
 @click.option("--lazy", is_flag=True, help="Detach the mount now, even if files are open.")
-@click.option("--force", is_flag=True, help="End the mount even if programs use it or wait on it.")
+@click.option(
+    "-f", "--force", is_flag=True, help="End the mount even if programs use it or wait on it."
+)
 @cluster_option
 @json_result
 # Not click.Path, whose stat call would hang on an unresponsive mount.

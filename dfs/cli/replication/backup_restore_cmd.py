@@ -1,0 +1,237 @@
+"""`dfs backup restore` and `dfs backup claims`."""
+
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from dfs.base.formatting import local_time
+from dfs.cli.common.completion import policy_names, volume_names
+from dfs.cli.common.invocation import (
+    cluster_file,
+    cluster_option,
+    echo_json,
+    json_option,
+    run_async,
+    warn,
+)
+from dfs.cli.replication import backup_output as output
+from dfs.cli.replication.backup_sources import (
+    from_option,
+    identity_option,
+    policy_store,
+    warn_printable,
+)
+from dfs.cli.volumes.oldcopies import warn_if_too_small
+from dfs.errors import DfsError
+
+if TYPE_CHECKING:
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.admin.backups.catalog import BackupCatalog, StoredBackup
+    from dfs.client.backup.stores import ObjectStore
+    from dfs.client.registry import Registry
+
+
+@click.command()
+@cluster_option
+@json_option
+@from_option
+@identity_option
+@click.option(
+    "--at",
+    metavar="BACKUP|TIME",
+    help="Restore the backup with this name, or the newest one that is not later than a time such "
+    'as "2 days ago" or "2026-12-23 14:30". [default: the newest backup]',
+)
+@click.option(
+    "--all", "whole_cluster", is_flag=True, help="Restore a whole cluster into this new one."
+)
+@click.option("--volume", metavar="VOLUME", help="Restore this volume from a backup of a cluster.")
+@click.option(
+    "--old-access",
+    is_flag=True,
+    help="With --all and --at, take users, grants and access keys from that backup instead of the "
+    "newest. This brings back access that was revoked in between.",
+)
+@click.argument("policy", shell_complete=policy_names)
+@click.argument("new_volume", required=False)
+def restore(
+    cluster_path: str | None,
+    as_json: bool,
+    target: str | None,
+    identity_files: tuple[Path, ...],
+    at: str | None,
+    policy: str,
+    new_volume: str | None,
+    whole_cluster: bool,
+    volume: str | None,
+    old_access: bool,
+) -> None:
+    """Restore a backup of POLICY as NEW_VOLUME, or a whole cluster.
+
+    With --from, nothing is needed from the cluster that made the backup. The volume appears only
+    when it is complete and verified. If the command is interrupted, repeat it to resume.
+
+    --all overwrites nothing. It continues after a failed volume, and then exits with 1.
+
+    \b
+    Examples:
+      dfs backup restore photos photos-old --at "3 days ago"
+      dfs backup restore photos photos --from s3://backups/dfs --identity backup.key
+      dfs backup restore cluster --all --from s3://backups/dfs --identity backup.key
+    """
+    from dfs.admin.backups.age import AgeIdentities
+    from dfs.admin.backups.catalog import read_catalog
+    from dfs.admin.backups.cluster.inspection import select_volume
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.inspection import select_chain
+    from dfs.admin.backups.restoring import restore_chain
+    from dfs.cli.common.client import connect_registry, session_name
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.backup.target import chunk_client
+
+    if whole_cluster == (new_volume is not None) or (whole_cluster and volume is not None):
+        raise click.UsageError("give either NEW_VOLUME, with or without --volume, or --all")
+    if old_access and not (whole_cluster and at):
+        raise click.UsageError("--old-access needs --all and --at")
+    identities = AgeIdentities(identity_files)
+    store = run_async(policy_store, cluster_path, target, policy)
+    catalog = run_async(read_catalog, store)
+    if catalog.whole_cluster != (whole_cluster or volume is not None):
+        raise click.UsageError(
+            f"policy {policy} backs up a whole cluster: give --all, or --volume with NEW_VOLUME"
+            if catalog.whole_cluster
+            else f"policy {policy} backs up only volume {catalog.volume}: give only NEW_VOLUME"
+        )
+    if new_volume is None:
+        _restore_cluster(
+            cluster_path,
+            policy,
+            store,
+            catalog,
+            identities,
+            at,
+            old_access=old_access,
+            as_json=as_json,
+        )
+        return
+
+    async def work() -> "tuple[ObjectStore, StoredBackup]":
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            now = volumes.cluster.clock.time_ns()
+            if volume is None:
+                folder, chain = store, select_chain(catalog, at, now)
+            else:
+                folder, chain = await select_volume(store, catalog, volume, at, now)
+            chunks, by = partial(chunk_client, volumes.cluster), session_name(volumes.cluster)
+            with ProgressMeter("restore") as meter:
+                progress = ByteProgress(meter.expect, meter.done)
+                await restore_chain(
+                    volumes, new_volume, folder, chain, chunks, identities, by=by, progress=progress
+                )
+            warn_if_too_small(volumes.cluster)
+        return folder, chain[-1]
+
+    folder, done = run_async(work)
+    if as_json:
+        path = f"{policy}{folder.location.removeprefix(store.location)}/{done.folder}"
+        echo_json({"volume": new_volume} | output.backup_as_dict(policy, done) | {"folder": path})
+    else:
+        click.echo(f"restored backup {done.name} of {local_time(done.time)} as volume {new_volume}")
+
+
+def _restore_cluster(
+    cluster_path: str | None,
+    policy: str,
+    store: "ObjectStore",
+    catalog: "BackupCatalog",
+    identities: "AgeIdentities",
+    at: str | None,
+    *,
+    old_access: bool,
+    as_json: bool,
+) -> None:
+    from dfs.admin.backups.cluster.restoring import ClusterRestore, ClusterRestoreReport
+    from dfs.admin.backups.contents import ByteProgress
+    from dfs.admin.backups.inspection import select_chain
+    from dfs.base.clock import SystemClock
+    from dfs.cli.common.client import connect_registry
+    from dfs.cli.display.progress import ProgressMeter
+    from dfs.client.backup.target import chunk_client
+
+    chosen = select_chain(catalog, at, SystemClock().time_ns())[-1]
+    access = chosen if old_access else catalog.backups[-1]
+
+    async def work() -> ClusterRestoreReport:
+        async with connect_registry(cluster_file(cluster_path)) as volumes:
+            chunks = partial(chunk_client, volumes.cluster)
+            with ProgressMeter("restore") as meter:
+                progress = ByteProgress(meter.expect, meter.done)
+                attempt = ClusterRestore(volumes, policy, store, chunks, identities, progress)
+                report = await attempt.run(chosen, access)
+            warn_if_too_small(volumes.cluster)
+        return report
+
+    report = run_async(work)
+    if as_json:
+        echo_json({"policy": policy, "name": chosen.name, "time": chosen.time} | asdict(report))
+    else:
+        output.print_cluster_restore(report, chosen, access)
+    for problem in (*report.warnings, *report.errors):
+        warn_printable(problem)
+    if report.errors:
+        raise DfsError("the restore is incomplete: remove the causes above, and repeat the command")
+
+
+@click.command()
+@cluster_option
+@json_option
+@click.option(
+    "--storage-class",
+    default="dfs",
+    show_default=True,
+    metavar="NAME",
+    help="The StorageClass that the claims ask for.",
+)
+@click.option(
+    "--key-secret",
+    default="",
+    metavar="NAME",
+    help="The Secret, in the namespace of each claim, with the `key` of an encrypted volume.",
+)
+@click.argument("names", metavar="[VOLUME]...", nargs=-1, shell_complete=volume_names)
+def claims(
+    cluster_path: str | None,
+    as_json: bool,
+    storage_class: str,
+    key_secret: str,
+    names: tuple[str, ...],
+) -> None:
+    """Print PersistentVolumes that bind claims to restored volumes.
+
+    Apply them before the claims exist, because Kubernetes otherwise creates empty volumes.
+    Without VOLUME, all volumes that have a claim are printed.
+
+    \b
+    Example:
+      dfs backup claims | kubectl apply -f -
+    """
+    import yaml
+
+    from dfs.cli.common.registry import with_registry
+    from dfs.csi.claims import persistent_volumes
+
+    async def work(volumes: "Registry") -> list[dict[str, object]]:
+        named = [await volumes.find(name) for name in dict.fromkeys(names)]
+        return persistent_volumes(
+            named or await volumes.list(), storage_class, key_secret, warn_printable
+        )
+
+    if not (manifests := with_registry(cluster_path, work, mode="ro")):
+        warn("none of the volumes was created for a Kubernetes claim")
+    if as_json:
+        echo_json({"apiVersion": "v1", "kind": "List", "items": manifests})
+    else:
+        click.echo(yaml.safe_dump_all(manifests, sort_keys=False), nl=False)
