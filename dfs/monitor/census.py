@@ -21,12 +21,13 @@ from dfs.cluster.address import is_nowhere
 from dfs.cluster.availability import DaemonKey
 from dfs.cluster.chunk_replicas import replicas_of
 from dfs.cluster.map import CHUNK, METADATA, ROLES, Row
-from dfs.errors import DfsError, FsError, NoQuorum
+from dfs.errors import Busy, DfsError, FsError, NoQuorum
 from dfs.monitor.observation import ClusterObservation
 from dfs.monitor.replicas import TIMEOUT, best_replicas, peek
 from dfs.volume.node import decode
 
 BATCH = {CHUNK: 1000, METADATA: 128}  # IDs in one request
+REPEATS = 4  # passes that may follow the first one, to confirm what is missing
 NEWEST = 1 << 62  # a journal position that no replica has reached
 
 
@@ -42,6 +43,10 @@ class VolumeCensus:
     exposed: bool = False  # and such an object cannot lose another one
     lacking: Counter[DaemonKey] = field(default_factory=Counter)  # copies for each to fetch
     depends: bool = False  # an object cannot be read without the daemons that are `leaving`
+
+    def missing_nodes(self) -> set[bytes]:
+        """The unreadable tree nodes. They hide other objects from the census."""
+        return {name for name, role in self.missing.items() if role == METADATA}
 
     def points_with(self, objects: Iterable[bytes]) -> list[states.State]:
         """The restore points that contain any of these missing objects."""
@@ -78,15 +83,20 @@ class CensusTaker:
         """Take the census of a volume. Raises `DfsError`, also if a daemon stops answering.
 
         An object may be collected or handed over meanwhile, so it counts as missing only if a
-        second pass over the newest trees misses it too.
+        second pass over the newest trees misses it too. Two passes that miss different tree nodes
+        have looked at different objects, so one cannot refute the other.
         """
         found = await self._pass(volume)
-        if first := found.missing:
+        if not found.missing:
+            return found
+        for _ in range(REPEATS):
             self._registry = None
-            found = await self._pass(volume)
-            found.missing = {name: role for name, role in found.missing.items() if name in first}
-            found.current.intersection_update(first)
-        return found
+            earlier, found = found, await self._pass(volume)
+            if not found.missing or found.missing_nodes() == earlier.missing_nodes():
+                found.missing = {x: its for x, its in found.missing.items() if x in earlier.missing}
+                found.current.intersection_update(earlier.missing)
+                return found
+        raise Busy("its metadata kept moving during the audit: try again later")
 
     async def _pass(self, volume: bytes) -> VolumeCensus:
         async with self._opening:

@@ -81,8 +81,13 @@ async def objections(
         elif erase and any((n, its) in gone for its in roles for n in taker.silent(its)):
             text = "some of its data is on no running daemon, and may be on these disks"
             found.append(StopObjection(DATA, volume.name, text))
-        elif METADATA in roles and taker.silent(METADATA):
+        elif (hidden := census.missing_nodes()) and (
+            taker.silent(METADATA) or hidden & census.current
+        ):
             text = "a part of its metadata cannot be read, so its data cannot be located"
+            found.append(StopObjection(UNKNOWN, volume.name, text))
+        elif erase and not now.can_commit(bytes.fromhex(volume.id)):
+            text = "its journal has no majority, so its newest data cannot be located"
             found.append(StopObjection(UNKNOWN, volume.name, text))
     later = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))
     if later.map != seen.map or not _processes(seen, gone) <= _processes(later, gone):
