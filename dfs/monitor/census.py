@@ -15,6 +15,7 @@ from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids
 from dfs.client import states
 from dfs.client.connect import Cluster
+from dfs.client.history.damage import decodable_uses
 from dfs.client.losses import chunk_uses, read_page
 from dfs.client.session.fixed import FixedSession
 from dfs.cluster.address import is_nowhere
@@ -144,7 +145,8 @@ class CensusTaker:
                     todo += [child for child in node.values if child not in visited]
                     visited.update(node.values)
                 elif with_chunks:
-                    for chunk_id, _ in chunk_uses([*zip(node.keys, node.values, strict=True)]):
+                    page = [*zip(node.keys, node.values, strict=True)]
+                    for chunk_id, _ in decodable_uses(page):  # Restore points cannot be repaired.
                         leaves[chunk_id].append(name)
             for chunk_id in await self._count(found, CHUNK, leaves):
                 found.parents.setdefault(chunk_id, []).extend(leaves[chunk_id])

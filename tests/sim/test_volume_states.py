@@ -3,6 +3,7 @@
 import contextlib
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,15 +12,17 @@ from dfs.base import ids
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
 from dfs.client.paths import read_path, write_path
 from dfs.client.registry import open_registry, open_volume_by_name
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
-from dfs.monitor import loss_audit
+from dfs.monitor import census, loss_audit
 from dfs.monitor.census import CensusTaker
 from dfs.monitor.poller import ClusterMonitor
 from dfs.monitor.stopping import objections
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
+from dfs.volume.items import extent_key
 from tests.support.plugins.tiers import tiered
 
 CODED = Scheme(2, 1)
@@ -300,3 +303,80 @@ async def test_lost_tree_nodes_damage_a_volume():
             node.blobs.get = lambda name, get=node.blobs.get: None if name == root else get(name)
         codes, health = await stage.health()
         assert (codes["DATA_LOST"], health["v"].state) == (["v", "v@old"], "damaged")
+
+
+async def volume_id(stage, name):
+    async with open_registry(stage.connect()) as registry:
+        return (await registry.find(name)).volume_id
+
+
+async def hide_root(stage, monkeypatch, hidden):
+    """Make the daemons deny the root of volume `one` whenever `hidden(number of the pass)`."""
+    volume, passes = await volume_id(stage, "one"), []
+    root = (await force_checkpoint(stage.connect(), volume, deadline=30)).root
+    await trio.sleep(5)
+    held_by, one_pass = CensusTaker._held_by, CensusTaker._pass
+
+    async def counted(self, key):
+        passes.append(key)
+        return await one_pass(self, key)
+
+    async def without_root(self, *args):
+        held = await held_by(self, *args)
+        return [name for name in held if name != root or not hidden(passes.count(volume))]
+
+    monkeypatch.setattr(CensusTaker, "_pass", counted)
+    monkeypatch.setattr(CensusTaker, "_held_by", without_root)
+
+
+@pytest.mark.full
+async def test_a_lost_tree_node_does_not_allow_erasing_the_only_copy_of_a_file(monkeypatch):
+    async with staged(one=1) as stage:
+        await hide_root(stage, monkeypatch, lambda _: True)
+        assert await stage.costs(*stage.holders(), erase=True) == {("unknown", "one")}
+
+
+@pytest.mark.parametrize("disturbed", [1, 2])
+@pytest.mark.full
+async def test_a_tree_that_vanishes_during_one_pass_does_not_hide_a_loss(monkeypatch, disturbed):
+    async with staged(one=1) as stage:
+        await stage.restart_all(stage.holders())
+        await hide_root(stage, monkeypatch, lambda number: number == disturbed)
+        _, volumes = await stage.health()
+        assert volumes["one"].state == "damaged"
+
+
+@pytest.mark.full
+async def test_a_stale_journal_does_not_allow_erasing_the_only_copy_of_a_file():
+    async with staged(5) as stage:
+        world = stage.world
+        system = set(world.map.volume_replicas(SYSTEM_VOLUME))
+        async with open_registry(stage.connect()) as registry:
+            for name in "abcdefgh":
+                await registry.create(name, {"copies": 1})
+                row = world.map.volume_replicas((await registry.find(name)).volume_id)
+                if len(system.intersection(row)) < 3:
+                    break
+        *current, stale = sorted(row, key=system.__contains__)
+        await trio.sleep(5)
+        world.machines[stale - 1].crash()
+        others = set(range(1, 6)).difference(row)
+        while not (holders := [n for n in others if len(stage.server(n).store.index)]):
+            await stage.write(name)
+        for number in current:
+            world.machines[number - 1].crash()
+        await world.machines[stale - 1].start()
+        await trio.sleep(5)
+        assert ("unknown", name) in await stage.costs(min(holders), erase=True)
+
+
+@pytest.mark.full
+async def test_a_malformed_item_in_a_restore_point_does_not_stop_the_audit(monkeypatch):
+    async with staged(one=1) as stage:
+        async with open_registry(stage.connect()) as registry:
+            await create_snapshot(registry, "one", "old")
+        await trio.sleep(5)
+        leaf = SimpleNamespace(level=0, keys=[extent_key(999, 0)], values=[b"\xff"])
+        monkeypatch.setattr(census, "decode", lambda _: leaf)  # A leader would refuse the item.
+        _, volumes = await stage.health()
+        assert volumes["one"].state == "healthy"
