@@ -8,7 +8,7 @@ from dfs.monitor.observation import ClusterObservation, Finding
 
 
 def reported_disk_faults(seen: ClusterObservation) -> Iterator[Finding]:
-    """Yield what unresponsive daemons have last told their peers about their disks."""
+    """Yield what unresponsive daemons have last reported about their disks."""
     faults = {
         (number, role): text
         for daemon in seen.daemons()

@@ -11,6 +11,8 @@ from dfs.cluster import placement
 from dfs.cluster.placement import TOLERANCE, Candidate, Placer, achievable, balance, calibrate
 from tests.support.plugins.pinned import violates
 
+pytestmark = pytest.mark.full
+
 PROBES = range(0, PARTITIONS, 61)  # enough partitions for laws that hold for each of them
 
 
@@ -186,7 +188,6 @@ def test_achievable_shares_match_worked_examples():
     assert achievable(heavy, 2) == pytest.approx([1, 1 / 3, 1 / 3, 1 / 3])
 
 
-@pytest.mark.full
 def test_uneven_weights_are_calibrated():
     nodes = uneven()
     assert worst(nodes, Placer(nodes).table(2)) > 0.12
@@ -205,7 +206,6 @@ def test_even_weights_are_left_alone():
     assert worst(nodes, table) <= TOLERANCE
 
 
-@pytest.mark.full
 def test_calibrated_weights_do_not_depend_on_the_order_of_the_candidates():
     nodes = uneven()
     table, weights = calibrate(nodes, 2, [c.weight for c in nodes])

@@ -9,6 +9,8 @@ from dfs.client.paths import make_directories, resolve
 from tests.sim.shared_mounts import extract, mounts, round_trips, together, untar
 from tests.unit.client.support import read_file, write_file
 
+pytestmark = pytest.mark.full
+
 
 async def median_fsync(fs, directory, name=b"log"):
     _, handle = await fs.create(directory, name, 0o644)
@@ -74,7 +76,6 @@ async def import_all(fs, directory, names):
         assert await read_file(fs, (await fs.lookup(directory, name)).ino) == name
 
 
-@pytest.mark.full
 async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_writer():
     async with mounts("rw", "ro", "ro", "rw") as (_, writer, *readers):
         lib = (await writer.mkdir(ROOT_INO, b"lib", 0o755)).ino
@@ -98,7 +99,6 @@ async def test_readers_of_unchanged_data_need_no_round_trips_beside_a_busy_write
             assert await read_file(fs, (await fs.lookup(lib, names[0] + b".so")).ino) == b"new"
 
 
-@pytest.mark.full
 async def test_a_lease_is_granted_beside_holders_that_keep_changing_their_roots():
     async with mounts(*["rw"] * 4) as (_, *writers):
 
@@ -113,7 +113,6 @@ async def test_a_lease_is_granted_beside_holders_that_keep_changing_their_roots(
         assert max(await together(*(work(n, fs) for n, fs in enumerate(writers)))) < 30
 
 
-@pytest.mark.full
 async def test_databases_in_one_directory_get_leases_on_their_files():
     async with mounts("rw", "rw") as (_, *writers):
 
@@ -134,7 +133,6 @@ async def test_databases_in_one_directory_get_leases_on_their_files():
         assert results == pytest.approx([1, 1], abs=0.1)
 
 
-@pytest.mark.full
 async def test_a_file_costs_ten_round_trips_when_writers_share_a_directory():
     async with mounts("rw", "rw") as (_, *writers):
 
@@ -160,7 +158,6 @@ async def test_a_path_costs_one_round_trip_without_a_lease_whatever_its_length()
         assert await round_trips(resolve(reader, b"/a/b/c/d")) == pytest.approx(1, abs=0.1)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("mode", ["ro", "rw"])
 async def test_a_lone_client_that_polls_rarely_soon_needs_no_round_trips(mode):
     async with mounts(mode) as (_, fs):

@@ -6,6 +6,8 @@ import pytest
 
 from dfs.testing.leader import scenario_succession
 
+pytestmark = pytest.mark.full
+
 SEEDS = 80
 BLOCK = 40
 
@@ -20,7 +22,6 @@ def test_invariants_hold_under_faults():
     assert [v for _, found in first_block() for v in found] == []
 
 
-@pytest.mark.full
 def test_invariants_hold_for_many_seeds():
     assert [v for seed in range(BLOCK, SEEDS) for v in scenario_succession.run(seed)] == []
 

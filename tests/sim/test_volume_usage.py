@@ -16,6 +16,8 @@ from dfs.volume import entries
 from tests.sim.volume_setup import leader, make_volume
 from tests.unit.client.support import write_file
 
+pytestmark = pytest.mark.full
+
 
 @pytest.fixture(params=["current", "older"])
 def daemons(request, monkeypatch):

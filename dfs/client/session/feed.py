@@ -158,7 +158,7 @@ class JournalFeed:
                     self.nodes.add(found)
                 self.fetched += len(found)
             except DfsError as e:
-                # While nodes are down, a deleted tree cannot be told from an unreachable one.
+                # While nodes are down, a deleted tree looks like an unreachable one.
                 kind = Gone if isinstance(e, NotFound | NoQuorum) else FsError
                 raise kind(f"tree of volume {self._volume.hex()}: {e}", errno.EIO) from e
             finally:

@@ -41,7 +41,7 @@ def hashes(root):
     }
 
 
-@pytest.mark.parametrize("victim", tiered(["node1", "node2", "node3"], full=2))
+@pytest.mark.parametrize("victim", tiered(["node1", "node2", "node3"], default=0, full=2))
 def test_a_copy_survives_the_death_of_one_node(cluster, tmp_path, victim):
     src = make_tree(tmp_path / "src", 150, seed=int(victim[-1]))
     cluster.dfs("volume", "create", "v")

@@ -12,6 +12,8 @@ from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
 from tests.unit.chunkserver.changing_cluster import kept_cluster
 
+pytestmark = pytest.mark.full
+
 
 @asynccontextmanager
 async def machines(hosts, seed=0):
@@ -65,7 +67,6 @@ async def test_a_cluster_of_two_machines_writes_while_one_is_down():
         assert bytes(await client.read(chunk_id, 0, 4)) == b"data"
 
 
-@pytest.mark.full
 async def test_a_server_whose_disk_failed_is_seen_as_gone_and_still_serves_reads():
     async with kept_cluster(4, gossip=True) as (cluster, client):
         chunk_id = await client.put(b"old data", durable=True)

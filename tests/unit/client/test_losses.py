@@ -16,6 +16,8 @@ from dfs.testing.clusters.chunk_cluster import inline
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.lost_chunks import chunks_of, delete
 
+pytestmark = pytest.mark.full
+
 MIB = 1 << 20
 NAME = b"a/b/big\xff"
 BIG = Random(5).randbytes(5 * MIB)  # a chunk of 4 MiB and one of 1 MiB

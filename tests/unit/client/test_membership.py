@@ -13,6 +13,8 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, Corrupt, InvalidArgument, NoQuorum, StaleEpoch, Unreachable
 from tests.support.clusters.fakecluster import FakeCluster
 
+pytestmark = pytest.mark.full
+
 REGISTER = (CLUSTER_SPACE, STAGED)
 
 
@@ -62,7 +64,6 @@ async def test_edits_are_staged_one_after_the_other(cluster):
     assert cluster.map.epoch == 1, "staging changes nothing"
 
 
-@pytest.mark.full
 async def test_every_kind_of_edit_round_trips_through_the_kv_store(cluster):
     edits = (
         Add(new("node5")),
@@ -87,7 +88,6 @@ async def test_incompatible_edits_are_not_staged(cluster):
     assert cluster.registers == before
 
 
-@pytest.mark.full
 async def test_edits_of_concurrent_operators_are_merged(cluster):
     ours, theirs = Drain("node1"), Add(new("node5"))
     both = SetWeight("node3", CHUNK, 2.0)  # staged before they parted: once is enough
@@ -110,7 +110,6 @@ async def test_only_siblings_that_were_read_are_superseded(cluster):
     assert seen != b""
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("value", "why"),
     [
@@ -156,7 +155,6 @@ async def test_reset_says_whether_there_was_anything(cluster):
     assert (await members.staged()).edits == ()
 
 
-@pytest.mark.full
 async def test_the_plan_uses_the_newest_map_and_all_staged_edits(cluster):
     members = members_of(cluster)
     await members.stage([Add(new("node5")), Drain("node1")])
@@ -331,7 +329,6 @@ async def test_a_step_is_refused_when_the_cluster_moved_on(cluster):
     assert await members.join(3) == ("node5",)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("step", ["join", "begin"])
 @pytest.mark.parametrize("error", [StaleEpoch("there is a newer map"), InvalidArgument("no step")])
 async def test_edits_are_staged_again_when_the_voters_refuse(cluster, step, error):

@@ -28,6 +28,8 @@ from dfs.volume import items
 from tests.unit.client.backup.streams import reading, registry, send, take
 from tests.unit.client.support import names
 
+pytestmark = pytest.mark.full
+
 
 def key(name):
     """A SECRET item that is never unwrapped."""
@@ -150,7 +152,6 @@ async def test_without_the_present_only_unencrypted_snapshots_can_be_used(monkey
             await site.stream("d1")
 
 
-@pytest.mark.full
 async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
     async with new_site() as site:
         await site.set("v", NEW)
@@ -165,7 +166,6 @@ async def test_a_copy_follows_its_source_and_does_not_count_as_changed():
         assert await site.snapshots("copy") == ["d1", "d2", "d3"]
 
 
-@pytest.mark.full
 async def test_settings_made_on_the_copy_are_kept():
     async with new_site() as site:
         await site.copy("d1")
@@ -176,7 +176,6 @@ async def test_settings_made_on_the_copy_are_kept():
         assert await site.settings("copy") == NEW._replace(quota_bytes=9 << 20, secret=key(b"own"))
 
 
-@pytest.mark.full
 async def test_a_stream_written_before_a_rekey_does_not_undo_it():
     async with new_site() as site:
         await site.day("d2")
@@ -187,7 +186,6 @@ async def test_a_stream_written_before_a_rekey_does_not_undo_it():
         assert (await site.files("copy"), await site.settings("copy")) == (["d1", "d2"], NEW)
 
 
-@pytest.mark.full
 async def test_streams_without_settings_bring_those_of_their_trees(monkeypatch):
     """As 7bc1a43 writes them."""
     async with new_site() as site:
@@ -212,7 +210,6 @@ async def test_invalid_settings_in_a_stream_are_refused():
                 await take(site.world, "copy", bad)
 
 
-@pytest.mark.full
 async def test_no_repeated_increment_changes_the_copy():
     async with new_site() as site:
         await site.copy("d1")
@@ -230,7 +227,6 @@ async def test_no_repeated_increment_changes_the_copy():
         assert await site.snapshots("copy") == ["d1", "d2", "d3"]
 
 
-@pytest.mark.full
 async def test_a_repeated_empty_increment_leaves_a_copy_alone_that_is_in_use():
     async with new_site() as site:
         await site.copy("d1")
@@ -241,7 +237,6 @@ async def test_a_repeated_empty_increment_leaves_a_copy_alone_that_is_in_use():
             assert not (await take(site.world, "copy", empty)).applied
 
 
-@pytest.mark.full
 async def test_of_two_increments_that_had_to_wait_the_newer_is_applied():
     async with new_site() as site:
         await site.copy("d1")
@@ -257,7 +252,6 @@ async def test_of_two_increments_that_had_to_wait_the_newer_is_applied():
         assert (await site.files("copy"), await site.settings("copy")) == (["d1", "d2", "d3"], NEW)
 
 
-@pytest.mark.full
 async def test_a_copy_still_follows_after_its_receiver_was_killed(monkeypatch):
     async with new_site() as site:
 

@@ -11,6 +11,8 @@ from dfs.errors import FsError, from_wire, to_wire
 from tests.unit.client.history.sample_tree import BIG, described, fill, sound
 from tests.unit.client.history.support import past
 
+pytestmark = pytest.mark.full
+
 
 async def refusal(call):
     with pytest.raises(FsError) as caught:

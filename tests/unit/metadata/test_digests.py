@@ -18,6 +18,8 @@ from dfs.metadata.digests import (
     recompute,
 )
 
+pytestmark = pytest.mark.full
+
 
 class DictStore(dict):
     """A store of nothing but a dict; `lost` keys raise."""

@@ -4,6 +4,7 @@ import contextlib
 import random
 from types import SimpleNamespace
 
+import pytest
 import trio
 
 from dfs.base.clock import SystemClock
@@ -16,6 +17,8 @@ from dfs.rpc.mapkeeper import CATCH_UP, MapKeeper
 from dfs.testing.clusters.changing_cluster import MapCluster, first_map
 from dfs.testing.simulator.network import SimNetwork
 from tests.support.waiting import wait_until_async
+
+pytestmark = pytest.mark.full
 
 DEAD = 60.0  # virtual seconds in which a member that is gone is surely found dead
 

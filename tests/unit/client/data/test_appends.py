@@ -8,6 +8,8 @@ import trio
 from dfs.errors import FsError
 from tests.unit.client.support import VOLUME, filesystem, new_leader, read_file, write_file
 
+pytestmark = pytest.mark.full
+
 
 def lines(who, count, size=1):
     return [b"%d:%d %s\n" % (who, n, b"x" * size) for n in range(count)]
@@ -129,7 +131,6 @@ async def test_large_appends_are_whole():
         assert all(part in content for part in parts)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 async def test_a_lost_answer_doubles_nothing(seed):
     """Sessions end during commits. The line of a writer that gets EIO appears at most once."""

@@ -16,6 +16,8 @@ from tests.unit.client.support import (
     write_file,
 )
 
+pytestmark = pytest.mark.full
+
 SOON = 3.0  # seconds until an unused orphan is purged
 
 
@@ -56,7 +58,6 @@ async def test_a_file_removed_by_another_client_lives_until_the_last_close(how, 
         assert await inodes(a) == left - 1
 
 
-@pytest.mark.full
 async def test_unused_orphans_are_purged_soon_and_in_batches():
     leader = new_leader()
     async with filesystem(leader) as a, filesystem(leader, seed=1) as b:
@@ -72,7 +73,6 @@ async def test_unused_orphans_are_purged_soon_and_in_batches():
         assert leader.calls["vol.held"] < 12
 
 
-@pytest.mark.full
 async def test_orphans_beyond_the_remembered_limit_are_found_by_a_scan(monkeypatch):
     monkeypatch.setattr(orphans, "MAX_TRACKED", 30)
     leader = new_leader()
@@ -194,7 +194,6 @@ async def test_the_quota_of_removed_files_is_reclaimed_on_demand():
             await c.release(handle)
 
 
-@pytest.mark.full
 async def test_removal_works_with_replicas_of_an_older_version():
     leader = new_leader()
     leader.older = True

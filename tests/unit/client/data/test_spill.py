@@ -14,6 +14,8 @@ from dfs.cluster.map import METADATA
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from tests.unit.client.support import read_file
 
+pytestmark = pytest.mark.full
+
 
 class Log:
     """A file, and what it must hold."""
@@ -86,7 +88,6 @@ async def test_files_that_are_written_together_share_no_chunk():
         assert not its & theirs
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("count", [1, 2])
 async def test_spilled_data_survives_a_power_loss(count):
     async with writing() as (world, fs, logs):
@@ -135,7 +136,6 @@ async def cut(log, size):
     del log.data[size:]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("meanwhile", "spilled"),
     [

@@ -20,6 +20,8 @@ from dfs.testing.clusters.chunk_cluster import ChunkCluster, SimClock
 from dfs.testing.simulator.network import SimNetwork
 from tests.unit.client.support import VOLUME, filesystem, new_leader
 
+pytestmark = pytest.mark.full
+
 WINDOW = 4 << 20
 
 
@@ -101,7 +103,6 @@ async def fsynced(fs, fh):
     await fs.fsync(fh)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("delay", [1.0, 240.0])
 async def test_a_commit_carries_the_stamp_of_its_oldest_chunk_however_late_it_comes(delay):
     async with on_chunkservers() as harness:
@@ -163,7 +164,6 @@ async def test_a_clock_that_is_set_while_a_chunk_waits_changes_nothing(step):
         await fs.release(fh)
 
 
-@pytest.mark.full
 async def test_chunks_that_waited_too_long_for_their_commit_are_put_again():
     async with on_chunkservers() as harness:
         fs, servers = harness.fs, harness.servers
@@ -200,7 +200,6 @@ async def test_a_server_that_restarted_before_the_barrier_has_the_chunk_again_an
         await fs.release(fh)
 
 
-@pytest.mark.full
 async def test_equal_data_of_two_files_each_with_its_own_stamp():
     async with on_chunkservers() as harness:
         fs, servers = harness.fs, harness.servers
@@ -238,7 +237,6 @@ async def test_a_chunk_that_was_touched_and_not_put_counts_from_the_touch():
         assert [age < 1 for age, _ in harness.commits] == [True, True]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("lie", [0, 3600 * 10**9])
 async def test_the_fake_leader_detects_a_commit_that_understates_the_age_of_its_chunks(
     lie, monkeypatch
@@ -288,7 +286,6 @@ async def test_chunks_lost_by_restarted_servers_are_put_again_in_small_batches()
             assert len(await client.read(chunk_id, 0, 3000)) == 3000
 
 
-@pytest.mark.full
 async def test_a_failed_barrier_keeps_unconfirmed_chunks_and_retries_them_all():
     async with on_chunkservers() as harness:
         client, servers = harness.chunks, harness.servers

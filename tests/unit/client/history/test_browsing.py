@@ -24,6 +24,8 @@ from dfs.metadata.gc.cycle import GcCycle
 from dfs.metadata.gc.refcounts import RefCounts
 from tests.unit.client.history.support import past
 
+pytestmark = pytest.mark.full
+
 BIG = bytes(range(256)) * 1000
 
 
@@ -104,7 +106,6 @@ async def test_a_real_entry_takes_precedence_over_the_snapshots_directory():
             assert ".snapshots" not in await v.list()
 
 
-@pytest.mark.full
 async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
     monkeypatch.setattr(pool, "MAX_IDLE", 2)
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
@@ -124,7 +125,6 @@ async def test_file_systems_that_are_not_used_are_closed(monkeypatch):
         assert closed.value.errno == errno.EBADF
 
 
-@pytest.mark.full
 async def test_a_restore_point_is_kept_while_it_is_browsed():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await v.write_bytes("f", BIG)
@@ -135,7 +135,7 @@ async def test_a_restore_point_is_kept_while_it_is_browsed():
         info = await open_volume_by_name(p.cluster, "v")
         # as when the previous restore point expires
         async with open_registry(p.cluster) as volumes:
-            successor = state._replace(made_by=("somebody",))
+            successor = state._replace(made_by=("client",))
             await volumes.session.transact(lambda txn: put_history(txn, info.volume_id, successor))
         await trio.sleep(pool.LIST_TTL + 1)
         assert (await v.stat(place)).ino == ino
@@ -158,7 +158,6 @@ async def listed(fs):
     return names, trio.current_time() - began
 
 
-@pytest.mark.full
 async def test_without_a_quorum_the_last_known_listing_is_used():
     async with past() as p, p.open(make=BrowsingFileSystem) as v:
         await p.keep("one")

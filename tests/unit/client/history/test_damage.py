@@ -18,6 +18,8 @@ from dfs.errors import FsError, NoQuorum, NotFound, caused_by
 from tests.unit.client.history.support import past
 from tests.unit.client.lost_chunks import chunks_of, delete
 
+pytestmark = pytest.mark.full
+
 DATA = Random(1).randbytes(100_000)
 
 
@@ -90,7 +92,6 @@ async def test_a_restore_point_that_expires_during_the_check_is_no_loss():
         assert await find_damage(p.cluster, "v", await p.session(), restore_points) == []
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("check", [lost_files, fsck])
 async def test_a_tree_node_that_snapshots_share_is_fetched_once(check, monkeypatch):
     async with past() as p:

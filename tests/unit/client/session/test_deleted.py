@@ -35,7 +35,7 @@ async def test_nothing_is_acknowledged_any_more(mode, delegate):
         await fs.write(clean, 0, b"x")
         await fs.fsync(clean)
         await mark_volume_deleted(
-            leader.client(seed=9), VOLUME, by="somebody", force=True, deadline=5.0
+            leader.client(seed=9), VOLUME, by="client", force=True, deadline=5.0
         )
         await fs.write(dirty, 0, bytes(100_000))
         await trio.sleep(SOON)

@@ -15,6 +15,8 @@ from dfs.volume import items
 from dfs.volume.nodecache import NodeCache
 from tests.unit.client.support import VOLUME, new_leader
 
+pytestmark = pytest.mark.full
+
 COUNT = 400
 
 
@@ -212,7 +214,6 @@ async def test_a_busy_client_follows_frequent_checkpoints_with_a_warm_cache():
         assert len([*session.view.scan()]) > COUNT  # It would raise `Missing`.
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("pause", "every"),  # seconds between changes, and between checkpoints
     [(0.2, 1.5 * WARMUP_TIMEOUT), (1, 1.5 * WARMUP_TIMEOUT), (0.2, WARMUP_TIMEOUT / 5)],

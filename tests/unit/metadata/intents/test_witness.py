@@ -25,6 +25,8 @@ from dfs.volume import entries, items
 from dfs.volume.effects import PUT
 from dfs.volume.validation import MAX_EFFECTS
 
+pytestmark = pytest.mark.full
+
 KEY = items.xattr_key(ROOT_INO, b"user.count")
 
 
@@ -92,7 +94,6 @@ async def stage(*, warm=True):
                 await trio.lowlevel.checkpoint()
 
 
-@pytest.mark.full
 async def test_many_syncs_make_one_entry():
     async with stage() as s:
         seq = s.core.seq
@@ -106,7 +107,6 @@ async def test_many_syncs_make_one_entry():
         assert await s.sync()  # nothing was sealed for that
 
 
-@pytest.mark.full
 async def test_witnesses_do_not_delay_unsynced_changes():
     async with stage() as s:
         seq = s.core.seq
@@ -116,7 +116,6 @@ async def test_witnesses_do_not_delay_unsynced_changes():
         assert s.core.seq == seq + 1
 
 
-@pytest.mark.full
 async def test_a_partitioned_holder_is_replayed_and_keeps_its_session():
     async with stage() as s:
         before = s.journaled
@@ -230,7 +229,6 @@ def test_a_generation_begins_after_an_entry_of_this_leader_and_never_twice():
         made.permit(core, 3)
 
 
-@pytest.mark.full
 async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journal(monkeypatch):
     seal = Witness._seal
 
@@ -249,7 +247,6 @@ async def test_beside_a_member_that_would_not_replay_syncs_go_through_the_journa
         assert await s.seen() == s.count
 
 
-@pytest.mark.full
 async def test_chunks_that_the_leader_would_refuse_are_not_logged_at_witnesses():
     async with stage() as s:
         assert await s.sync(oldest=s.world.clock.elapsed_ns())
@@ -263,7 +260,6 @@ async def test_chunks_that_the_leader_would_refuse_are_not_logged_at_witnesses()
         assert await s.sync()
 
 
-@pytest.mark.full
 async def test_no_sync_succeeds_after_a_change_that_the_leader_would_refuse():
     async with stage() as s:
         await s.session.transact(lambda txn: txn.put(items.xattr_key(ROOT_INO, b"x"), b"junk"))
@@ -271,7 +267,6 @@ async def test_no_sync_succeeds_after_a_change_that_the_leader_would_refuse():
             await s.sync()
 
 
-@pytest.mark.full
 async def test_a_delayed_batch_stays_within_the_size_limit_of_the_leader():
     def remove(first, txn):
         for ino in range(first, first + 100):

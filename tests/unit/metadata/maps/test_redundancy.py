@@ -17,6 +17,8 @@ from dfs.rpc.mapkeeper import MapKeeper
 from dfs.testing.clusters.chunk_cluster import cluster_map
 from dfs.testing.simulator.processes import SimProcesses
 
+pytestmark = pytest.mark.full
+
 FIVE = cluster_map(5)
 GIB = 1 << 30
 
