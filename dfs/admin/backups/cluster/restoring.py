@@ -256,7 +256,8 @@ class ClusterRestore:
     async def _restore_settings(self, index: RecordIndex) -> None:
         for values in index[records.SETTINGS].values():
             encoded = settings.decode(values).encode()
-            if not await restore_marks.restore_once(self._kv, settings.KEY, encoded):
+            await restore_marks.restore_once(self._kv, settings.KEY, encoded)
+            if (await self._kv.get(settings.KEY)).value != encoded:
                 self._report.warnings.append(
                     "this cluster keeps the settings that it already has: see `dfs cluster set`"
                 )
@@ -359,7 +360,15 @@ class ClusterRestore:
         )
         policy = replace(policy, volume_id=origin if policy.whole_cluster else new_id, created=now)
         if policy.volume_id and await table.restore(policy):
-            self._report.policies.append(policy.name)
+            found = await table.get(policy.name)
+            if found and replace(found.readable(), created=now) == policy:
+                self._report.policies.append(policy.name)
+            elif found:
+                self._report.warnings.append(
+                    f"policy {policy.name} differs from that in the backup, and is left as it is:"
+                    " check its volume, target, retention and encryption, and correct them with"
+                    " `dfs backup add --replace`"
+                )
         else:
             cause = "its name is taken" if policy.volume_id else "its volume is missing"
             self._report.warnings.append(f"policy {policy.name} is not restored: {cause}")

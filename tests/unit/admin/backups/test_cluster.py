@@ -456,3 +456,19 @@ async def test_a_history_policy_that_changed_after_the_full_backup_is_restored(t
     async with cluster(target, 2) as new:
         await new.restore()
         assert (await new.volumes.find("a")).params["history"] == "1d:1y"
+
+
+@full
+async def test_a_second_restore_names_the_policies_and_settings_that_differ(target):
+    async with cluster(target, 1) as old, cluster(target, 2) as new:
+        await old.add_policy()
+        for keep in (2, 30):
+            await old.policies.put(replace((await old.policies.find("all")).policy, keep=keep))
+            await old.own.put(settings.KEY, settings.ClusterSettings(60.0 * keep).encode())
+            await old.back_up()
+            report = await new.restore()
+        assert report.policies == []
+        assert "keeps the settings" in report.warnings[1]
+        assert report.warnings[2].startswith("policy all differs")
+        report = await new.restore(at=0)
+        assert (report.policies, report.warnings) == (["all"], [])
