@@ -267,3 +267,42 @@ async def test_a_restore_point_waits_for_its_own_tree():
             await fixed.fetch([root])
         assert waiting.cancelled_caught
         assert fixed.view.root == root
+
+
+@pytest.mark.full
+async def test_changes_that_commit_after_their_callers_were_killed_are_whole_and_visible():
+    async with cluster_with_volume() as world, mount(world, "a") as a, mount(world, "b") as b:
+
+        async def kill(change):
+            await put(b, b"other", b"")  # This keeps the write lease away from `a`.
+            await b.unlink(ROOT_INO, b"other")
+            await a.session.refresh(ROOT_INO)
+            world.network.isolate("a")
+            with trio.move_on_after(0.3) as caller:
+                await change
+            assert caller.cancelled_caught
+            world.network.heal()
+            await trio.sleep(8)
+            await a.session.refresh(ROOT_INO)
+
+        await put(a, b"file", b"AAAA")
+        ino = (await a.lookup(ROOT_INO, b"file")).ino
+        handle = await a.open(ino, writable=True)
+        assert bytes(await a.read(handle, 0, 9)) == b"AAAA"
+        await kill(a.clear(handle, 0, 2))
+        assert bytes(await a.read(handle, 0, 9)) == b"\0\0AA"
+
+        async def write_and_truncate():
+            await a.write(handle, 4, b"BB")
+            await a.open(ino, writable=True, truncate=True, refreshed=True)
+
+        await kill(write_and_truncate())
+        await a.fsync(handle)
+        assert await content(b, b"file") in (b"", b"\0\0AABB")
+
+        unnamed, handle = await a.create_unnamed(ROOT_INO, 0o644)
+        await kill(a.link(unnamed.ino, ROOT_INO, b"named"))
+        await a.write(handle, 0, b"later")
+        await a.release(handle)
+        assert await content(b, b"named") == b"later"
+        assert a.files.table.files[ino].handles == 1

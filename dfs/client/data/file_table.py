@@ -50,6 +50,11 @@ class FileTable:
         if file.handles:
             self.open_orphans.add(file.ino)
 
+    def mark_linked(self, file: OpenFile) -> None:
+        """Record that an unnamed file has received its first name."""
+        file.unnamed = file.orphan = False
+        self.open_orphans.discard(file.ino)
+
     def _on_change(self, keys: Sequence[bytes] | None) -> None:
         """Invalidate the cached size and extents of files that other sessions have changed."""
         if keys is None:
@@ -62,6 +67,8 @@ class FileTable:
                     file.cached_extents, file.size = None, -1
                 elif key.startswith(_ORPHANS) and (file := self.files.get(items.suffix_u64(key))):
                     self.mark_orphan(file)
+                    if file.unnamed:  # A cancelled `link` may have given it a name.
+                        self.request_orphan_check()
 
     @property
     def orphans_uncertain(self) -> bool:
@@ -82,8 +89,11 @@ class FileTable:
             requested = self._checks_requested
             try:
                 for file in list(self.files.values()):
-                    if await self._session.read(partial(_is_orphan, file.ino)):
+                    links = await self._session.read(partial(_link_count, file.ino))
+                    if links == 0:
                         self.mark_orphan(file)
+                    elif links and file.unnamed:
+                        self.mark_linked(file)
             except FsError as e:
                 log.debug("cannot check whether open files were unlinked: %s", e)
                 await trio.sleep(RETRY_DELAY)
@@ -92,6 +102,6 @@ class FileTable:
                 self._checks_requested = 0
 
 
-def _is_orphan(ino: int, txn: Txn) -> bool:
+def _link_count(ino: int, txn: Txn) -> int | None:
     value = txn.get(items.inode_key(ino))
-    return value is not None and not items.Inode.decode(value).nlink
+    return None if value is None else items.Inode.decode(value).nlink

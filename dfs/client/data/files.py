@@ -133,8 +133,7 @@ class Files:
     def mark_linked(self, ino: int) -> None:
         """Record that an unnamed file has received its first name."""
         if file := self.table.files.get(ino):
-            file.unnamed = file.orphan = False
-            self.table.open_orphans.discard(ino)
+            self.table.mark_linked(file)
 
     def is_dirty(self, ino: int) -> bool:
         """Whether the file has uncommitted writes."""
@@ -145,15 +144,18 @@ class Files:
 
         `purge=False` leaves that to the client that unlinked the file.
         """
-        if file.buffer and not file.orphan and not self.commits.commit_nowait(file):
-            try:  # not `flush`: a pending error belongs to the handles that stay open
+        try:
+            if file.buffer and not file.orphan and not self.commits.commit_nowait(file):
+                # not `flush`: a pending error belongs to the handles that stay open
                 await self.commits.commit(file)
-            except FsError as e:
-                log.warning("data of inode %x is not committed yet: %s", file.ino, e)
-        file.handles -= 1
+        except FsError as e:
+            log.warning("data of inode %x is not committed yet: %s", file.ino, e)
+        finally:  # After a cancellation, the background write-back commits the writes.
+            file.handles -= 1
+            if not file.handles:
+                self.table.open_orphans.discard(file.ino)
         if file.handles:
             return
-        self.table.open_orphans.discard(file.ino)
         self.predictor.closed(file)
         try:
             if file.orphan and purge:

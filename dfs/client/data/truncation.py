@@ -72,7 +72,7 @@ class Truncator:
         file.pins += 1
         try:
             async with file.lock:
-                if file.has_writes_below(size):
+                if file.has_writes_below(size) or (file.buffer and self._may_outlive_caller(ino)):
                     file.end_append()
                     with suppress(FsError):  # a failed write-back does not prevent truncation
                         await self._commits.commit_locked(file)
@@ -81,6 +81,13 @@ class Truncator:
         finally:
             file.pins -= 1
             self._table.remove_if_unused(file)
+
+    def _may_outlive_caller(self, ino: int) -> bool:
+        """Whether the truncation may commit after its caller was killed.
+
+        The writes that it has cut would then be restored, and land in the truncated file.
+        """
+        return self._session.hard and not self._session.has_write_lease(ino)
 
     def _truncate_nowait(self, file: OpenFile | None, ino: int, size: int) -> bool:
         """Fast path: truncate a clean file under the write lease."""

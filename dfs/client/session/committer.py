@@ -376,6 +376,9 @@ class Committer:
         self.counts["transactions"] += len(group)
         self._holder.round_trips += len(group)
         for submission, committed in zip(group, results, strict=True):
+            if committed and submission.abandoned and not submission.kept:
+                # The cancelled caller updates no cache, so this is like another session's change.
+                state.hooks.notify_changed([effect[1] for effect in submission.txn.effects])
             submission.resolve(bool(committed))
 
     async def _send_batch(self, batch: LeaseBatch) -> None:
