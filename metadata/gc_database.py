@@ -24,6 +24,9 @@ class DatabasePlace:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
         self._memory: TemporaryDirectory[str] | None = None
+        self._prefix = f"dfs-gc-{digest(bytes(Path(disk.path()))).hex()[:16]}-"
+        for abandoned in MEMORY.glob(f"{self._prefix}*"):  # by a process that was killed
+            shutil.rmtree(abandoned, ignore_errors=True)
 
     def choose(self) -> str:
         """Return the path for the next cycle. Raises `DiskFull`."""
@@ -39,11 +42,8 @@ class DatabasePlace:
         """Use memory until the disk is no longer full. Raises `DiskFull`."""
         if self._memory is not None:
             return
-        prefix = f"dfs-gc-{digest(bytes(Path(self._disk.path()))).hex()[:16]}-"
-        for abandoned in MEMORY.glob(f"{prefix}*"):  # by a process that was killed
-            shutil.rmtree(abandoned, ignore_errors=True)
         try:
-            self._memory = TemporaryDirectory(prefix=prefix, dir=MEMORY)
+            self._memory = TemporaryDirectory(prefix=self._prefix, dir=MEMORY)
         except OSError as e:
             raise DiskFull(
                 f"{self._disk.path()} is full, and garbage collection cannot use {MEMORY} instead"
