@@ -20,6 +20,7 @@ from dfs.cluster.map import METADATA, ClusterMap
 from dfs.errors import Busy, DeadlineExceeded, DfsError, InUse, Unreachable
 from dfs.metadata.leader.exclusion import YIELDING_SESSION
 from dfs.system.logs import start_logging
+from dfs.volume.entries import JOURNALED
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +43,7 @@ class ClusterRecoder:
             key = info.volume_id, scheme
             scan = scans[key] = self._scans.get(key) or FallbackScan(cluster, scheme)
             try:
-                tree = await force_checkpoint(cluster, info.volume_id, deadline=TIMEOUT)
+                tree = await force_checkpoint(cluster, info.volume_id, JOURNALED, deadline=TIMEOUT)
                 more |= await scan.step(tree.root, partial(self._convert, info))
             except InUse:
                 log.debug("volume %s is left to its exclusive mount", info.name)
