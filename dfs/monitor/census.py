@@ -1,7 +1,8 @@
 """Finds out which daemons hold the chunks and tree nodes of a volume and of its restore points.
 
 No server can notice that all copies of something are gone, so the census starts from the volume's
-trees. It reads each tree node once, and only looks chunks up in the servers' indexes.
+trees. It reads each tree node once, and looks chunks up in the servers' indexes. Chunks are read
+only if erasing a disk would leave them without a spare copy.
 """
 
 import errno
@@ -14,6 +15,7 @@ import trio
 from dfs.base.hashing import partition_of
 from dfs.base.ids import SYSTEM_VOLUME, scheme_of, stored_ids
 from dfs.client import states
+from dfs.client.chunks import replica_check
 from dfs.client.connect import Cluster
 from dfs.client.history.damage import decodable_uses
 from dfs.client.losses import chunk_uses, read_page
@@ -44,6 +46,7 @@ class VolumeCensus:
     exposed: bool = False  # and such an object cannot lose another one
     lacking: Counter[DaemonKey] = field(default_factory=Counter)  # copies for each to fetch
     depends: bool = False  # an object cannot be read without the daemons that are `leaving`
+    verified: set[tuple[bytes, int]] = field(default_factory=set)  # intact copies: ID, node
 
     def missing_nodes(self) -> set[bytes]:
         """The unreadable tree nodes. They hide other objects from the census."""
@@ -62,8 +65,14 @@ class CensusTaker:
     """Takes the census of volumes among the daemons that answered one poll."""
 
     def __init__(
-        self, cluster: Cluster, seen: ClusterObservation, leaving: Collection[DaemonKey] = ()
+        self,
+        cluster: Cluster,
+        seen: ClusterObservation,
+        leaving: Collection[DaemonKey] = (),
+        *,
+        erase: bool = False,
     ) -> None:
+        self._erase = erase
         self._cluster = cluster
         self._map = m = seen.map
         self._replicas = best_replicas(seen)
@@ -173,6 +182,11 @@ class CensusTaker:
         parts = {name: stored_ids(name) if role == CHUNK else [name] for name in names}
         homes = {part: self._homes(role, part) for ids in parts.values() for part in ids}
         holders = await self._locate(role, homes)
+        if self._erase and role == CHUNK:  # Tree nodes are verified whenever they are located.
+            last = [x for name in parts for x in self._last_copies(name, homes, holders)]
+            await self._verify(found, last)
+            for part, number in set(last) - found.verified:
+                holders[part].discard(number)
         working, leaving, missing = self._working[role], self._leaving[role], set()
         for name, ids in parts.items():
             scheme = scheme_of(name) if role == CHUNK else None
@@ -190,6 +204,43 @@ class CensusTaker:
                 found.lacking.update((n, role) for n in absent if n in working)
         found.missing.update(dict.fromkeys(missing, role))
         return missing
+
+    def _last_copies(
+        self, chunk_id: bytes, homes: dict[bytes, Row], holders: dict[bytes, set[int]]
+    ) -> list[tuple[bytes, int]]:
+        """The copies that stay, if the chunk would need all of them without the leaving daemons."""
+        ids, scheme, leaving = stored_ids(chunk_id), scheme_of(chunk_id), self._leaving[CHUNK]
+        staying = self._working[CHUNK] - leaving
+        affected = any(leaving & {*homes[part], *holders[part]} for part in ids)
+        left = _copies([holders[part] for part in ids], staying)
+        if not affected or left != (scheme.k if scheme else 1):
+            return []
+        return [(part, number) for part in ids for number in sorted(holders[part] & staying)]
+
+    async def _verify(self, found: VolumeCensus, copies: list[tuple[bytes, int]]) -> None:
+        """Have the servers read these copies. They also begin to repair the corrupt ones."""
+        pending = (copy for copy in copies if copy not in found.verified)
+        errors: list[DfsError] = []
+
+        async def work() -> None:
+            for part, number in pending:
+                address = self._map.address(CHUNK, number)
+                try:
+                    (state,), _ = await self._cluster.rpc.call(
+                        address, "chunk.report", (part,), timeout=replica_check.TIMEOUT
+                    )
+                except DfsError as e:
+                    errors.append(e)
+                    nursery.cancel_scope.cancel()
+                    return
+                if state == replica_check.GOOD:
+                    found.verified.add((part, number))
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(replica_check.PARALLEL):
+                nursery.start_soon(work)
+        if errors:
+            raise errors[0]
 
     def _homes(self, role: str, name: bytes) -> Row:
         m = self._map

@@ -33,6 +33,7 @@ PARALLEL = 8  # volumes
 MAX_LOST = 1000  # IDs in the result of one volume
 REST_FACTOR = 10  # audits that found a problem are repeated after this many times their duration
 MAX_AGE = 86400.0  # seconds after which the others are repeated
+OUTAGE_AGE = 60.0  # the same, but at least their rest, while new data may be stored incompletely
 
 
 class LossAudit:
@@ -88,6 +89,9 @@ class LossAudit:
         """The volumes to audit: first those without a valid result, and small ones before large."""
         basis, now = _basis(seen), self._now()
         rest = REST_FACTOR * sum(r.seconds for r in self._results.values() if not r.clean)
+        max_age = MAX_AGE
+        if _has_outage(seen):
+            max_age = max(OUTAGE_AGE, REST_FACTOR * sum(r.seconds for r in self._results.values()))
         due = []
         for volume in seen.volumes:
             known = self._results.get(volume.id)
@@ -95,7 +99,7 @@ class LossAudit:
                 continue
             if known is None or known.basis != basis:
                 due.append((0.0, volume.inodes or 0, volume.id))
-            elif abs(now - known.time) >= (MAX_AGE if known.clean else rest):
+            elif abs(now - known.time) >= (max_age if known.clean else rest):
                 due.append((known.time, 0, volume.id))
         return [key for *_, key in sorted(due)]
 
@@ -143,6 +147,12 @@ class LossAudit:
         async with trio.open_nursery() as nursery:
             for _ in range(PARALLEL):
                 nursery.start_soon(work, keys)
+
+
+def _has_outage(seen: ClusterObservation) -> bool:
+    """Whether a daemon cannot store its share of new data."""
+    idle = seen.answers.keys() - seen.availability().working
+    return bool(idle) or any(is_full(d.role, d.status) for d in seen.serving())
 
 
 def _basis(seen: ClusterObservation) -> bytes:

@@ -16,7 +16,7 @@ from dfs.daemon.datadir import PROGRAMS
 from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.monitor.census import CensusTaker
 from dfs.monitor.observation import ClusterObservation
-from dfs.monitor.replicas import best_replicas
+from dfs.monitor.replicas import TIMEOUT, best_replicas
 from dfs.monitor.report import VolumeSummary
 from dfs.monitor.volume_states import write_obstacle
 from dfs.monitor.volumes import VolumeTracker
@@ -67,7 +67,9 @@ async def objections(
         failures = {"cluster": e}
     seen.volumes = [volume for volume in tracker.summaries() if volume.state == CREATED]
     found = [*_lost_majorities(now, gone, erase), *_lost_writes(seen, gone)]
-    taker = CensusTaker(cluster, seen, gone)
+    if erase:
+        found += await _undelivered_keys(cluster, now, gone)
+    taker = CensusTaker(cluster, seen, gone, erase=erase)
     for volume in (VolumeSummary("cluster", SYSTEM_VOLUME.hex()), *seen.volumes):
         try:
             census = await taker.take(bytes.fromhex(volume.id))
@@ -94,6 +96,31 @@ async def objections(
         text = "the map changed or another daemon stopped during the check: run it again"
         found.append(StopObjection(UNKNOWN, "cluster", text))
     return found + [StopObjection(UNKNOWN, x, f"not checked: {e}") for x, e in failures.items()]
+
+
+async def _undelivered_keys(
+    cluster: Cluster, now: Availability, gone: set[DaemonKey]
+) -> list[StopObjection]:
+    """A node that knows of writes which a replica has missed may have their only copy."""
+    found, m = [], now.map
+    for number in sorted(n for n, role in gone & now.working if role == METADATA):
+        name, address = m.name_of(number), m.address(METADATA, number)
+        try:
+            (targets,), _ = await cluster.rpc.call(address, "hints.list", timeout=TIMEOUT)
+        except DfsError as e:
+            found.append(StopObjection(UNKNOWN, "cluster", f"hints of {name} not checked: {e}"))
+            continue
+        # Anti-entropy makes up for dropped hints, but only between replicas of a partition.
+        rows = (row for p in m.written_to(METADATA, number) for row in m.write_sets(METADATA, p))
+        peers = {peer for row in rows for peer in row}
+        behind = [x["node"] for x in targets if x["count"] or (x["dirty"] and x["node"] in peers)]
+        if behind:
+            text = (
+                f"{name} has key-value writes that have not reached "
+                f"{', '.join(map(m.name_of, behind))}: wait for them (see `dfs hints list`)"
+            )
+            found.append(StopObjection(DATA, "cluster", text))
+    return found
 
 
 def _processes(seen: ClusterObservation, gone: set[DaemonKey]) -> set[tuple[object, ...]]:

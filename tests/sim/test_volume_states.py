@@ -10,12 +10,14 @@ import trio
 
 from dfs.base import ids
 from dfs.base.ids import ROOT_INO, SYSTEM_VOLUME, Scheme
+from dfs.client.kv import KV
 from dfs.client.paths import read_path, write_path
 from dfs.client.registry import open_registry, open_volume_by_name
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
+from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery
 from dfs.monitor import census, loss_audit
 from dfs.monitor.census import CensusTaker
 from dfs.monitor.poller import ClusterMonitor
@@ -380,3 +382,61 @@ async def test_a_malformed_item_in_a_restore_point_does_not_stop_the_audit(monke
         monkeypatch.setattr(census, "decode", lambda _: leaf)  # A leader would refuse the item.
         _, volumes = await stage.health()
         assert volumes["one"].state == "healthy"
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("redundancy", "down"), [(2, False), (2, True), (CODED.redundancy(), False)]
+)
+async def test_a_corrupt_last_copy_does_not_allow_erasing_the_good_one(redundancy, down):
+    async with staged(v=redundancy) as stage:
+        erased, rotten, *_ = stage.holders()
+        if down:
+            stage.stop(erased)
+        assert await stage.costs(erased, erase=True) == set()
+        ((_, entry),) = stage.server(rotten).store.index.after(b"", 9, 0)
+        disk = stage.world.machines[rotten - 1].disks[CHUNK]
+        disk.flip(f"segments/{entry.segment:08d}.seg", entry.offset + entry.stored // 2)
+        assert await stage.costs(erased, erase=True) == {("data", "v")}
+        await trio.sleep(10)  # The check has started the repair, which needs the good copy.
+        assert bool(await stage.costs(erased, erase=True)) == down
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("dropped", [False, True])
+async def test_a_node_with_undelivered_key_value_writes_must_not_be_erased(dropped):
+    async with staged() as stage:
+        first, *others = stage.world.machines
+        node = first.services[METADATA]
+        for each in stage.world.nodes(METADATA):
+            await DigestCheck(each._env, each.sync).run_once()
+        for machine in others:
+            machine.crash()
+        await KV(stage.connect()).put(b"key", b"the only copy", level="one")
+        await trio.sleep(10)
+        for machine in others:
+            if dropped:
+                await node.sync.run(node.sync.hints.drop(machine.number, node.sync.now()))
+            await machine.start()
+        await trio.sleep(3)
+        assert await stage.costs(1, role=METADATA) == set()
+        assert await stage.costs(1, role=METADATA, erase=True) == {("data", "cluster")}
+        await trio.sleep(30)
+        await (AntiEntropyWorker if dropped else HintDelivery)(node._env, node.sync).run_once()
+        assert await stage.costs(1, role=METADATA, erase=True) == set()
+        first.crash()
+        assert [*(await KV(stage.connect()).get(b"key")).values] == [b"the only copy"]
+
+
+@pytest.mark.full
+async def test_a_clean_audit_does_not_vouch_for_later_writes_in_an_outage():
+    async with staged() as stage:
+        async with open_registry(stage.connect()) as registry:
+            await registry.create("v", {})
+        stage.stop(3)
+        await trio.sleep(5)
+        monitor = ClusterMonitor(stage.connect())
+        assert (await stage.health(monitor))[1]["v"].state == "healthy"
+        await stage.write("v")
+        await trio.sleep(60)
+        assert (await stage.health(monitor))[1]["v"].state == "degraded"

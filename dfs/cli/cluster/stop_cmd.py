@@ -34,7 +34,7 @@ def ok_to_stop(
     """Check whether these nodes can be stopped together.
 
     NODE is a node with all its disks, a single disk, or a host. The command looks up where the data
-    of all volumes, snapshots and history is now, and changes nothing. The exit status is 0 if
+    of all volumes, snapshots and history is now, and stops nothing. The exit status is 0 if
     everything stays readable and writable. It is 1 if not, or if that cannot be determined.
 
     \b
