@@ -545,7 +545,7 @@ class FileSystem:
             handle = await self.open(attr.ino, readable=readable, writable=True, truncate=truncate)
             try:
                 return await self.getattr(attr.ino), handle
-            except FsError:
+            except (FsError, trio.Cancelled):
                 await self.release(handle)
                 raise
         return attr, self.handles.add(FileHandle(file, readable=readable, writable=True))
@@ -810,9 +810,11 @@ class FileSystem:
         """Close a handle and commit the remaining writes. Errors are logged, not raised."""
         h = self.handles.pop(handle)
         if isinstance(h, FileHandle):
-            if h.locks:
-                await self.locks.handle_closed(h)
-            await self.files.close(h.file)
+            try:
+                if h.locks:
+                    await self.locks.handle_closed(h)
+            finally:
+                await self.files.close(h.file)
 
     async def lock(
         self, handle: int, claim: LockClaim, *, shared: bool = False, wait: bool = True

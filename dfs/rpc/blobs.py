@@ -45,6 +45,7 @@ PUT_BYTES = 8 << 20  # of blobs in one request
 PUT_COUNT = 1024
 GET_COUNT = 256
 ATTEMPT_TIMEOUT = 2.0  # seconds for the first request to a node; each failure doubles it
+BELOW_QUORUM = "below quorum"  # see `BlobClient.get_many`
 HEDGE = 0.5  # seconds after which the next node is asked as well
 _TRANSIENT = (Unreachable, Busy, DeadlineExceeded, StaleEpoch)
 _PAUSE = (0.05, 1.0)  # seconds before a node that failed is tried again: first, longest
@@ -106,7 +107,8 @@ class BlobClient:
         """Fetch and verify the blobs with these hashes.
 
         Raises `NotFound`, with the hashes as details, if all replicas report that they lack a blob.
-        Raises `NoQuorum` if a blob was not found and nodes that may have it did not reply.
+        Raises `NoQuorum` if a blob was not found and nodes that may have it did not reply. Its
+        detail is `BELOW_QUORUM` if those nodes are too few to have acknowledged the blob.
         """
         wanted = dict.fromkeys(hashes)
         if not wanted:
@@ -495,6 +497,13 @@ class _Get(_Batch):
         silent = self.nodes(name).keys() - self.absent[name]
         return silent <= self.failures.keys() and name not in self.moved and not self.suspects(name)
 
+    def is_below_quorum(self, name: bytes) -> bool:
+        """Whether so many nodes lack the blob that an acknowledged copy must have been removed."""
+        if name in self.moved or any(isinstance(e, Corrupt) for e in self.failures.values()):
+            return False
+        silent = self.nodes(name).keys() - self.absent[name]
+        return not stand_ins.may_hide(self.client.get_map(), partition_of(name), silent)
+
     def check(self, name: bytes) -> None:
         """After all nodes were asked, raise if the blob is provably lost or no retry remains."""
         if self.is_lost(name):
@@ -516,5 +525,6 @@ class _Get(_Batch):
             failed.update(self.suspects(name))
         return NoQuorum(
             f"{len(self.todo)} of {len(self.asked)} blobs were not found within "
-            f"{self.timeout:g} s: {self.reasons(failed)}"
+            f"{self.timeout:g} s: {self.reasons(failed)}",
+            *([BELOW_QUORUM] if all(map(self.is_below_quorum, self.todo)) else []),
         )

@@ -11,12 +11,14 @@ import trio
 from dfs.base.ids import ROOT_INO
 from dfs.client.data import dirty
 from dfs.client.data.filelocks import LockClaim
+from dfs.client.reintegration.old_view import read_view
 from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.session.fixed import FixedSession
 from dfs.cluster.map import CHUNK, METADATA
-from dfs.errors import FsError
+from dfs.errors import FsError, NotFound
 from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.disk import SimDisk
+from dfs.volume import items
 
 CLIENTS = ("a", "b")
 OUTAGES = ("power", "followers", "chunkservers", "network", "clients")
@@ -306,3 +308,20 @@ async def test_changes_that_commit_after_their_callers_were_killed_are_whole_and
         await a.release(handle)
         assert await content(b, b"named") == b"later"
         assert a.files.table.files[ino].handles == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("down", [1, 2])
+async def test_an_old_tree_counts_as_collected_unless_the_dead_nodes_may_hide_it(down):
+    async with cluster_with_volume() as world:
+        async with mount(world, "a") as writer:
+            await put(writer, b"file", b"data")
+        cluster, volume = writer.session.cluster, writer.session.volume
+        await force_checkpoint(cluster, volume)
+        async with mount(world, "b", mode="ro") as fs:
+            old = FixedSession(cluster, volume, fs.session.params, b"x" * 32, 0).view
+            for machine in world.machines[:down]:
+                machine.crash()
+            with trio.move_on_after(40) as waiting, pytest.raises(NotFound):
+                await read_view(fs.session, old, lambda txn: txn.get(items.inode_key(ROOT_INO)))
+            assert waiting.cancelled_caught == (down == 2)

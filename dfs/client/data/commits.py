@@ -16,6 +16,7 @@ import logging
 import sys
 from bisect import bisect_right
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import TypeVar
@@ -28,6 +29,7 @@ from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
 from dfs.client.data.quota import Quota
+from dfs.client.data.tasks import BackgroundTasks
 from dfs.client.data.uploads import ChunkUploader
 from dfs.client.data.write_errors import WriteErrors
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment, WriteBuffer
@@ -76,6 +78,7 @@ class FileCommitter:
         compactor: Compactor,
     ) -> None:
         self.count = 0  # of successful commits
+        self.tasks = BackgroundTasks()  # They finish the commits of cancelled callers.
         self._inline = True
         self._session = session
         self._contents = contents
@@ -317,13 +320,34 @@ class FileCommitter:
         turn = take_append_lock if attempt.has_appends else None
         try:
             return await self._session.transact(op, oldest=oldest, kept=True, sent=trace, turn=turn)
-        except (DfsError, trio.Cancelled):  # A cancelled caller may just have missed the result.
-            if (trace.in_doubt or trace.committed) and file.buffer is buffer:
-                file.in_doubt = attempt
+        except (DfsError, trio.Cancelled) as e:
+            if file.buffer is buffer:
+                self.keep_in_doubt(file, attempt, cancelled=isinstance(e, trio.Cancelled))
             raise
         finally:
             if requested:
                 locks.unlock(target, _APPEND_LOCK)
+
+    def keep_in_doubt(self, file: OpenFile, attempt: CommitInDoubt, *, cancelled: bool) -> None:
+        """Remember that the attempt's segments must leave the buffer if it has taken effect."""
+
+        async def resolve() -> None:
+            async with file.lock:
+                if file.in_doubt is attempt:
+                    with suppress(FsError):  # The write-back tries again and reports the error.
+                        await self._resolve_doubt(file, attempt)
+
+        def resolve_soon() -> None:
+            with suppress(RuntimeError):  # The file system has stopped before its session.
+                self.tasks.start_soon(resolve)
+
+        trace = attempt.trace
+        if trace.in_doubt or trace.committed:  # A cancelled caller may just have missed the result.
+            file.in_doubt = attempt
+            if cancelled and trace.committed:
+                resolve_soon()
+            elif cancelled:  # Reads must not show the segments on top of the committed result.
+                trace.on_commit = resolve_soon
 
     async def _resolve_doubt(self, file: OpenFile, doubt: CommitInDoubt) -> None:
         """Find out whether an earlier commit took effect, and finish it if so.
@@ -335,12 +359,20 @@ class FileCommitter:
         committed = await self._session.outcome(doubt.trace)
         if file.buffer is not buffer:
             return
-        file.in_doubt = None
         if committed is False or (committed is None and not doubt.has_appends):
+            file.in_doubt = None
             return
-        size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+        try:  # The doubt must outlast a cancellation or an outage during this read.
+            size = (await self._session.read(lambda txn: get_inode(txn, file.ino))).size
+        except FsError as e:
+            if e.errno == errno.ESTALE:  # The file was deleted.
+                file.in_doubt = None
+            raise
         if file.buffer is buffer:
+            file.in_doubt, recorder = None, self._dirty.recorder
             self._remove_segments(file, doubt.segments)
+            if not buffer:
+                recorder.data_committed(file.ino, recorder.position(file.ino))
             self._finish(file, doubt.segments, self._clock.monotonic(), size, fragmented=False)
             if committed is None:
                 what = f"inode {file.ino:x}: the outcome of an append is unknown"

@@ -105,17 +105,20 @@ class FileLocks:
 
     async def handle_closed(self, handle: FileHandle) -> None:
         """Release the locks that only this handle has. Cancellation discards the file's writes."""
+        cancelled: trio.Cancelled | None = None
         for flock, owner in sorted(handle.locks or ()):
             target = LockTarget(handle.file.ino, flock)
             shared = any((flock, owner) in (other.locks or ()) for other in self._siblings(handle))
             if not shared and (handle.locks_lost or self._locks.holds(target, owner)):
                 try:
                     await self._commit(handle, target, owner)
-                except trio.Cancelled:
+                except trio.Cancelled as e:
                     self._errors.discard_writes(target.ino)
-                    raise
+                    cancelled = e  # The other locks must be released too.
                 finally:
                     self._locks.unlock(target, RangeLock(0, END, SHARED, (0, owner)))
+        if cancelled is not None:
+            raise cancelled
 
     def check(self, handle: FileHandle) -> None:
         """Raise EIO if a lock that was taken through this handle is lost and not yet unlocked."""

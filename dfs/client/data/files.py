@@ -89,6 +89,7 @@ class Files:
         """Run write-back, uploads, read-ahead and compaction until cancelled."""
         async with trio.open_nursery() as nursery:
             self._tasks.attach(nursery)
+            self.commits.tasks.attach(nursery)
             self._session.before_commit(self._spiller.before_commit)
             nursery.start_soon(self.table.run_orphan_checks)
             task_status.started()

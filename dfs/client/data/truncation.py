@@ -6,14 +6,18 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+import trio
+
 from dfs.client.data.commits import FileCommitter
 from dfs.client.data.contents import FileContents
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
-from dfs.client.data.openfile import OpenFile
+from dfs.client.data.openfile import CommitInDoubt, OpenFile
 from dfs.client.data.orphans import OrphanPurger
 from dfs.client.data.quota import Quota
+from dfs.client.data.writebuffer import ChunkUpload, DirtySegment
 from dfs.client.posix.attributes import MAX_SIZE, fs_error
+from dfs.client.session.commit_trace import CommitTrace
 from dfs.client.session.session import Session
 from dfs.errors import FsError
 from dfs.volume.view import Txn
@@ -72,7 +76,8 @@ class Truncator:
         file.pins += 1
         try:
             async with file.lock:
-                if file.has_writes_below(size) or (file.buffer and self._may_outlive_caller(ino)):
+                uncertain = file.in_doubt or (file.buffer and self._may_outlive_caller(ino))
+                if uncertain or file.has_writes_below(size):
                     file.end_append()
                     with suppress(FsError):  # a failed write-back does not prevent truncation
                         await self._commits.commit_locked(file)
@@ -83,9 +88,9 @@ class Truncator:
             self._table.remove_if_unused(file)
 
     def _may_outlive_caller(self, ino: int) -> bool:
-        """Whether the truncation may commit after its caller was killed.
+        """Whether the truncation may commit long after its caller was killed.
 
-        The writes that it has cut would then be restored, and land in the truncated file.
+        The next process of a `--survive` mount would then replay the writes that it has cut.
         """
         return self._session.hard and not self._session.has_write_lease(ino)
 
@@ -105,7 +110,7 @@ class Truncator:
         """Cut the buffer at once, and the committed extents in a transaction.
 
         Reads and writes see the new size from the start, so they never see a half-truncated file.
-        If the transaction fails, the buffer is restored.
+        If the transaction fails, the buffer is restored, until it turns out to have committed.
         """
         ino, buffer, quota, now = file.ino, file.buffer, self._quota, self._clock.time_ns()
         if quota.limited:
@@ -124,10 +129,16 @@ class Truncator:
         self._dirty.resize(file, lambda: buffer.cut(size, sys.maxsize))
         record = self._dirty.recorder.data_truncated(ino, size)
         file.truncating_to = self.sizes[ino] = size
+        trace = (self._dirty.recorder.trace_next_commit() or CommitTrace()) if removed else None
         try:
-            await self._session.transact(op)
-        except BaseException:
+            await self._session.transact(op, sent=trace)
+        except BaseException as e:
             if file.buffer is buffer:
+                if trace is not None and file.in_doubt is None:
+                    removed = [_cut_part(segment, size) for segment in removed]
+                    doubt = CommitInDoubt(trace, removed, has_appends=False)
+                    cancelled = isinstance(e, trio.Cancelled)
+                    self._commits.keep_in_doubt(file, doubt, cancelled=cancelled)
                 self._dirty.resize(file, lambda: buffer.restore(size, removed))
                 self._dirty.recorder.truncation_undone(ino, record)
             file.size = -1
@@ -161,3 +172,11 @@ class Truncator:
         self._quota.committed(file, size)
         if file.buffer and not self._kernel_times:
             file.mtime = max(file.mtime, now)  # otherwise the next commit would set the time back
+
+
+def _cut_part(segment: DirtySegment, size: int) -> DirtySegment:
+    """Return the part beyond `size`, distinguishable from a later write of the same object."""
+    kept, source = max(0, size - segment.start), segment.source
+    if not isinstance(source, ChunkUpload):
+        source = memoryview(source)
+    return DirtySegment(segment.start + kept, segment.length - kept, source, segment.at + kept)

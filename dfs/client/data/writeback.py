@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import trio
 
 from dfs.base.codec import Buffer
-from dfs.client.data.commits import FileCommitter
+from dfs.client.data.commits import INLINE_LEASED, FileCommitter
 from dfs.client.data.dirty import MAX_DIRTY, DirtyFiles
 from dfs.client.data.openfile import OpenFile
 from dfs.client.data.orphans import OrphanPurger
@@ -141,7 +141,7 @@ class WriteBack:
             file.mtime = self._clock.time_ns()
         if buffer.size >= WINDOW:
             for window in range(offset // WINDOW, (offset + len(data) - 1) // WINDOW + 1):
-                if buffer.loose.get(window, 0) == WINDOW:
+                if buffer.loose.get(window, 0) == WINDOW and _may_pack(file, window):
                     self._uploads.start(buffer.pack_window(window))
 
     def _must_wait(self) -> bool:
@@ -275,6 +275,17 @@ class WriteBack:
                 ]
                 await self._try_commits(due[:PARALLEL])
                 await trio.sleep(MAX_AGE / 4)
+
+
+def _may_pack(file: OpenFile, window: int) -> bool:
+    """Whether no unfinished transaction has to recognize its segments in this window.
+
+    Packing replaces the segments, so an inline append in flight would be committed a second time.
+    """
+    if file.in_doubt is not None:
+        return False
+    appending = file.append_start >= 0 and file.lock.locked()
+    return not appending or window * WINDOW >= file.append_start + INLINE_LEASED
 
 
 def _known_end(file: OpenFile) -> int:

@@ -1,11 +1,13 @@
 """Reading the volume as a lost session knew it."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TypeVar
 
 from dfs.client.session.session import DEADLINE, Session
 from dfs.client.session.stranded import StrandedChanges
+from dfs.errors import NoQuorum, NotFound
+from dfs.rpc.blobs import BELOW_QUORUM
 from dfs.volume.localtxn import LocalTxn
 from dfs.volume.tree import Missing
 from dfs.volume.view import Txn, View
@@ -19,9 +21,18 @@ async def read_view(session: Session, view: View, op: Callable[[Txn], T]) -> T:
         try:
             return op(LocalTxn(view))
         except Missing as e:
-            timeout = DEADLINE if session.hard else session.deadline
-            get = partial(session.cluster.blobs.get_many, e.hashes, timeout=timeout)
-            view.nodes.add(await session.retrier.call(get))
+            view.nodes.add(await session.retrier.call(partial(_fetch, session, view, e.hashes)))
+
+
+async def _fetch(session: Session, view: View, hashes: Sequence[bytes]) -> dict[bytes, bytes]:
+    """Fetch tree nodes. A dead node need not confirm that a superseded tree was collected."""
+    timeout = DEADLINE if session.hard else session.deadline
+    try:
+        return await session.cluster.blobs.get_many(hashes, timeout=timeout)
+    except NoQuorum as e:
+        if BELOW_QUORUM in e.details and view.root != session.view.root:
+            raise NotFound(f"the tree of the lost session was collected: {e}") from e
+        raise
 
 
 def items_of(stranded: StrandedChanges) -> Iterator[tuple[bytes, bytes | None]]:
