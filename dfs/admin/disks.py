@@ -28,6 +28,7 @@ from dfs.admin.members import change_blockers, describe_transition, membership
 from dfs.admin.move_room import lack_of_room
 from dfs.admin.nodes import statuses
 from dfs.admin.processes import LOCK_TIMEOUT
+from dfs.admin.salvage import supplies_last_copy
 from dfs.admin.sharedfile import replace_file
 from dfs.auth.credentials import FILE as CREDENTIAL
 from dfs.base.formatting import count
@@ -174,7 +175,7 @@ class LocalDisks:
             await self._check(member, [path], allow_directory)
             has_data = check_contents(path, member, newest.nodes)
             status = (await self._statuses()).get(member.number)
-            if status is None or "DISK_FAILED" in dict(status.get("problems", ())):
+            if _has_failed(status):
                 await self._host.stop(name)
             elif path != old:
                 raise ConfigError(
@@ -354,18 +355,26 @@ class LocalDisks:
         """Declare a failed disk lost once the other servers get nothing more from it.
 
         Its chunkserver may still answer and serve some reads, but cannot complete a hand-over.
+        A lack of progress alone proves nothing, because the receivers may be full, slow or down.
         """
         left, since = -1, 0.0
         while member.number in (newest := await self._members.newest()).leaving:
             if is_nowhere(newest.address(CHUNK, member.number)):
                 return
             answers = await self._statuses()
-            own = answers.pop(member.number, None)
-            failed = own is None or "DISK_FAILED" in dict(own.get("problems", ()))
+            failed = _has_failed(answers.pop(member.number, None))
             waiting = sum(status.get("to_move", 0) for status in answers.values())
             if waiting != left or not failed:
                 left, since = waiting, trio.current_time()
             elif trio.current_time() - since >= SALVAGE_TIMEOUT:
+                sound = [number for number, status in answers.items() if not _has_failed(status)]
+                if await supplies_last_copy(self._cluster.rpc, newest, member.number, sound):
+                    log.info(
+                        f"{member.name} can still supply data that no working disk has: run `dfs "
+                        "health` to see why it is not copied, or stop its chunkserver to discard it"
+                    )
+                    since = trio.current_time()
+                    continue
                 log.info(f"{member.name} has failed and supplies no more data, so it is given up")
                 async with self._attempt():
                     await self._members.change(newest, [declare_lost(member)])
@@ -403,6 +412,10 @@ class LocalDisks:
             self._progress("; ".join([change, *(await change_blockers(self._cluster))[:1]]))
             await trio.sleep(_POLL)
         return newest
+
+
+def _has_failed(status: dict[str, Any] | None) -> bool:
+    return status is None or "DISK_FAILED" in dict(status.get("problems", ()))
 
 
 def _named(cluster: ClusterMap, name: str) -> bool:

@@ -195,6 +195,13 @@ class CensusTaker:
             readable = _copies(held, self._asked[role]) >= needed
             if (readable or self.silent(role)) and _copies(held, leaving):
                 found.depends |= _copies(held, working - leaving) < needed
+            if readable and leaving:
+                # Other daemons drop their copies as soon as all homes have theirs.
+                lasting = [
+                    set() if homes[x] and {*homes[x]} <= leaving & working else holders[x]
+                    for x in ids
+                ]
+                found.depends |= lasting != held and _copies(lasting, working - leaving) < needed
             if not readable:
                 missing.add(name)
             elif (sound := _copies(held, working)) < sum(len(homes[part]) for part in ids):

@@ -9,6 +9,7 @@ from dfs.base.ids import SYSTEM_VOLUME
 from dfs.client.capacity import is_full
 from dfs.client.connect import Cluster
 from dfs.client.registry import CREATED
+from dfs.client.session.checkpoints import force_checkpoint
 from dfs.cluster.availability import Availability, DaemonKey
 from dfs.cluster.disks import machine_of, owner_of
 from dfs.cluster.map import METADATA, ROLES, ClusterMap
@@ -71,8 +72,14 @@ async def objections(
         found += await _undelivered_keys(cluster, now, gone)
     taker = CensusTaker(cluster, seen, gone, erase=erase)
     for volume in (VolumeSummary("cluster", SYSTEM_VOLUME.hex()), *seen.volumes):
+        key = bytes.fromhex(volume.id)
+        if erase and key != SYSTEM_VOLUME and now.can_commit(key):
+            try:  # The census reads the journal, which may lack writes that were synced as intents.
+                await force_checkpoint(cluster, key)
+            except DfsError as e:
+                failures[volume.name] = e
         try:
-            census = await taker.take(bytes.fromhex(volume.id))
+            census = await taker.take(key)
         except DfsError as e:
             failures[volume.name] = e
             continue
@@ -88,7 +95,7 @@ async def objections(
         ):
             text = "a part of its metadata cannot be read, so its data cannot be located"
             found.append(StopObjection(UNKNOWN, volume.name, text))
-        elif erase and not now.can_commit(bytes.fromhex(volume.id)):
+        elif erase and not now.can_commit(key):
             text = "its journal has no majority, so its newest data cannot be located"
             found.append(StopObjection(UNKNOWN, volume.name, text))
     later = ClusterObservation(0.0, 0.0, *await ask_daemons(cluster))

@@ -440,3 +440,17 @@ async def test_a_clean_audit_does_not_vouch_for_later_writes_in_an_outage():
         await stage.write("v")
         await trio.sleep(60)
         assert (await stage.health(monitor))[1]["v"].state == "degraded"
+
+
+@pytest.mark.full
+async def test_a_synced_write_that_only_the_intent_log_has_is_not_erased():
+    async with staged() as stage:
+        async with open_registry(stage.connect()) as registry:
+            await registry.create("v", {"copies": 1})
+        async with stage.world.filesystem(stage.connect(), "v", mode="rwx", delegate=True) as fs:
+            for size in (*range(1, 12), 70_000):  # The first syncs open the intent log.
+                await trio.sleep(0.02)
+                await write_path(fs, b"file", stage.world.random.randbytes(size))
+                await fs.session.sync()
+            assert fs.session.statistics()["intents"]
+            assert await stage.costs(*stage.holders(), erase=True) == {("data", "v")}
