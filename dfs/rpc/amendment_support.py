@@ -12,7 +12,8 @@ async def require_amendments(rpc: Rpc, m: ClusterMap) -> None:
     """Raise `ChangeMustWait` if a change is under way and a running daemon cannot amend it.
 
     A daemon that is down does not count. If it returns with release 0.3, it cannot read the
-    progress reports of an amended change, and its own reports do not end one.
+    progress reports of an amended change, and its own reports do not end one. As a voter, however,
+    it ignores the interim servers, and may end a move without reports while a chunkserver is down.
     """
     if m.transition is None:
         return
