@@ -220,7 +220,7 @@ class Membership:
 
     async def _check_releases(self, present: ClusterMap, new: ClusterMap) -> None:
         """Refuse a change that a running program of an older release would not understand."""
-        await require_amendments(self._cluster.rpc, present)
+        await require_amendments(self._cluster.rpc, present, new)
         # COMPAT(0.2): it cannot read map format 3.
         if new.n != present.n:
             await self.require_upgraded(present, "the replication factor cannot be raised")

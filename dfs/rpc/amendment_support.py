@@ -1,31 +1,45 @@
 """COMPAT(0.3): its daemons do not know the rules by which an amended change ends."""
 
+from itertools import chain
+from typing import Any
+
 from dfs.cluster.amendments import ChangeMustWait
-from dfs.cluster.map import ROLES, ClusterMap
+from dfs.cluster.map import METADATA, ROLES, ClusterMap
 from dfs.env import Rpc
 from dfs.rpc.hedging import all_answers
 
 TIMEOUT = 5.0  # seconds
 
 
-async def require_amendments(rpc: Rpc, m: ClusterMap) -> None:
-    """Raise `ChangeMustWait` if a change is under way and a running daemon cannot amend it.
+async def require_amendments(rpc: Rpc, m: ClusterMap, new: ClusterMap | None = None) -> None:
+    """Raise `ChangeMustWait` if a change is under way and some daemon could mishandle `new`.
 
-    A daemon that is down does not count. If it returns with release 0.3, it cannot read the
-    progress reports of an amended change, and its own reports do not end one. As a voter, however,
-    it ignores the interim servers, and may end a move without reports while a chunkserver is down.
+    A voter that is down may return with release 0.3. It then ignores the interim servers, and
+    waits only for a departing server that is the source of a move.
     """
     if m.transition is None:
         return
 
-    async def is_old(address: str) -> bool:
+    async def ask(address: str) -> dict[str, Any]:
         (status,), _ = await rpc.call(address, "node.status", timeout=TIMEOUT)
-        return str(status.get("version")).startswith(("0.1.", "0.2.", "0.3."))
+        return dict(status)
 
     names = {x.address(role): x.name for x in m.nodes for role in filter(x.address, ROLES)}
-    answers = await all_answers(names, is_old)
-    if old := sorted({names[address] for address in names if answers[address] is True}):
+    answers = {a: x for a, x in (await all_answers(names, ask)).items() if isinstance(x, dict)}
+    older = "0.1.", "0.2.", "0.3."
+    if old := {names[a] for a, x in answers.items() if str(x.get("version")).startswith(older)}:
         raise ChangeMustWait(
             f"the cluster is changing already, and releases before 0.4 cannot amend a change:"
-            f" upgrade {', '.join(old)}, or run `dfs cluster wait` first"
+            f" upgrade {', '.join(sorted(old))}, or run `dfs cluster wait` first"
         )
+    silent = [m.name_of(x) for x in m.voters if m.address(METADATA, x) not in answers]
+    if not (silent and new and new.transition):
+        return
+    sources = chain.from_iterable(new.transition.chunk or ())
+    unguarded = new.interim_servers.intersection(new.leaving).difference(m.leaving, sources)
+    for node in map(new.node, sorted(unguarded)):
+        if answers.get(node.chunk_addr, {}).get("chunks"):
+            raise ChangeMustWait(
+                f"{node.name} still has chunks, and the release of {', '.join(silent)} cannot be"
+                f" checked: drain {node.name} now, and remove it when the change has ended"
+            )
