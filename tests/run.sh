@@ -2,7 +2,7 @@
 # Sets up .venv and the Debian packages that the tests need, then runs the linters and the tests.
 #
 #   tests/run.sh                     the default tier: every feature end to end (up to 8 minutes on 2 cores)
-#   tests/run.sh --full              also the tests marked `full`; CI runs this (30 to 45 minutes)
+#   tests/run.sh --full              also the tests marked `full`; CI runs this (40 minutes or more)
 #   tests/run.sh --slow              also soak tests and fresh random seeds (hours)
 #   tests/run.sh PYTEST ARGUMENTS    one pytest run, for example: tests/run.sh tests/unit -x
 #
