@@ -15,11 +15,17 @@ for controllers in $(cut -d: -f2 /proc/self/cgroup); do
 done
 
 mount -t tmpfs -o mode=755 run /run
-for path in var/lib var/log mnt srv; do
+for path in var/log mnt srv; do
     mkdir -p "$path"
     mount --bind "$path" "/$path"
 done
-mount --mkdir -t tmpfs images /var/lib/containerd # unpacking to a disk is slow
+
+# Kubelet, the images and dfs share this disk. It is a sparse file, which fallocate fills at no cost.
+if [ ! -e disk ]; then
+    truncate --size=40G disk
+    mkfs.ext4 -q -m 0 -E lazy_itable_init,lazy_journal_init disk
+fi
+mount -o loop,nobarrier,noinit_itable disk /var/lib
 if [ -e /etc/resolv.conf ]; then mount --bind /dev/null /etc/resolv.conf; fi
 
 # kubelet changes these settings, which no namespace isolates, so it gets copies.

@@ -5,7 +5,6 @@ those of the nodes, so the whole cluster ends with the process that started it.
 """
 
 import contextlib
-import dataclasses
 import fcntl
 import json
 import os
@@ -13,11 +12,12 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kubernetes import daemons, images
+from kubernetes import daemons, images, registry
 from kubernetes.hosts import Host
 
 from tests.support.waiting import wait_until
@@ -26,9 +26,8 @@ PROGRAMS = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet"),
     *("kubectl", "helm", "coredns", "etcd", "containerd", "ctr", "runc", "/usr/lib/cni/bridge"),
     *("csi-provisioner", "csi-resizer", "csi-node-driver-registrar", "livenessprobe"),
-    *("busybox", "ip", "iptables", "mmdebstrap", "openssl", "pgrep", "tini"),
+    *("busybox", "ip", "iptables", "mkfs.ext4", "mmdebstrap", "openssl", "pgrep", "tini"),
 )
-CTR = ("ctr", "--namespace=k8s.io")
 
 
 def require(*programs):
@@ -73,6 +72,9 @@ class Kubernetes:
             "link add switch address 02:00:00:00:00:01 type bridge",  # stays when a node leaves
             f"address add {daemons.CONTROL}/24 dev switch",
             "link set switch up",
+        )
+        self.control.start(
+            sys.executable, "-I", registry.__file__, self.directory / "images", daemons.CONTROL
         )
         daemons.start_api_server(self.control)
         wait_until(
@@ -128,27 +130,15 @@ class Kubernetes:
         )
         daemons.start_containerd(node, number)
         wait_until(
-            lambda: self.succeeds(*node.enter(), *CTR, "version"), 300, "containerd", interval=1
+            lambda: self.succeeds(*node.enter(), "ctr", "version"), 300, "containerd", interval=1
         )
-        for file in (self.directory / "images").iterdir():
-            self._import(node, images.Image(**json.loads(file.read_text())))
         daemons.start_kubelet(node, number, self.control)
 
     def load(self, *loaded):
-        """Put images on all nodes, including those that start later."""
+        """Push images to the registry.  As in any cluster, a node keeps a tag that it has pulled."""
         assert self.control.pid, f"{self.directory} is not running"
         for image in loaded:
-            record = self.directory / "images" / image.name.replace("/", "_")
-            record.write_text(json.dumps(dataclasses.asdict(image)))
-            with ThreadPoolExecutor() as pool:
-                running = [node for node in self.nodes if node.pid]
-                list(pool.map(self._import, running, [image] * len(running)))
-
-    def _import(self, node, image):
-        with tempfile.TemporaryFile() as archive:
-            image.write(archive, self.run(*node.enter(), *CTR, "content", "ls", "-q").split())
-            archive.seek(0)
-            self.run(*node.enter(), *CTR, "images", "import", "-", stdin=archive)
+            registry.push(self.directory / "images", image)
 
     def add_disks(self):
         """Create a default StorageClass, `local`, with two local volumes on each node."""

@@ -1,11 +1,36 @@
-"""The addresses, certificates and configuration of Kubernetes' own daemons."""
+"""The addresses, certificates and configuration of Kubernetes' own daemons.
+
+The settings are those of kubeadm.  Add each exception to the table in README.md.
+"""
 
 import subprocess
 
+from kubernetes import registry
+
 CONTROL = "10.203.0.254"  # also the router and the DNS server
 PODS = "10.204.0.0/16"
-SERVICES, API_SERVICE = "10.96.0.0/16", "10.96.0.1"
+SERVICES, API_SERVICE = "10.96.0.0/12", "10.96.0.1"
 PAUSE = "pause:lab"
+CRITICAL_PODS = {
+    "scopeName": "PriorityClass",
+    "operator": "In",
+    "values": ["system-node-critical", "system-cluster-critical"],
+}
+# GKE's rule: a namespace can have critical pods only if it has a quota for them.
+ADMISSION = {
+    "apiVersion": "apiserver.config.k8s.io/v1",
+    "kind": "AdmissionConfiguration",
+    "plugins": [
+        {
+            "name": "ResourceQuota",
+            "configuration": {
+                "apiVersion": "apiserver.config.k8s.io/v1",
+                "kind": "ResourceQuotaConfiguration",
+                "limitedResources": [{"resource": "pods", "matchScopes": [CRITICAL_PODS]}],
+            },
+        }
+    ],
+}
 
 
 def node_address(number):
@@ -37,12 +62,13 @@ def start_api_server(control):
         f"--tls-private-key-file={key}",
         f"--kubelet-client-certificate={certificate}",
         f"--kubelet-client-key={key}",
-        "--kubelet-preferred-address-types=InternalIP",
-        "--service-account-issuer=https://kubernetes.default.svc",
+        "--kubelet-preferred-address-types=InternalIP,ExternalIP,Hostname",
+        "--service-account-issuer=https://kubernetes.default.svc.cluster.local",
         f"--service-account-key-file={certificate}",
         f"--service-account-signing-key-file={key}",
         "--authorization-mode=Node,RBAC",
         "--enable-admission-plugins=NodeRestriction",
+        f"--admission-control-config-file={control.write('admission.json', ADMISSION)}",
         "--allow-privileged",
     )
 
@@ -52,13 +78,22 @@ def start_controllers(control):
     kubeconfig = control.directory / "kubeconfig"
     common = (f"--kubeconfig={kubeconfig}", "--leader-elect=false", "--secure-port=0")
     control.start("kube-scheduler", *common)
-    control.start("kube-controller-manager", *common, f"--root-ca-file={control.directory}/ca.crt")
+    control.start(
+        "kube-controller-manager",
+        *common,
+        f"--root-ca-file={control.directory}/ca.crt",
+        f"--service-account-private-key-file={control.directory}/host.key",
+        "--use-service-account-credentials",
+    )
     corefile = f"""\
 . {{
     bind {CONTROL}
-    kubernetes cluster.local in-addr.arpa {{
+    kubernetes cluster.local in-addr.arpa ip6.arpa {{
         kubeconfig {kubeconfig} lab
+        pods insecure
+        ttl 30
     }}
+    loadbalance
 }}
 """
     control.start("coredns", "-conf", control.write("Corefile", corefile))
@@ -80,6 +115,8 @@ sandbox_image = "{PAUSE}"
 restrict_oom_score_adj = true  # root may lack CAP_SYS_RESOURCE
 disable_apparmor = true
 cni = {{bin_dir = "/usr/lib/cni", conf_dir = "{node.directory}/cni"}}
+[plugins."io.containerd.grpc.v1.cri".registry.mirrors."*"]
+endpoint = ["http://{CONTROL}:{registry.PORT}"]
 """
     node.start("containerd", "--config", node.write("containerd.toml", config))
 
@@ -101,8 +138,6 @@ def start_kubelet(node, number, control):
         "failSwapOn": False,
         "oomScoreAdj": 0,
         "volumePluginDir": "/var/lib/kubelet/volume-plugins",
-        "evictionHard": {"memory.available": "100Mi"},
-        "imageGCHighThresholdPercent": 100,  # a deleted image cannot be pulled again
     }
     node.start(
         "kubelet",

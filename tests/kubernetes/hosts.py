@@ -90,8 +90,12 @@ class Host:
         file.write_text(content if isinstance(content, str) else json.dumps(content, default=str))
         return file
 
+    def path(self, path):
+        """The name by which other hosts reach a file of this running host."""
+        return Path(f"/proc/{self.pid}/root{path}")
+
     def log(self, program):
-        return self.directory / f"{program}.log"
+        return self.directory / f"{Path(program).name}.log"
 
     def kill(self):
         """Kill all processes at once, which also removes the mounts and the network.  Files stay."""

@@ -74,7 +74,7 @@ def add_disks(cluster):
 @click.option("--commit", help="Build this commit instead of the work tree.")
 @click.pass_obj
 def load(cluster, tag, commit):
-    """Build the image dfs:TAG and put it on all nodes."""
+    """Build the image dfs:TAG and push it to the cluster's registry."""
     with tempfile.TemporaryDirectory() as directory:
         tree = images.checkout(commit, Path(directory, "tree")) if commit else images.REPO
         cluster.load(images.dfs(f"dfs:{tag}", tree))
