@@ -59,6 +59,11 @@ spec:
       terminationGracePeriodSeconds: 30
       automountServiceAccountToken: false
       enableServiceLinks: false
+      priorityClassName: system-node-critical  # kubelet never evicts such a pod
+      tolerations:
+        - {key: node.kubernetes.io/disk-pressure, operator: Exists}
+        - {key: node.kubernetes.io/memory-pressure, operator: Exists}
+        - {key: node.kubernetes.io/pid-pressure, operator: Exists}
       securityContext:
         runAsNonRoot: true
         runAsUser: 7400

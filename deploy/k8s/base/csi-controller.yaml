@@ -65,6 +65,11 @@ spec:
       serviceAccountName: csi-controller
       automountServiceAccountToken: false  # the driver needs no token; the sidecars mount one below
       enableServiceLinks: false
+      priorityClassName: system-cluster-critical  # kubelet never evicts such a pod
+      tolerations:
+        - {key: node.kubernetes.io/disk-pressure, operator: Exists}
+        - {key: node.kubernetes.io/memory-pressure, operator: Exists}
+        - {key: node.kubernetes.io/pid-pressure, operator: Exists}
       securityContext:
         runAsNonRoot: true
         runAsUser: 7400  # for all containers, because only the driver's user can open its socket
@@ -87,7 +92,7 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           resources: &small
-            requests: {cpu: 20m, memory: 64Mi}
+            requests: {cpu: "0", memory: "0"}  # so that the additional pod of an upgrade preempts nothing
             limits: {memory: 512Mi}
           securityContext: &locked
             allowPrivilegeEscalation: false

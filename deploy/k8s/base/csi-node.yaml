@@ -35,7 +35,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 100m, memory: 256Mi}
+            requests: {cpu: "0", memory: "0"}  # so that the additional pod of an upgrade preempts nothing
             limits: {memory: 6Gi}  # shared by all mounts on the machine
           volumeMounts:
             - {name: kubelet, mountPath: /var/lib/kubelet, mountPropagation: Bidirectional}
@@ -80,8 +80,8 @@ spec:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true, runAsUser: 0}  # creates the bind mounts that pods see
-          resources: &small
-            requests: {cpu: 20m, memory: 64Mi}
+          resources:
+            requests: {cpu: 60m, memory: 192Mi}
             limits: {memory: 512Mi}
           volumeMounts:
             - {name: plugin, mountPath: /csi}
@@ -100,7 +100,9 @@ spec:
         - name: registrar
           image: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.15.0
           args: [--csi-address=/csi/csi.sock, --kubelet-registration-path=/var/lib/kubelet/plugins/csi.dfs/csi.sock]
-          resources: *small
+          resources: &small
+            requests: {cpu: "0", memory: "0"}
+            limits: {memory: 512Mi}
           securityContext: &locked
             runAsUser: 0  # the sockets belong to root
             allowPrivilegeEscalation: false

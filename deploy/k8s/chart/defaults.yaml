@@ -10,8 +10,8 @@ sidecars:
   livenessProbe: registry.k8s.io/sig-storage/livenessprobe:v2.17.0
   resources:
     requests:
-      cpu: 20m
-      memory: 64Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 512Mi
 namespace: dfs
@@ -25,6 +25,7 @@ metadata:
   replicas: 3
   storageClass: null
   storage: 10Gi
+  priorityClassName: system-node-critical
   resources:
     requests:
       cpu: 250m
@@ -35,6 +36,7 @@ chunkserver:
   replicas: 3
   storageClass: null
   storage: 100Gi
+  priorityClassName: system-node-critical
   resources:
     requests:
       cpu: 250m
@@ -42,18 +44,20 @@ chunkserver:
     limits:
       memory: 2Gi
 setup:
+  priorityClassName: system-cluster-critical
   resources:
     requests:
-      cpu: 10m
-      memory: 64Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 256Mi
 csiController:
   replicas: 2
+  priorityClassName: system-cluster-critical
   resources:
     requests:
-      cpu: 20m
-      memory: 64Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 512Mi
 csiNode:
@@ -62,8 +66,8 @@ csiNode:
   - operator: Exists
   resources:
     requests:
-      cpu: 20m
-      memory: 64Mi
+      cpu: 60m
+      memory: 192Mi
     limits:
       memory: 512Mi
 mounts:
@@ -72,8 +76,8 @@ mounts:
   - operator: Exists
   resources:
     requests:
-      cpu: 100m
-      memory: 256Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 6Gi
   cacheDir: ''
@@ -125,4 +129,4 @@ serviceMonitor:
 prometheusRule:
   enabled: false
   labels: {}
-hasDefaults: true
+hasDefaults: 2

@@ -9,7 +9,7 @@ sidecars:
   snapshotter: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
   registrar: registry.k8s.io/sig-storage/csi-node-driver-registrar:v2.15.0
   livenessProbe: registry.k8s.io/sig-storage/livenessprobe:v2.17.0
-  resources: {requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}
 
 # These two are part of the daemons' addresses, and cannot change after the installation.
 namespace: dfs  # empty for the namespace of the release
@@ -25,32 +25,37 @@ hostPath: /var/lib/dfs
 growWithNodes: true
 
 # Every component from here to `s3` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
-# and env.
+# and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts others
+# to get its requests, so those that start beside their predecessor in an upgrade request 0.
 metadata:
   replicas: 3  # before you lower it, read "Scaling" in docs/kubernetes.md
   # null: the default class, or a host directory if there is none. "": always a host directory.
   storageClass: null
   storage: 10Gi  # does not limit a host directory
+  priorityClassName: system-node-critical
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 2Gi}}
 chunkserver:
   replicas: 3
   storageClass: null
   storage: 100Gi
+  priorityClassName: system-node-critical
   resources: {requests: {cpu: 250m, memory: 512Mi}, limits: {memory: 2Gi}}
 setup:
-  resources: {requests: {cpu: 10m, memory: 64Mi}, limits: {memory: 256Mi}}
+  priorityClassName: system-cluster-critical
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 256Mi}}
 csiController:
   replicas: 2
-  resources: {requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}
+  priorityClassName: system-cluster-critical
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}
 # Claims can be used on the nodes that run csiNode and mounts. The nodeSelector of either applies to both.
 csiNode:
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
-  resources: {requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}
+  resources: {requests: {cpu: 60m, memory: 192Mi}, limits: {memory: 512Mi}}
 mounts:
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
-  resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 6Gi}}  # shared by all mounts of a node
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 6Gi}}  # shared by all mounts of a node
   cacheDir: ""  # a directory of each node for a disk cache of file data; see docs/disk-cache.md
   cacheSize: 10Gi
 # Mounts the volume `default` on every node, without the CSI driver.
@@ -90,4 +95,4 @@ prometheusRule:
   enabled: false
   labels: {}
 
-hasDefaults: true  # Do not set this. It is missing if `--reuse-values` supplies the defaults of release 0.2.
+hasDefaults: 2  # Do not set this. With `--reuse-values`, it is missing for the defaults of 0.2, and true for those of 0.3.

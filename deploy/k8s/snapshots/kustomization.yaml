@@ -14,7 +14,7 @@ patches:
           name: snapshotter
           image: registry.k8s.io/sig-storage/csi-snapshotter:v8.4.0
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=60s]
-          resources: {requests: {cpu: 20m, memory: 64Mi}, limits: {memory: 512Mi}}
+          resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 512Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: socket, mountPath: /csi}

@@ -33,7 +33,7 @@ COMPONENTS = (
     "s3",
 )
 KINDS = {
-    "v1": "Namespace Node ConfigMap Secret Service ServiceAccount Pod",
+    "v1": "Namespace Node ConfigMap Secret Service ServiceAccount ResourceQuota Pod",
     "apps/v1": "StatefulSet DaemonSet Deployment",
     "policy/v1": "PodDisruptionBudget",
     "networking.k8s.io/v1": "NetworkPolicy",
@@ -182,7 +182,9 @@ def test_null_removes_a_default_and_the_driver_follows_the_mounts():
     mounts = {"tolerations": None, "nodeSelector": {"a": "b"}, "env": [{"name": "N", "value": 5}]}
     objects = render({"storageClasses": None, "mounts": mounts})
     assert "StorageClass/dfs" not in objects
-    assert "tolerations" not in pods(objects)["DaemonSet/mounts"]
+    assert all(
+        t["key"].endswith("-pressure") for t in pods(objects)["DaemonSet/mounts"]["tolerations"]
+    )
     assert {"name": "N", "value": "5"} in pods(objects)["DaemonSet/mounts"]["containers"][0]["env"]
     assert pods(objects)["DaemonSet/csi-node"]["nodeSelector"] == {"a": "b"}
 

@@ -8,7 +8,8 @@ optional keys are restored only for the values of release 0.2.
 {{- if .Values.hasDefaults -}}
   {{- $optional = list "storageClasses" "hostPath" "resources" "tolerations" "priorityClassName" -}}
 {{- end -}}
-{{- range $key, $default := .Files.Get "defaults.yaml" | fromYaml -}}
+{{- $defaults := .Files.Get "defaults.yaml" | fromYaml -}}
+{{- range $key, $default := omit $defaults "hasDefaults" -}}
   {{- if not (or (hasKey $.Values $key) (has $key $optional)) -}}
     {{- $_ := set $.Values $key $default -}}
   {{- else if kindIs "map" $default -}}
@@ -16,6 +17,17 @@ optional keys are restored only for the values of release 0.2.
     {{- range $field, $value := $default -}}
       {{- if not (or (hasKey $given $field) (has $field $optional)) }}{{ $_ := set $given $field $value }}{{ end -}}
     {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- /* COMPAT(0.3): its defaults lack these priorities, and have requests for which an upgrade would preempt pods. */ -}}
+{{- if kindIs "bool" .Values.hasDefaults -}}
+  {{- range list "metadata" "chunkserver" "setup" "csiController" -}}
+    {{- $given := get $.Values . -}}
+    {{- $_ := dig "priorityClassName" (get $defaults .).priorityClassName $given | set $given "priorityClassName" -}}
+  {{- end -}}
+  {{- range $key, $old := dict "mounts" "100m 256Mi" "setup" "10m 64Mi" "csiController" "20m 64Mi" "csiNode" "20m 64Mi" "sidecars" "20m 64Mi" -}}
+    {{- $requests := ((get $.Values $key).resources).requests | default dict -}}
+    {{- if eq $old (cat $requests.cpu $requests.memory) }}{{ $_ := mergeOverwrite $requests (get $defaults $key).resources.requests }}{{ end -}}
   {{- end -}}
 {{- end -}}
 {{- $selector := merge dict (.Values.mounts.nodeSelector | default dict) (.Values.csiNode.nodeSelector | default dict) -}}
@@ -54,7 +66,15 @@ enableServiceLinks: false
 {{- with (first .).Values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
-{{- range $field, $value := pick (last .) "nodeSelector" "tolerations" "priorityClassName" }}
+{{- $fields := pick (last .) "nodeSelector" "tolerations" "priorityClassName" }}
+{{- /* Kubelet admits a critical pod under pressure, but the scheduler still needs tolerations. */}}
+{{- if and (hasPrefix "system-" (toString $fields.priorityClassName)) (not (has (dict "operator" "Exists") $fields.tolerations)) }}
+  {{- range list "disk" "memory" "pid" }}
+    {{- $toleration := dict "key" (printf "node.kubernetes.io/%s-pressure" .) "operator" "Exists" }}
+    {{- $_ := append ($fields.tolerations | default list) $toleration | set $fields "tolerations" }}
+  {{- end }}
+{{- end }}
+{{- range $field, $value := $fields }}
 {{- if $value }}
 {{ $field }}: {{ toJson $value }}
 {{- end }}
