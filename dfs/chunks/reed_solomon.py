@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from dfs.base.codec import Buffer
 from dfs.base.ids import Scheme
 from dfs.errors import ConfigError
+from dfs.system.extras import install_command
 
 if TYPE_CHECKING:
     from pyeclib.ec_iface import ECDriver
@@ -48,12 +49,16 @@ def _headers(scheme: Scheme, size: int) -> list[bytes]:
 
 @cache
 def _driver(scheme: Scheme) -> "ECDriver":
-    advice = "install its wheel with `pip install --force-reinstall --only-binary :all: pyeclib`"
     try:
         from pyeclib.ec_iface import ECDriver, ECDriverError
     except ImportError as e:
-        raise ConfigError(f"erasure coding needs pyeclib ({e}); {advice}") from e
+        raise ConfigError(f"erasure coding needs pyeclib ({e}); {_advice()}") from e
     try:
         return ECDriver(k=scheme.k, m=scheme.m, ec_type="isa_l_rs_cauchy", chksum_type="none")
     except ECDriverError as e:
-        raise ConfigError(f"erasure coding needs a pyeclib with ISA-L ({e}); {advice}") from e
+        raise ConfigError(f"erasure coding needs a pyeclib with ISA-L ({e}); {_advice()}") from e
+
+
+def _advice() -> str:
+    command = install_command("--force-reinstall", "--only-binary", ":all:", "pyeclib")
+    return f"install its wheel with `{command}`"

@@ -8,6 +8,7 @@ import click
 
 from dfs.cli.common.invocation import Interrupted, cluster_file, cluster_option, run_async
 from dfs.errors import ConfigError
+from dfs.system.extras import extra_advice
 
 
 @click.command()
@@ -69,9 +70,7 @@ def csi(
     except ModuleNotFoundError as e:
         if (e.name or "").partition(".")[0] not in ("grpc", "google"):
             raise
-        raise ConfigError(
-            "the driver needs gRPC: install the extra `csi` (see docs/install.md#extras)"
-        ) from e
+        raise ConfigError(f"the driver needs gRPC: {extra_advice('csi')}") from e
     from dfs.mountservice.client import SOCKET
     from dfs.system.logs import start_logging
 

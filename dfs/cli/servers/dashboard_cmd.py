@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
+from dfs.system.extras import extra_advice
 
 DEFAULT_ADDRESS = "127.0.0.1:8480"
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
@@ -72,10 +73,7 @@ def dashboard(
         return
     for package in ("hypercorn", "jinja2", "starlette"):
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(
-                f"the dashboard needs {package}: install the extra `dashboard`"
-                " (see docs/install.md#extras)"
-            )
+            raise ConfigError(f"the dashboard needs {package}: {extra_advice('dashboard')}")
     from dfs.dashboard.server import run
     from dfs.dashboard.settings import DashboardSettings, login_link
     from dfs.system.logs import start_logging

@@ -17,6 +17,7 @@ from dfs.cli.common.invocation import (
 )
 from dfs.cli.common.spellings import CommandGroup
 from dfs.errors import ConfigError
+from dfs.system.extras import extra_advice
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
@@ -82,9 +83,7 @@ def serve(
       dfs s3 serve --listen 0.0.0.0:9000 --tls-cert cert.pem --tls-key key.pem
     """
     if importlib.util.find_spec("awscrt") is None:
-        raise ConfigError(
-            "the S3 gateway needs awscrt: install the extra `s3` (see docs/install.md#extras)"
-        )
+        raise ConfigError(f"the S3 gateway needs awscrt: {extra_advice('s3')}")
     import trio
 
     from dfs.daemon.metrics import parse_listen

@@ -7,6 +7,7 @@ import pytest
 
 from dfs.dashboard.settings import DashboardSettings
 from dfs.errors import ConfigError
+from dfs.system.extras import extra_advice
 
 
 @pytest.mark.parametrize(
@@ -50,7 +51,4 @@ def test_a_missing_extra_is_named(tmp_path):
     command = [sys.executable, "-c", program, "dashboard", "--cluster", tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 1
-    assert (
-        done.stderr
-        == "dfs: the dashboard needs starlette: install the extra `dashboard` (see docs/install.md#extras)\n"
-    )
+    assert done.stderr == f"dfs: the dashboard needs starlette: {extra_advice('dashboard')}\n"
