@@ -10,11 +10,28 @@ RUN apt-get update \
  && apt-get install -y --no-install-recommends ca-certificates fuse3 libfuse3-3 python3 tini \
  && rm -rf /var/lib/apt/lists/* /var/cache/apt/*
 
-FROM system AS build
+# The dependencies have their own stages and layer, so that they are installed again only when their list changes.
+FROM system AS requirements
+WORKDIR /src
+COPY pyproject.toml ./
+RUN python3 -c 'import sys, tomllib; \
+project = tomllib.load(sys.stdin.buffer)["project"]; \
+extras = [project["optional-dependencies"][name] for name in sys.argv[1:]]; \
+print(*sum(extras, project["dependencies"]), sep="\n")' \
+    mount s3 csi dashboard fsspec < pyproject.toml > requirements.txt
+
+FROM system AS dependencies
 RUN apt-get update \
  && apt-get install -y --no-install-recommends gcc libc6-dev libfuse3-dev pkg-config python3-dev python3-pip
 WORKDIR /src
-COPY pyproject.toml requirements.lock README.md LICENSE ./
+COPY --from=requirements /src/requirements.txt ./
+COPY requirements.lock ./
+RUN python3 -m venv --without-pip /opt/dfs \
+ && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock -r requirements.txt
+RUN find /opt/dfs -name "*.so" -exec strip --strip-unneeded {} +
+
+FROM dependencies AS build
+COPY pyproject.toml README.md LICENSE ./
 COPY dfs dfs
 COPY metadata metadata
 COPY chunkserver chunkserver
@@ -24,17 +41,16 @@ COPY deploy/build_hook.py deploy/
 # In a linked work tree they are outside the context: pass --build-arg DFS_COMMIT=$(git rev-parse HEAD).
 COPY LICENSE .gi[t] .git/
 ARG DFS_COMMIT
-RUN python3 -m venv --without-pip /opt/dfs \
- && python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir -c requirements.lock ".[mount,s3,csi,dashboard,fsspec]"
-RUN find /opt/dfs -name "*.so" -exec strip --strip-unneeded {} +
+RUN python3 -m pip --python /opt/dfs/bin/python install --no-cache-dir --no-deps --root /staged .
 
 FROM system
 RUN ln -s /opt/dfs/bin/mount.dfs /opt/dfs/bin/umount.fuse.dfs /sbin/ \
  && useradd --uid 7400 --create-home --home-dir /var/lib/dfs dfs
-COPY --from=build /opt/dfs /opt/dfs
+COPY --from=dependencies /opt/dfs /opt/dfs
 ENV PATH=/opt/dfs/bin:$PATH LANG=C.UTF-8 PYTHONUNBUFFERED=1 PYTHONSAFEPATH=1 MALLOC_ARENA_MAX=2
 USER 7400:7400
 WORKDIR /var/lib/dfs
 HEALTHCHECK --start-period=60s --timeout=10s CMD ["python", "-m", "dfs.healthcheck"]
 ENTRYPOINT ["tini", "--"]
 CMD ["dfs", "--help"]
+COPY --from=build /staged/opt/dfs /opt/dfs

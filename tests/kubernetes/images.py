@@ -1,5 +1,7 @@
-"""Container images made without a registry or a container engine, from cached layers."""
+"""Container images made without a registry. Docker builds the image of dfs from its Dockerfile."""
 
+import ast
+import contextlib
 import fcntl
 import hashlib
 import io
@@ -7,19 +9,18 @@ import json
 import os
 import re
 import shutil
+import ssl
 import subprocess
 import sys
 import tarfile
 import tempfile
-import tomllib
-import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from support.hosts.dockerengine import Engine
+
 REPO = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("DFS_LAB_CACHE") or Path.home() / ".cache/dfs-lab")
-PYTHON = "/usr/bin/python3"  # Debian's, as in the image
-SITE_PACKAGES = "opt/dfs/lib/python3.11/site-packages"
 PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
 OCI = "application/vnd.oci.image"
 
@@ -71,18 +72,42 @@ class Image:
 
 
 def dfs(name, tree=REPO):
-    """The equivalent of `tree`'s Dockerfile, with the dependencies that this checkout pins."""
-    dockerfile = (tree / "deploy/docker/Dockerfile").read_text()
-    last = dict(re.findall(r"^([A-Z]+) (.*)", dockerfile, re.MULTILINE))
-    config = {
-        "Env": last["ENV"].replace("$PATH", PATH).split(),
-        "User": last["USER"],
-        "WorkingDir": last["WORKDIR"],
-        "Entrypoint": json.loads(last["ENTRYPOINT"]),
-        "Cmd": json.loads(last["CMD"]),
-        "Labels": {"name": name},  # gives two tags of the same source different image IDs
-    }
-    return Image(name, [_debian(), _dependencies(), _wheel(tree)], config)
+    """The image that `tree`'s Dockerfile builds."""
+    with _built(name, tree) as engine:
+        (image,) = json.loads(engine.docker("image", "inspect", name).stdout)
+        layers = [CACHE / digest.removeprefix("sha256:") for digest in image["RootFS"]["Layers"]]
+        if not all(layer.exists() for layer in layers):
+            with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+                engine.docker("save", "-o", f"{directory}/image.tar", name, timeout=None)
+                _run("tar", "-xf", "image.tar", cwd=directory)
+                (manifest,) = json.loads(Path(directory, "manifest.json").read_text())
+                for saved, layer in zip(manifest["Layers"], layers, strict=True):
+                    if not layer.exists():
+                        layer.hardlink_to(Path(directory, saved).resolve())
+    # The label gives two tags of the same source different image IDs.
+    return Image(name, list(map(str, layers)), image["Config"] | {"Labels": {"name": name}})
+
+
+def save_dfs(name, file):
+    """Build the image of this checkout, and write an archive for `docker load`."""
+    with _built(name, REPO) as engine:
+        engine.docker("save", "-o", file, name, timeout=None)
+
+
+@contextlib.contextmanager
+def _built(name, tree):
+    """An engine that has built the image. Its directory keeps the build cache between runs."""
+    assert not Engine.missing(), f"building the image needs {Engine.missing()}"
+    debian = Path(_debian())
+    base = f"local-debian:{debian.name[:12]}"
+    with _locked(CACHE / "docker.lock"), contextlib.closing(Engine(CACHE / "docker")) as engine:
+        engine.base.mkdir(exist_ok=True)
+        engine.start()
+        if not engine.docker("images", "-q", base).stdout:
+            engine.docker("import", f"--change=ENV PATH={PATH}", debian, base, timeout=None)
+        options = ["--network=host", f"--build-arg=BASE={base}", f"--tag={name}"]
+        engine.docker("build", *options, "-fdeploy/docker/Dockerfile", ".", cwd=tree, timeout=None)
+        yield engine
 
 
 def checkout(commit, directory):
@@ -145,60 +170,55 @@ def postgres():
 
 
 def _debian():
-    dockerfile = (REPO / "deploy/docker/Dockerfile").read_text()
-    packages = re.search(r"--no-install-recommends (.*) \\", dockerfile)[1]
-    packages += " libstdc++6 mount passwd tzdata"  # Debian's own image has these too
+    """A substitute for debian:bookworm-slim that gets packages from where this machine gets them."""
+    apt = Path("/etc/apt")
+    patterns = ("sources.list", "sources.list.d/*.list", "sources.list.d/*.sources")
+    sources = sorted(file for pattern in patterns for file in apt.glob(pattern))
+    settings = _run("apt-config", "dump").decode()
+    settings = re.findall(r"^Acquire::(?:https?::|Check-).*", settings, re.MULTILINE)
+    trusted = "/etc/host-certificates.pem"
+    files = {
+        trusted: Path(ssl.get_default_verify_paths().cafile).read_text(),
+        "/etc/apt/apt.conf.d/99trust": f'Acquire::https::CaInfo "{trusted}";\n',
+        "/etc/pip.conf": f"[global]\ncert = {trusted}\n{_pip_settings()}",
+    }
 
     def fill(root):
-        slim = [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "locale", "man")]
-        options = ["--quiet", "--variant=essential", f"--include={packages}", *slim]
-        _run("unshare", "--mount", "mmdebstrap", *options, "bookworm", root)
-        _run("chroot", root, "useradd", "--uid=7400", "-m", "--home-dir=/var/lib/dfs", "dfs")
-        for helper in ("mount.dfs", "umount.fuse.dfs"):
-            (root / "sbin" / helper).symlink_to(f"/opt/dfs/bin/{helper}")
+        slim = [f"path-exclude=/usr/share/{name}/*" for name in ("doc", "locale", "man")]
+        options = [f"--dpkgopt={option}" for option in (*slim, "force-unsafe-io")]
+        options += [f"--aptopt={setting}" for setting in (*settings, 'Acquire::Languages "none";')]
+        options += ["--quiet", "--variant=minbase"]
+        _run("unshare", "--mount", "mmdebstrap", *options, "bookworm", root, *sources)
+        for path, text in files.items():
+            Path(f"{root}{path}").write_text(text)
 
-    return _layer(packages, fill)
-
-
-def _dependencies():
-    project = tomllib.loads((REPO / "pyproject.toml").read_text())["project"]
-    extras = re.search(r'"\.\[(.*)\]"', (REPO / "deploy/docker/Dockerfile").read_text())[1]
-    wanted = project["dependencies"]
-    for extra in extras.split(","):
-        wanted += project["optional-dependencies"][extra]
-    lock = REPO / "requirements.lock"
-
-    def fill(root):
-        _run(PYTHON, "-m", "venv", "--without-pip", root / "opt/dfs")
-        pip = [sys.executable, "-m", "pip", "--python", root / "opt/dfs/bin/python"]
-        _run(*pip, "install", "-c", lock, *wanted)
-
-    return _layer((wanted, lock.read_text()), fill)
+    return _layer(([file.read_text() for file in sources], settings, files), fill)
 
 
-def _wheel(tree):
-    with tempfile.TemporaryDirectory() as directory:
-        build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", directory]
-        _run(*build, cwd=tree)
-        wheel = next(Path(directory).iterdir()).read_bytes()
+def _pip_settings():
+    """The network settings of this machine's pip, without indexes in local directories."""
+    listed = _run(sys.executable, "-m", "pip", "config", "list").decode()
+    names = "index-url|extra-index-url|proxy|trusted-host|timeout|default-timeout"
+    settings = {}
+    for section in ("global", "install", ":env:"):  # in rising precedence
+        for name, value in re.findall(rf"^{section}\.({names})=(.*)", listed, re.MULTILINE):
+            words = ast.literal_eval(value).split()
+            settings[name] = " ".join(w for w in words if not w.startswith(("file:", "/")))
+    return "".join(f"{name} = {value}\n" for name, value in settings.items() if value)
 
-    def fill(root):
-        site = root / SITE_PACKAGES
-        zipfile.ZipFile(io.BytesIO(wheel)).extractall(site)
-        for script in next(site.glob("*.data/scripts")).rename(root / "opt/dfs/bin").iterdir():
-            script.write_text(script.read_text().replace("#!python", "#!/opt/dfs/bin/python", 1))
-            script.chmod(0o755)
-        _run(PYTHON, "-I", "-m", "compileall", "-q", site)
 
-    return _layer(wheel, fill)
+@contextlib.contextmanager
+def _locked(path):
+    with path.open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 def _layer(inputs, fill):
     """The path of the layer made from `inputs`.  If it is not cached, `fill(root)` makes its files."""
     CACHE.mkdir(parents=True, exist_ok=True)
     link = CACHE / f"inputs-{hashlib.sha256(repr(inputs).encode()).hexdigest()}"
-    with link.with_suffix(".lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with _locked(link.with_suffix(".lock")):
         if not link.exists():
             with tempfile.TemporaryDirectory(dir=CACHE) as directory:
                 os.chmod(directory, 0o755)  # apt downloads as another user

@@ -84,13 +84,13 @@ class Engine:
     def log(self):
         return self.base / "docker.log"
 
-    def docker(self, *args, check=True, **kw):
+    def docker(self, *args, check=True, timeout=150, **kw):
         """Run `docker ...`; returns the CompletedProcess (text)."""
         done = subprocess.run(
             ["docker", "-H", f"unix://{self.socket}", *map(str, args)],
             capture_output=True,
             text=True,
-            timeout=150,
+            timeout=timeout,
             check=False,
             env={"PATH": os.environ["PATH"], "HOME": str(self.base)},
             **kw,

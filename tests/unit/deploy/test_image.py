@@ -33,7 +33,7 @@ def run(*words, cwd="/"):
 
 @pytest.fixture(scope="module")
 def image(tmp_path_factory):
-    """The environment that the build stage makes, by the Dockerfile's COPY and RUN lines."""
+    """The environment that the build stages make, by the Dockerfile's COPY and RUN lines."""
     base = tmp_path_factory.mktemp("image")
     source, target = base / "src", base / "opt"
     source.mkdir()
@@ -53,12 +53,12 @@ def image(tmp_path_factory):
                 )
             else:
                 shutil.copy(ROOT / name, source / where)
-    (build,) = [line for line in instructions("RUN") if "-m pip" in line]
-    for command in build.replace("/opt/dfs", str(target)).split(" && "):
-        words = [w for w in shlex.split(command) if w != "--no-cache-dir"]
-        if words[0] == "python3":
-            words[0] = sys.executable
-        run(*words, cwd=source)
+    for line in instructions("RUN"):
+        if line.startswith("python3 "):
+            line = line.replace("/opt/dfs", str(target)).replace("/staged", f"{base}/staged")
+            line = line.replace("python3 ", f"{shlex.quote(sys.executable)} ")
+            run("sh", "-c", line.replace("--no-cache-dir", ""), cwd=source)
+    shutil.copytree(f"{base}/staged{target}", target, dirs_exist_ok=True)
     return target / "bin"
 
 
