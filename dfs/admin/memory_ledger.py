@@ -79,24 +79,27 @@ class MemoryLedger:
         Mounts above their share learn of the demand at their next claim. The `in_use` bytes remain
         unavailable to others even if the result is lower.
         """
-        limit = self.limit()
-        granted = self._available(limit, wanted)
+        limit, spare = self.limit(), self._cgroup.spare()
+        granted = self._available(limit, spare, wanted)
         if granted < wanted and self._clear_dead():
-            granted = self._available(limit, wanted)
+            granted = self._available(limit, spare, wanted)
         if granted > self._held:
             # Of two mounts that take the same free bytes, at least one sees the other's claim.
             self._write(wanted, max(granted, in_use))
-            granted = min(granted, self._available(limit, wanted))
+            granted = min(granted, self._available(limit, spare, wanted))
         self._held = max(granted, in_use)
         self._write(wanted, self._held)
         return granted
 
-    def _available(self, limit: int, wanted: int) -> int:
+    def _available(self, limit: int, spare: int, wanted: int) -> int:
         others = self._others().values()
-        budget = cache_budget(limit, len(others) + 1)
+        taken = sum(held for _, held in others)
+        # A grant counts as spare until it is used.  With half of the sum, the grants never grow
+        # beyond the spare memory, even if none of them has been used yet.
+        affordable = max(0, taken + self._held + spare) // 2
+        budget = min(cache_budget(limit, len(others) + 1), affordable)
         level = fair_level(budget, [wanted, *(demand for demand, _ in others)])
-        free = budget - sum(held for _, held in others)
-        return min(wanted, level, max(free, self._held))
+        return min(wanted, level, max(budget - taken, self._held))
 
     def _others(self) -> dict[int, tuple[int, int]]:
         """Return the wanted and held bytes of the other occupied slots, by offset."""

@@ -23,6 +23,7 @@ from dfs.admin.mounts import mount_point
 from dfs.errors import DfsError
 from dfs.system import linux
 from dfs.system.forks import fork, is_descendant
+from dfs.system.oom import NEVER_KILLED, GroupKillSwitch, set_oom_adjustment
 
 log = logging.getLogger(__name__)
 
@@ -82,11 +83,17 @@ class ServiceContainer:
         self._child = 0  # the service, if it runs
         self._ready = self._stop_requested = False
         self._failures = 0
+        self._group_kill = GroupKillSwitch(log.warning)
+        self._oom_adjustment: int | None = None  # the container's, if this process has another
         self._next_report = time.monotonic() + REPORT_INTERVAL
 
     def run(self) -> None:
         """Run until SIGTERM or SIGINT; raises `DfsError` if the service does not start."""
         linux.become_subreaper()  # the mounts remain descendants when the service exits
+        try:  # this process is as large as an idle mount process, and all mounts would die with it
+            self._oom_adjustment = set_oom_adjustment(NEVER_KILLED)
+        except OSError as e:
+            log.info("the OOM killer may choose this process, which needs CAP_SYS_RESOURCE: %s", e)
         for number in _STOP_SIGNALS:
             signal.signal(number, self._on_signal)
         if self._ready_file is not None:
@@ -107,6 +114,7 @@ class ServiceContainer:
         self._stop_requested = True
 
     def _step(self) -> None:
+        self._group_kill.keep_off()
         if (status := self._reap()) is not None:
             log.warning("the mount service exited with status %d", status)
             self._failures += 1
@@ -128,6 +136,8 @@ class ServiceContainer:
     def _run_service(self) -> int:
         for number in _STOP_SIGNALS:
             signal.signal(number, signal.SIG_DFL)
+        if self._oom_adjustment is not None:  # without a victim, a full container would hang
+            set_oom_adjustment(self._oom_adjustment)
         try:
             self._service()
         except DfsError as e:

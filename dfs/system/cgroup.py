@@ -8,6 +8,7 @@ from pathlib import Path, PurePosixPath
 from dfs.system import mountinfo
 
 _LIMIT_FILES = ("memory.limit_in_bytes", "memory.max", "memory.high")
+_RESERVE = 256 << 20  # bytes that are never spare; kubelet evicts pods when 100 MiB are left
 _QUOTA_FILES = (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us"))  # a quota, then its period
 _V1_MARKERS = {"memory": "memory.limit_in_bytes", "cpu": "cpu.cfs_quota_us"}
 
@@ -56,13 +57,43 @@ class MemoryCgroup:
 
     def limit(self) -> int | None:
         """Return the lowest limit in bytes, or None if none is below the machine's memory."""
-        lowest = machine = machine_memory()
-        for directory in self.directories():
-            for name in _LIMIT_FILES:
-                with contextlib.suppress(FileNotFoundError, PermissionError):  # none that we see
-                    text = (directory / name).read_bytes().strip()
-                    lowest = min(lowest, int(text)) if text.isdigit() else lowest
-        return lowest if lowest < machine else None
+        return min(filter(None, map(_limit_of, self.directories())), default=None)
+
+    def spare(self) -> int:
+        """Return the bytes that are free around this cgroup, less a reserve; may be negative.
+
+        A limit reserves nothing: other programs use the same machine, and the same ancestors, such
+        as the cgroup of all pods.  An ancestor that repeats our limit, as a pod does, is ignored.
+        """
+        machine = _counters(self._proc.parent / "meminfo")
+        pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
+        limits = [(directory, _limit_of(directory)) for directory in self.directories()]
+        for directory, limit in limits:
+            if limit and limit != limits[0][1]:
+                pools.append((limit, limit - _unreclaimable(directory)))
+        return min(free - min(size // 8, _RESERVE) for size, free in pools)
+
+
+def _limit_of(directory: Path) -> int | None:
+    lowest = machine = machine_memory()
+    for name in _LIMIT_FILES:
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # none that we see
+            text = (directory / name).read_bytes().strip()
+            lowest = min(lowest, int(text)) if text.isdigit() else lowest
+    return lowest if lowest < machine else None
+
+
+def _unreclaimable(directory: Path) -> int:
+    """Return the bytes that a cgroup and its descendants use, apart from the kernel's caches."""
+    stat = _counters(directory / "memory.stat")
+    is_v1 = "total_active_file" in stat
+    usage, prefix = ("memory.usage_in_bytes", "total_") if is_v1 else ("memory.current", "")
+    caches = ("active_file", "inactive_file", "slab_reclaimable")
+    return int((directory / usage).read_text()) - sum(stat.get(prefix + c, 0) for c in caches)
+
+
+def _counters(path: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
 
 
 def _locate(controller: str, membership: str, mounts: list[mountinfo.MountEntry]) -> list[Path]:

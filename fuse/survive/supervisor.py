@@ -11,7 +11,7 @@ commits the inherited changes, even if the mount is already gone.  SIGUSR1 start
 installed release, which takes over only if it loads.  If the supervisor is killed, all its
 processes die with it.
 
-This module imports only the standard library and `dfs.system.linux`, and never accesses the mount.
+This module imports only the standard library and `dfs.system`, and never accesses the mount.
 """
 
 import contextlib
@@ -26,6 +26,7 @@ import time
 from pathlib import Path
 
 from dfs.system import linux
+from dfs.system.oom import OWN_CGROUP, GroupKillSwitch
 
 RESTART_TIMEOUT = 15.0  # seconds without a serving process, after which no further one is started
 # The same, after which a process that is still starting is killed.  It may have to wait for a
@@ -132,6 +133,7 @@ class MountSupervisor:
         self._serving_since: float | None = None
         self._down_since: float | None = None  # when the last serving process ended
         self._short_runs = 0  # processes in a row that served for less than STABLE
+        self._group_kill = GroupKillSwitch(report) if os.environ.get(OWN_CGROUP) == "1" else None
         linux.become_subreaper()
         self._woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
@@ -190,6 +192,8 @@ class MountSupervisor:
         self._exited.clear()
         self._child = self._call_spare() or self._start(self._spare, serves=True)
         while self._child and (status := self._status(self._child)) is None:
+            if self._group_kill is not None:
+                self._group_kill.keep_off()
             select.select(
                 [self._woken, *(s.fileno() for s in self._sockets())], [], [], POLL_INTERVAL
             )

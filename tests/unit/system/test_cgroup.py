@@ -1,10 +1,11 @@
-"""Limits are found in each way that container runtimes present cgroups."""
+"""Limits and the group OOM kill are found in each way that container runtimes present cgroups."""
 
 import os
 
 import pytest
 
 from dfs.system.cgroup import MemoryCgroup, usable_cores
+from dfs.system.oom import GroupKillSwitch
 
 VERSIONS = {
     "cgroup": ("5:cpu:/x\n4:memory:{}\n0::/\n", "memory.limit_in_bytes", "9223372036854771712"),
@@ -40,6 +41,25 @@ def test_the_lowest_visible_limit_is_followed(tmp_path, kind, view):
     assert cgroup.limit() == (8192 if shown else 4096)
 
 
+@pytest.mark.parametrize("kind", VERSIONS)
+def test_spare_memory_is_the_least_of_the_machine_and_shared_ancestors(tmp_path, kind):
+    (membership, name, _), proc, tree = VERSIONS[kind], tmp_path / "self", tmp_path / "pods"
+    usage, prefix = ("usage_in_bytes", "total_") if kind == "cgroup" else ("current", "")
+    for group, limit, used in (("", 800, 700), ("pod", 400, 400), ("pod/a", 400, 400)):
+        (tree / group).mkdir()
+        (tree / group / name).write_text(f"{limit << 20}\n")
+        (tree / group / f"memory.{usage}").write_text(f"{used << 20}\n")
+        (tree / group / "memory.stat").write_text(
+            f"{prefix}active_file {20 << 20}\n{prefix}inactive_file {30 << 20}\n"
+        )
+    proc.mkdir()
+    (proc / "cgroup").write_text(membership.format("/pod/a"))
+    (proc / "mountinfo").write_text(f"2 1 0:2 / {tree} rw - {kind} cgroup rw\n")
+    for free, spare in ((4096, 50), (266, 10), (56, -200)):
+        (tmp_path / "meminfo").write_text(f"MemTotal: 8388608 kB\nMemAvailable: {free << 10} kB\n")
+        assert MemoryCgroup(proc).spare() == spare << 20
+
+
 def test_a_kernel_without_cgroups_has_no_limit(tmp_path):
     assert MemoryCgroup(tmp_path).limit() is None
 
@@ -61,3 +81,50 @@ def test_usable_cores_follow_affinity_and_quota(tmp_path, monkeypatch, kind, quo
     )
     (tmp_path / "mountinfo").write_text(f"2 1 0:2 / {tmp_path}/tree rw - {kind} cgroup rw\n")
     assert usable_cores(tmp_path) == cores
+
+
+GROUPS = ("", "pod", "pod/a", "pod/a:b")
+OWN = GROUPS[-1]
+
+
+def make_tree(proc, path, root, shown):
+    tree = proc / "tree"
+    for group in GROUPS:
+        (tree / group).mkdir()
+        (tree / group / "memory.oom.group").write_text("1\n")
+        (tree / group / "cgroup.procs").write_text(f"{os.getpid()}\n" * (group == OWN))
+    (proc / "cgroup").write_text(f"0::{path}\n")
+    (proc / "mountinfo").write_text(f"2 1 0:2 {root} {tree / shown} rw - cgroup2 cgroup rw\n")
+    return tree
+
+
+def cleared(tree):
+    return [group for group in GROUPS if not int((tree / group / "memory.oom.group").read_text())]
+
+
+@pytest.mark.parametrize("view", VIEWS)
+def test_only_the_own_cgroup_is_changed_and_again_after_an_update(tmp_path, view):
+    tree, switch = make_tree(tmp_path, *VIEWS[view]), GroupKillSwitch(pytest.fail, tmp_path)
+    for _ in range(2):
+        switch.keep_off()
+        assert cleared(tree) == [OWN]
+        (tree / OWN / "memory.oom.group").write_text("1\n")
+
+
+def test_a_cgroup_that_does_not_list_the_process_is_left_alone(tmp_path):
+    tree, warnings = make_tree(tmp_path, "/", "/", "pod"), []
+    GroupKillSwitch(warnings.append, tmp_path).keep_off()
+    assert not cleared(tree)
+    assert "is not in" in warnings[0]
+
+
+def test_a_missing_setting_is_no_failure_and_a_failure_is_reported_once(tmp_path):
+    setting, warnings = make_tree(tmp_path, *VIEWS["namespace"]) / OWN / "memory.oom.group", []
+    switch = GroupKillSwitch(warnings.append, tmp_path)
+    setting.unlink()
+    switch.keep_off()
+    assert not warnings
+    setting.mkdir()
+    switch.keep_off()
+    switch.keep_off()
+    assert len(warnings) == 1

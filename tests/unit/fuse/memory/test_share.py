@@ -9,6 +9,7 @@ from dfs.admin.memory_ledger import MemoryLedger, cache_budget, max_volumes
 from dfs.errors import ConfigError
 from dfs.fuse.memory import share
 from dfs.fuse.memory.share import FLOOR, FREE, PEAK_TICKS, MemoryPool, MemoryShare
+from dfs.system.cgroup import MemoryCgroup
 
 MIB = 1 << 20
 LIMIT = 1024 * MIB
@@ -34,6 +35,7 @@ class Mount:
 @pytest.fixture
 def mounts(tmp_path, monkeypatch):
     monkeypatch.setattr(share, "trim_heap", lambda: None)
+    monkeypatch.setattr(MemoryCgroup, "spare", lambda _: 4 * LIMIT)
 
     def mount():
         ledger = stack.enter_context(contextlib.closing(MemoryLedger(tmp_path / "ledger")))
@@ -93,6 +95,25 @@ def test_a_lower_limit_shrinks_the_caches(mounts):
     mount.ledger.set_limit(LIMIT // 2)
     mount.share.tick(idle=False)
     assert mount.used == cache_budget(LIMIT // 2, 1)
+
+
+@pytest.mark.parametrize("resident", [0, 0.5, 1])  # the part of a grant that the kernel sees in use
+def test_caches_follow_the_free_memory_of_the_machine(mounts, monkeypatch, resident):
+    random, everyone = Random(1), mounts(10)
+
+    def used():
+        return sum(mount.used for mount in everyone)
+
+    monkeypatch.setattr(MemoryCgroup, "spare", lambda _: free - int(used() * resident))
+    for free in (300 * MIB, 100 * MIB, -100 * MIB, 400 * MIB):
+        floors = FLOOR * len(everyone)
+        most = max(used(), free) + floors
+        for _ in range(8):
+            for mount in random.sample(everyone, len(everyone)):
+                mount.share.tick(idle=False)
+                mount.fill()
+                assert used() <= most
+        assert used() == pytest.approx(max(floors, free / (1 + resident)), rel=0.1)
 
 
 def test_the_format_is_stable_and_another_is_refused(mounts):
