@@ -26,7 +26,7 @@ spec:
         - name: mount
           image: dfs:0.4
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
-          # killed, for example by the OOM killer, it leaves a dead mount. Init containers do not run again on a
+          # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. Mode 0 keeps pods from writing to the unmounted directory.
           # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
           args:
@@ -41,6 +41,8 @@ spec:
           env:
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
+            - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
           securityContext: {privileged: true, runAsUser: 0}
           # No liveness probe: a mount without a quorum must wait for it, not be killed with its open files.
           readinessProbe:

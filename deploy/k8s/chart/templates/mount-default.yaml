@@ -16,8 +16,10 @@ spec:
       containers:
         - name: mount
           {{- include "dfs.container" (list . .Values.mountDefault) | nindent 10 }}
+            - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
+            - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
-          # killed, for example by the OOM killer, it leaves a dead mount. Init containers do not run again on a
+          # killed, it leaves a dead mount. Init containers do not run again on a
           # restart, so this script clears it. Mode 0 keeps pods from writing to the unmounted directory.
           # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
           args:
