@@ -69,7 +69,9 @@ class SetupController:
         api: KubernetesApi,
         options: SetupOptions,
         bootstrap: Callable[[Files], None] = create_system_volume,
+        now: Callable[[], float] = time.time,  # noqa: TID251 - only the default
     ) -> None:
+        self._now = now
         self._api, self._options, self._bootstrap = api, options, bootstrap
         self._store = IdentityStore(api, options.namespace, options.existing_secret)
         self._configmaps = collection(options.namespace, "configmaps")
@@ -102,13 +104,13 @@ class SetupController:
         api, options = self._api, self._options
         nodes = [KubernetesNode.parse(n, options.zone_label) for n in api.items("/api/v1/nodes")]
         in_use = self._publish_zones(nodes).get(IN_USE, "")
-        groups = [DaemonGroup(api, options.namespace, name, nodes) for name in PORTS]
+        groups = [DaemonGroup(api, options.namespace, name, nodes, PORTS) for name in PORTS]
         identity = self._store.load()
         _check_identity(identity, in_use, groups)
         self._store.ensure_metrics_token()
         warnings = []
         for group in groups:
-            group.grow()
+            warnings += group.storage_warnings() + group.grow(self._now() if in_use else None)
             if options.host_path:
                 warnings += group.provide_volumes(options.host_path)
             if group.replicas < COPIES:

@@ -2,35 +2,59 @@
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from dfs.errors import ConfigError
 from dfs.kubernetes.api import LABELS, KubernetesApi, Resource, collection
-from dfs.kubernetes.nodes import HOSTNAME, KubernetesNode
+from dfs.kubernetes.classes import StorageClasses
+from dfs.kubernetes.nodes import DISK_PRESSURE, HOSTNAME, KubernetesNode
 
 log = logging.getLogger(__name__)
 
 WANTED = "csi.dfs/replicas"  # the annotation of a StatefulSet that grows with the nodes
+GROW_AFTER = "csi.dfs/grow-after-minutes"  # its annotation for the age at which a node counts
 VOLUMES = "/api/v1/persistentvolumes"
 COPIES = 3
 _NAME = "app.kubernetes.io/name"
+
+
+def _read_stateful_set(api: KubernetesApi, namespace: str, name: str) -> Resource:
+    """Return the StatefulSet of a role. Raises `ConfigError` if it is missing."""
+    found = api.get(f"{collection(namespace, 'statefulsets')}/{name}")
+    if found is None:
+        raise ConfigError(f"the StatefulSet {name} is missing: install the whole chart")
+    return found
 
 
 class DaemonGroup:
     """A StatefulSet with its claims and host volumes, as read at the start of one pass."""
 
     def __init__(
-        self, api: KubernetesApi, namespace: str, name: str, nodes: Sequence[KubernetesNode]
+        self,
+        api: KubernetesApi,
+        namespace: str,
+        name: str,
+        nodes: Sequence[KubernetesNode],
+        roles: Iterable[str] = (),
     ) -> None:
-        """Read the objects. Raises `ConfigError` if the StatefulSet is missing."""
+        """Read the objects. All `roles` must fit on a node together. Raises `ConfigError`."""
+        sets = {role: _read_stateful_set(api, namespace, role) for role in sorted({name, *roles})}
         self._api, self._namespace, self._nodes, self.name = api, namespace, nodes, name
         self._path = f"{collection(namespace, 'statefulsets')}/{name}"
-        found = api.get(self._path)
-        if found is None:
-            raise ConfigError(f"the StatefulSet {name} is missing: install the whole chart")
-        self._set = found
-        self.replicas: int = found["spec"]["replicas"]
-        self.eligible = [node for node in nodes if node.admits(found["spec"]["template"]["spec"])]
+        self._set = sets[name]
+        self.replicas: int = self._set["spec"]["replicas"]
+        self._classes = StorageClasses.read(api)
+        self._class = self._classes.default  # that a new claim gets
+        for template in self._set["spec"].get("volumeClaimTemplates", ()):
+            self._class = template["spec"].get("storageClassName", self._class)
+        pods = {role: found["spec"]["template"]["spec"] for role, found in sets.items()}
+        admitting = [node for node in nodes if node.admits(pods[name])]
+        self._problems = {  # by the name of the node
+            node.name: problem
+            for node in admitting
+            if (problem := node.pinning_problem(pods[name], list(pods.values())))
+        }
+        self.eligible = [n for n in admitting if self._class or n.name not in self._problems]
         self._claims = self._by_name("persistentvolumeclaims")
         self._volumes = {  # by the name of the claim
             volume["metadata"]["name"].removeprefix(f"{namespace}."): volume
@@ -38,10 +62,27 @@ class DaemonGroup:
             if volume["metadata"]["name"].startswith(f"{namespace}.")
         }
 
-    def grow(self) -> None:
-        """Add the pods for which there are nodes or data. Never remove a pod."""
-        wanted = int(self._set["metadata"].get("annotations", {}).get(WANTED, 0))
-        target = min(wanted, len(self._taken() | {node.hostname for node in self.eligible}))
+    def grow(self, now: float | None = None) -> list[str]:
+        """Add the pods for which there are nodes or data. Never remove a pod. Return warnings.
+
+        `now` is in seconds since the epoch. Without it, nodes of any age count.
+        """
+        annotations = self._set["metadata"].get("annotations", {})
+        wanted = int(annotations.get(WANTED, 0))
+        taken, warnings = self._taken(), []
+        usable = [] if self._class in self._classes.own else self.eligible
+        if now is not None and self.replicas < min(wanted, COPIES):
+            # The step to three copies cannot be undone, so a brief scale-up must not cause it.
+            minutes = int(annotations.get(GROW_AFTER, 0))
+            brief = [n for n in usable if n.unneeded or max(0, now - n.created) < 60 * minutes]
+            usable = [node for node in usable if node not in brief]
+            warnings = [
+                f"{self.name} grows onto {node.name} only when that node is {minutes} minutes old"
+                " (growAfterMinutes) and no autoscaler plans to remove it"
+                for node in brief
+                if node.hostname not in taken
+            ]
+        target = min(wanted, len(taken | {node.hostname for node in usable}))
         if target < min(wanted, COPIES):
             target = min(wanted, 1)  # with two copies, the failure of either node stops writes
         for ordinal in range(target, wanted):  # after a reinstallation, a member's node may be down
@@ -51,6 +92,30 @@ class DaemonGroup:
             self._api.patch(f"{self._path}/scale", self._set, {"spec": {"replicas": target}})
             log.info(f"scaled {self.name} from {self.replicas} to {target} pods")
             self.replicas = target
+        if self.replicas >= wanted:
+            return []
+        return warnings if self._class else warnings + self._skipped_nodes()
+
+    def storage_warnings(self) -> list[str]:
+        """Return warnings about claims of dfs's own classes, and about full host disks."""
+        warnings = [
+            f"the claim {name} is a dfs volume, which cannot hold the data of dfs: see"
+            ' "Replacing a lost node or disk" in docs/kubernetes.md'
+            for name, claim in self._claims.items()
+            if claim["spec"].get("storageClassName") in self._classes.own
+        ]
+        if self._class in self._classes.own:
+            warnings.append(
+                f"{self.name} gets no new pods, because they would keep their data in dfs's own"
+                f' class {self._class}: see "Where the data is stored" in docs/kubernetes.md'
+            )
+        hosts = set(map(_hostname, self._volumes.values()))
+        return warnings + [
+            f"kubelet's disk on {node.name} is nearly full, and {self.name} has a host directory on"
+            ' that node: see "Full nodes" in docs/kubernetes.md'
+            for node in self._nodes
+            if node.hostname in hosts and node.has_taint(DISK_PRESSURE)
+        ]
 
     def orphaned_volumes(self) -> list[str]:
         """Return the names of the host volumes that have outlived their claims."""
@@ -80,7 +145,8 @@ class DaemonGroup:
             else:
                 return [
                     f"no node is free for {name}: add a node, or change the values"
-                    f" {self.name}.nodeSelector and {self.name}.tolerations"
+                    f" {self.name}.nodeSelector and {self.name}.tolerations",
+                    *self._skipped_nodes(),
                 ]
         return []
 
@@ -108,12 +174,21 @@ class DaemonGroup:
         running = {node.hostname for node in self.placement().values() if node}
         return running | {_hostname(volume) for volume in self._volumes.values()}
 
+    def _skipped_nodes(self) -> list[str]:
+        return [
+            f'{name} {problem}, so it gets no new directory for {self.name}: see "Autoscalers" in'
+            " docs/kubernetes.md"
+            for name, problem in self._problems.items()
+        ]
+
     def _free_node(self) -> KubernetesNode | None:
-        """Choose a node without a daemon of this role, in the zone that has the fewest."""
+        """Choose the oldest node without a daemon of this role, in the zone that has the fewest."""
         taken = self._taken()
         used = Counter(node.zone for node in self._nodes if node.hostname in taken)
-        free = (node for node in self.eligible if node.hostname not in taken)
-        return min(free, key=lambda node: (used[node.zone], node.name), default=None)
+        free = (
+            n for n in self.eligible if n.hostname not in taken and n.name not in self._problems
+        )
+        return min(free, key=lambda n: (n.unneeded, used[n.zone], n.created, n.name), default=None)
 
     def _host_volume(
         self, claim: Resource, owner: Resource, node: KubernetesNode, directory: str

@@ -3,6 +3,11 @@
 # unchanged, refuses any other data, and adds a new pod to the cluster. $SETUP is the ConfigMap dfs-setup.
 zone=
 if [ ! -e "$DATA/MARKER" ]; then
+    if [ "$(df --output=fstype "${DATA%/*}" | tail -n 1)" = fuse.dfs ]; then
+        echo "$DATA is on a dfs volume, which cannot hold the data of dfs. Choose another storage class, and delete" \
+            'this pod and its claim. See "Where the data is stored" in docs/kubernetes.md.' >&2
+        exit 1
+    fi
     until [ -e "$SETUP/$NODE_NAME" ]; do
         echo "waiting until the setup pod publishes the zone of $NODE_NAME"
         sleep 5

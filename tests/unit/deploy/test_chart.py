@@ -215,7 +215,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
     own = {"name": "own", "default": True, "parameters": {"files": 10**7, "compress": False}}
     objects = render({role: {"storageClass": "ssd"} for role in PORTS} | {"storageClasses": [own]})
     assert objects["StorageClass/own"]["parameters"] == {"files": "10000000", "compress": "false"}
-    assert [rule["verbs"] for rule in objects["ClusterRole/dfs-setup"]["rules"]] == [["list"]]
+    assert all(rule["verbs"] == ["list"] for rule in objects["ClusterRole/dfs-setup"]["rules"])
     assert len(pods(objects)["StatefulSet/metadata"]["initContainers"]) == 1
 
 

@@ -10,13 +10,15 @@ import pytest
 
 from dfs.auth.authority import CertificateAuthority
 from dfs.cluster.map import ROLES, ClusterMap
+from dfs.csi.identity import NAME
 from dfs.errors import ConfigError, Unreachable
 from dfs.kubernetes.api import WriteConflict, collection
+from dfs.kubernetes.classes import CLASSES, DEFAULT
 from dfs.kubernetes.controller import PORTS, SetupController, SetupOptions
-from dfs.kubernetes.daemons import VOLUMES, WANTED
+from dfs.kubernetes.daemons import GROW_AFTER, VOLUMES, WANTED
 from dfs.kubernetes.identity import IdentityStore
 from dfs.kubernetes.nodes import HOSTNAME, KubernetesNode
-from tests.support.services.kubernetes_api import MemoryApi
+from tests.support.services.kubernetes_api import MemoryApi, merge
 
 SETS, CLAIMS, PODS, SECRETS, CONFIGMAPS = (
     collection("dfs", kind)
@@ -43,6 +45,7 @@ class KubernetesModel(MemoryApi):
 
     def __init__(self, storage_class=None, **zones):
         super().__init__()
+        self.now = 86400
         self.storage_class, self.bootstrapped = storage_class, []
         self.add_nodes(**zones)
         self.install()
@@ -53,7 +56,7 @@ class KubernetesModel(MemoryApi):
 
     def install(self):
         for name in PORTS:
-            metadata = {"name": name, "annotations": {WANTED: "3"}}
+            metadata = {"name": name, "annotations": {WANTED: "3", GROW_AFTER: "30"}}
             spec = {"replicas": 1, "template": {"spec": {}}}
             self.create(SETS, {"metadata": metadata, "spec": spec})
 
@@ -82,7 +85,7 @@ class KubernetesModel(MemoryApi):
 
     def controller(self, api=None, **options):
         options = SetupOptions("dfs", "zone", "/var/lib/dfs", **options)
-        return SetupController(api or self, options, self.bootstrapped.append)
+        return SetupController(api or self, options, self.bootstrapped.append, now=lambda: self.now)
 
     def settle(self, **options):
         for _ in range(5):
@@ -312,3 +315,117 @@ TAINT = {"key": "disk", "value": "ssd", "effect": "NoSchedule"}
 )
 def test_which_nodes_admit_a_pod(fields, pod, admitted):
     assert KubernetesNode.parse(node("a", **fields), "zone").admits(pod) == admitted
+
+
+def tainted(key, effect="NoSchedule"):
+    return {"spec": {"taints": [{"key": key, "effect": effect}]}}
+
+
+def change_pods(model, **spec):
+    for role in PORTS:
+        model.objects[f"{SETS}/{role}"]["spec"]["template"]["spec"] |= spec
+
+
+def add_default_class(model, name, provisioner, created):
+    metadata = {"name": name, "annotations": {DEFAULT: "true"}, "creationTimestamp": created}
+    model.create(CLASSES, {"metadata": metadata, "provisioner": provisioner})
+    model.storage_class = name
+
+
+SPOT = {"karpenter.sh/capacity-type": "spot"}
+NEW = {"metadata": {"creationTimestamp": "1970-01-02T00:00:00Z"}}
+UNNEEDED = tainted("DeletionCandidateOfClusterAutoscaler", "PreferNoSchedule")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "unfit",
+    [
+        NEW,
+        UNNEEDED,
+        {"metadata": {"labels": SPOT}},
+        {"metadata": {"deletionTimestamp": "1970-01-02T00:00:00Z"}},
+        {"status": {"allocatable": {"memory": "1048575Ki"}}},
+        {"status": {"allocatable": {"cpu": "499m"}}},
+        tainted("ToBeDeletedByClusterAutoscaler"),
+        tainted("karpenter.sh/disrupted"),
+        tainted("node.kubernetes.io/disk-pressure"),
+    ],
+)
+def test_an_unfit_node_causes_no_growth_and_gets_no_directory(unfit):
+    model = KubernetesModel(a="")
+    resources = {"requests": {"memory": "512Mi"}, "limits": {"memory": "2Gi", "cpu": "250m"}}
+    change_pods(model, tolerations=[{"operator": "Exists"}], containers=[{"resources": resources}])
+    model.settle()
+    model.add_nodes(b="", c="")
+    merge(model.objects["/api/v1/nodes/b"], unfit)
+    model.objects["/api/v1/nodes/c"]["status"]["allocatable"] = {"memory": "1Gi", "cpu": "1e3"}
+    model.settle()
+    assert model.hosts() == ["a"]
+    model.add_nodes(d="")
+    model.settle()
+    assert model.hosts() == model.hosts("chunkserver") == ["a", "c", "d"]
+
+
+@pytest.mark.parametrize("in_use", [False, True])
+def test_only_a_cluster_in_use_waits_for_new_nodes_to_age(in_use):
+    model = KubernetesModel(a="")
+    if in_use:
+        model.settle()
+    model.add_nodes(b="", c="")
+    merge(model.objects["/api/v1/nodes/b"], NEW)
+    model.now += 1799
+    assert ("growAfterMinutes" in str(model.settle().warnings)) == in_use
+    assert len(model.hosts()) == (1 if in_use else 3)
+    model.now += 1
+    assert model.settle() == (True, [])
+
+
+def test_a_replacement_does_not_wait_for_its_node_to_age():
+    model = KubernetesModel(a="", b="", c="")
+    model.settle()
+    model.add_nodes(d="")
+    merge(model.objects["/api/v1/nodes/d"], NEW | UNNEEDED)
+    model.delete("/api/v1/nodes/c", *(p for p in model.objects if p.endswith("metadata-2")))
+    model.settle()
+    assert model.hosts() == ["a", "b", "d"]
+
+
+@pytest.mark.parametrize("selected", [False, True])
+def test_spot_nodes_are_used_if_selected_or_with_a_storage_class(selected):
+    model = KubernetesModel(a="", b="", c="")
+    for name in "abc":
+        model.objects[f"/api/v1/nodes/{name}"]["metadata"]["labels"] |= SPOT
+    assert "a is a spot node" in model.settle().warnings[0]
+    if selected:
+        change_pods(model, nodeSelector=SPOT)
+    else:
+        add_default_class(model, "network", "other", "2025")
+        model.delete(CLAIMS)
+    assert model.settle() == (True, [])
+
+
+@pytest.mark.parametrize("remedy", ["newer default", "claim template"])
+def test_no_pod_is_added_while_its_claim_would_be_a_dfs_volume(remedy):
+    model = KubernetesModel(a="")
+    model.settle()
+    add_default_class(model, "dfs", NAME, "2025")
+    model.add_nodes(b="", c="")
+    assert "own class dfs" in model.settle().warnings[0]
+    assert len(model.items(CLAIMS)) == 2
+    if remedy == "newer default":
+        add_default_class(model, "ssd", "other", "2026")
+    else:
+        model.storage_class, template = "ssd", {"spec": {"storageClassName": "ssd"}}
+        for role in PORTS:
+            model.objects[f"{SETS}/{role}"]["spec"]["volumeClaimTemplates"] = [template]
+    assert model.settle() == (True, [])
+    model.objects[f"{CLAIMS}/data-metadata-1"]["spec"]["storageClassName"] = "dfs"
+    assert "data-metadata-1 is a dfs volume" in model.settle().warnings[0]
+
+
+def test_disk_pressure_beside_a_host_directory_is_reported():
+    model = KubernetesModel(a="", b="", c="")
+    model.settle()
+    merge(model.objects["/api/v1/nodes/b"], tainted("node.kubernetes.io/disk-pressure"))
+    assert "kubelet's disk on b" in model.settle().warnings[0]

@@ -9,6 +9,7 @@ metadata:
   labels: {app.kubernetes.io/part-of: dfs}
 rules:
   - {apiGroups: [""], resources: [nodes, persistentvolumes], verbs: [list]}
+  - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [list]}
   {{- $hostDirectories := and .Values.hostPath (not (and .Values.metadata.storageClass .Values.chunkserver.storageClass)) }}
   {{- if $hostDirectories }}
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [create, patch]}
