@@ -13,6 +13,7 @@ import trio
 
 from dfs.admin.processes import bootstrap_cluster
 from dfs.admin.sharedfile import replace_file
+from dfs.base.clock import Clock, SystemClock
 from dfs.base.formatting import count
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
@@ -69,9 +70,9 @@ class SetupController:
         api: KubernetesApi,
         options: SetupOptions,
         bootstrap: Callable[[Files], None] = create_system_volume,
-        now: Callable[[], float] = time.time,  # noqa: TID251 - only the default
+        clock: Clock | None = None,
     ) -> None:
-        self._now = now
+        self._clock = clock or SystemClock()
         self._api, self._options, self._bootstrap = api, options, bootstrap
         self._store = IdentityStore(api, options.namespace, options.existing_secret)
         self._configmaps = collection(options.namespace, "configmaps")
@@ -109,8 +110,9 @@ class SetupController:
         _check_identity(identity, in_use, groups)
         self._store.ensure_metrics_token()
         warnings = []
+        now = self._clock.time_ns() / 1e9 if in_use else None  # an installation does not wait
         for group in groups:
-            warnings += group.storage_warnings() + group.grow(self._now() if in_use else None)
+            warnings += group.storage_warnings() + group.grow(now)
             if options.host_path:
                 warnings += group.provide_volumes(options.host_path)
             if group.replicas < COPIES:

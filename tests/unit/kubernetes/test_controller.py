@@ -54,6 +54,9 @@ class KubernetesModel(MemoryApi):
         for name, zone in zones.items():
             self.create("/api/v1/nodes", node(name, zone))
 
+    def time_ns(self):
+        return self.now * 10**9
+
     def install(self):
         for name in PORTS:
             metadata = {"name": name, "annotations": {WANTED: "3", GROW_AFTER: "30"}}
@@ -85,7 +88,7 @@ class KubernetesModel(MemoryApi):
 
     def controller(self, api=None, **options):
         options = SetupOptions("dfs", "zone", "/var/lib/dfs", **options)
-        return SetupController(api or self, options, self.bootstrapped.append, now=lambda: self.now)
+        return SetupController(api or self, options, self.bootstrapped.append, clock=self)
 
     def settle(self, **options):
         for _ in range(5):
