@@ -12,7 +12,7 @@ import trio
 
 from dfs.admin import machine
 from dfs.admin.invitations import LIFETIME, invitation_for
-from dfs.admin.join import serve_here
+from dfs.admin.join import complete_cluster, serve_here
 from dfs.admin.local import ClusterDir
 from dfs.admin.node_credentials import issue
 from dfs.auth.authority import FILE as AUTHORITY
@@ -74,6 +74,8 @@ async def found_cluster(nodes: list[ClusterNode], grow: bool = False) -> list[st
     await serve_here(cluster, node, credentials)
     authority.unlink(missing_ok=True)  # the node has it, and gives it to the others
     others = [other.name for other in cluster.nodes if other != node]
+    if not others:  # otherwise the last machine to join does it
+        await complete_cluster(cluster)
     return [
         f"dfs node join {name} {await invitation_for(etc.file, name, LIFETIME)}" for name in others
     ]

@@ -129,7 +129,7 @@ async def join_machine(
     await _replace_banned_credential(ClusterDir(machine.ETC), ref, newest, papers)
     await serve_here(newest, node, papers)
     if papers is not None:
-        await _complete(newest)
+        await complete_cluster(newest)
 
 
 async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredentials | None) -> None:
@@ -164,7 +164,7 @@ async def serve_here(newest: ClusterMap, node: ClusterNode, papers: NodeCredenti
     log.info(f"up: {node.name} ({', '.join(units)})")
 
 
-async def _complete(newest: ClusterMap) -> None:
+async def complete_cluster(newest: ClusterMap) -> None:
     """Create a new cluster's system volume if all its replicas run, or log the missing nodes."""
     async with endpoint(newest, ClusterDir(machine.ETC)) as rpc:
         replicas = newest.volume_replicas(SYSTEM_VOLUME)
