@@ -10,6 +10,7 @@ import inspect
 import os
 import random
 import re
+import subprocess
 import sys
 from pathlib import Path
 
@@ -110,6 +111,15 @@ def pytest_pyfunc_call(pyfuncitem):
     else:
         run_seeded(main)
     return True
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _release_mount_points(tmp_path_factory):
+    """Killed mounts leave protected directories, which pytest could never remove."""
+    yield
+    empty = ["find", tmp_path_factory.getbasetemp(), "-xdev", "-type", "d", "-empty"]
+    release = ["-exec", "chattr", "-f", "-i", "{}", "+"]
+    subprocess.run([*empty, *release], capture_output=True, check=False)
 
 
 @pytest.fixture

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from dfs.admin.mount_points import fstab_mount_points, try_to_protect
 from dfs.admin.sharedfile import replace_file
 from dfs.errors import ConfigError, DfsError
 from dfs.system.configfile import FILE as CONFIG
@@ -25,12 +26,14 @@ USER = "dfs"
 UNITS = Path("/etc/systemd/system")
 HELPERS = Path("/sbin")  # where mount(8) looks for them
 PROGRAMS = Path("/opt/dfs/.venv/bin")  # in the units as they are in the repository
+MOUNTS = Path("/mnt/dfs")
+TEMPLATES = Path(__file__).parent / "etc"
 LOST = "lost+found"  # all that a new file system has
 
 
 def template(name: str) -> str:
     """Return this release's template of a file for /etc."""
-    return (Path(__file__).parent / "etc" / name).read_text()
+    return (TEMPLATES / name).read_text()
 
 
 def check() -> None:
@@ -68,11 +71,9 @@ async def prepare(*, renew: bool = False) -> None:
     ours = Path(sys.executable).parent
     _make_places()
     _link_helpers(ours, renew=renew)
-    services = ("metadata@", "chunkserver@", "mount@", "mounts", "dashboard", "s3", "backup")
-    others = ("dfs-backup.timer", "dfs-daemons.target")
     units = {
         UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()
-        for name in (*(f"dfs-{service}.service" for service in services), *others)
+        for name in sorted(file.name for file in TEMPLATES.glob("dfs-*"))
     }
     stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
     if stale:
@@ -83,6 +84,16 @@ async def prepare(*, renew: bool = False) -> None:
             unit.chmod(0o644)
             log.info(f"wrote {unit}")
         await call("systemctl", "daemon-reload")
+    if stale or renew:
+        await call("systemctl", "enable", "--now", "--no-block", "--quiet", "dfs-shutdown.service")
+        _protect_mount_points()
+
+
+def _protect_mount_points() -> None:
+    """Protect the mounts of the next boot, which may be running unprotected or never have run."""
+    enabled = UNITS.glob("*.wants/dfs-mount@?*.service")
+    for path in (*(MOUNTS / u.stem.partition("@")[2] for u in enabled), *fstab_mount_points()):
+        try_to_protect(path)
 
 
 def _make_places() -> None:

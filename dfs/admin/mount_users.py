@@ -52,17 +52,23 @@ def users(mount: MountEntry) -> list[str]:
         for other in mounts()
         if other.parent == mount.number != other.number
     ]
-    ours = _namespace("self")
-    for pid in pids():
-        if pid != os.getpid():  # our own references are inherited from a process that is listed
-            how = _use(pid, mount, same_ns=_namespace(pid) == ours)
-            if how is not None:
-                found.append(f"process {describe_process(pid)} {how}")
+    found += [f"process {describe_process(p)} {how}" for p, how in using_processes(mount).items()]
     for device in Path("/sys/block").glob("loop*/loop/backing_file"):
         file = _read(device).removesuffix(b"\n")
         if _within(os.fsdecode(file), mount.point):
             found.append(f"/dev/{device.parts[3]} is a loop device of {os.fsdecode(file)}")
     return found
+
+
+def using_processes(mount: MountEntry) -> dict[int, str]:
+    """Return the processes that use a mount, each with a phrase that says how."""
+    ours = _namespace("self")
+    return {
+        pid: how
+        for pid in pids()
+        if pid != os.getpid()  # our own references are inherited from a process that is listed
+        and (how := _use(pid, mount, same_ns=_namespace(pid) == ours))
+    }
 
 
 def summarize(found: list[str]) -> str:

@@ -42,6 +42,7 @@ SECTIONS = {
         "volume": ("volumes.volume_cmd", "Create, clone, configure, list and delete volumes."),
         "mount": ("volumes.mount_cmd", "Mount a volume on a directory."),
         "umount": ("volumes.mount_cmd", "Unmount a volume."),
+        "mount-point": ("volumes.mount_point_cmd", "Protect an unmounted directory from writes."),
         "warmup": ("volumes.warmup_cmd", "Load files into the disk cache of this machine."),
         "s3": ("servers.s3_cmd", "Serve volumes as S3 buckets."),
     },

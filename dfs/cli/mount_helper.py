@@ -10,19 +10,31 @@ import io
 import os
 import re
 import sys
+import time
 from pathlib import Path
 
 import click
 
 from dfs.admin.fstab import to_flags
+from dfs.admin.mount_points import fstab_mount_points, try_to_protect
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
 from dfs.cli.volumes.mount_cmd import mount
 from dfs.errors import InvalidArgument
 from dfs.system.interrupt import QuietInterrupt
+from dfs.system.mountinfo import canonical, mounts_at
+from dfs.system.shutdown_phase import (
+    POLL,
+    ShutdownPhase,
+    control_group,
+    current_phase,
+    is_shutting_down,
+    systemctl,
+)
 
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another
+DAEMONS = Path("/etc/systemd/system/dfs-daemons.target")
 PLAIN = re.compile(r"[A-Za-z0-9._:/-]+")  # sources that /proc/mounts shows unescaped
 
 
@@ -43,6 +55,9 @@ def umount_main(argv: list[str] | None = None) -> None:
 def _mount(argv: list[str]) -> int:
     try:
         (spec, where), flags, options = _parse(argv, 2)
+        # This comes first, because a mistake in the options also leaves the directory unmounted.
+        if "f" not in flags and _is_permanent(Path(where)):
+            try_to_protect(Path(where))
         options += [name for flag, name in (("r", "ro"), ("w", "rw")) if flag in flags]
         arguments = _arguments(options, sloppy="s" in flags)
     except InvalidArgument as e:
@@ -60,7 +75,18 @@ def _mount(argv: list[str]) -> int:
         arguments.append(f"--source={spec}")
     if not any(a.startswith("--cluster=") for a in arguments) and "DFS_CLUSTER" not in os.environ:
         arguments.append(f"--cluster={CLUSTER}")
+    if _is_run_by_systemd() and DAEMONS.exists():
+        systemctl("start", DAEMONS.name)  # waits for the daemons that are starting, and starts none
     return _run(["mount", *arguments, "--", spec, where], verbose="v" in flags)
+
+
+def _is_run_by_systemd() -> bool:
+    return control_group().suffix == ".mount"
+
+
+def _is_permanent(where: Path) -> bool:
+    """Whether a directory is configured as a mount point, as opposed to being used once."""
+    return os.geteuid() == 0 and (_is_run_by_systemd() or canonical(where) in fstab_mount_points())
 
 
 def _umount(argv: list[str]) -> int:
@@ -69,6 +95,11 @@ def _umount(argv: list[str]) -> int:
     except InvalidArgument as e:
         sys.stderr.write(f"umount.dfs: {printable(str(e))}\n")
         return USAGE
+    if _is_run_by_systemd() and is_shutting_down():  # see `dfs.admin.shutdown`
+        while current_phase() not in (ShutdownPhase.DONE, ShutdownPhase.ABSENT):
+            time.sleep(POLL)
+        if not mounts_at(canonical(Path(where))):
+            return DONE
     if "f" in flags:  # a forced unmount must not wait for the mount process
         os.execvp("umount", ["umount", "-i", "-c", "-f", *["-l"][: "l" in flags], where])  # noqa: S606, S607 - it called us
     return _run(["umount", *["--lazy"][: "l" in flags], "--", where], verbose="v" in flags)

@@ -22,10 +22,12 @@ from dfs.s3.metrics import GatewayMetrics
 from dfs.s3.settings import GatewaySettings
 from dfs.s3.volumes import CLIENT_NAME, GatewayVolumes
 from dfs.system import allocator, python_gc, systemd
+from dfs.system.shutdown_phase import ShutdownPhase, current_phase
 
 log = logging.getLogger(__name__)
 
 DRAIN_TIMEOUT = 20.0  # seconds for running requests; Kubernetes kills a pod after 30
+SHUTDOWN_DRAIN_TIMEOUT = 120.0  # when the machine shuts down, and no new gateway waits for the port
 CLOSE_TIMEOUT = 5.0  # seconds for the sessions
 
 
@@ -62,7 +64,9 @@ async def serving(file: Path, settings: GatewaySettings) -> AsyncIterator[str]:
             systemd.notify(systemd.STOPPING)
             log.info("stopping; requests in progress: %d", len(connections.admitted))
             connections.drain()
-            requests.cancel_scope.deadline = trio.current_time() + DRAIN_TIMEOUT
+            at_shutdown = current_phase() == ShutdownPhase.DONE
+            timeout = SHUTDOWN_DRAIN_TIMEOUT if at_shutdown else DRAIN_TIMEOUT
+            requests.cancel_scope.deadline = trio.current_time() + timeout
         volumes.close()
         sessions.cancel_scope.deadline = trio.current_time() + CLOSE_TIMEOUT
 

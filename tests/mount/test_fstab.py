@@ -95,8 +95,11 @@ def test_fstab_mounts_volumes_and_umount_waits_for_their_data(cluster, machine, 
 
     machine.run("sh", "-c", f"echo text > {whole}/sub/file")
     assert machine.run("cat", part / "file") == "text"
+    machine.run(sys.executable, "-m", "dfs.cli.main", "mount-point", "release", part)
     machine.run("umount", part)
     machine.run("umount", whole)
+    part.rmdir()
+    assert "not permitted" in machine.run("touch", whole / "local", status=1)
     assert cluster.dfs("cat", "v:/sub/file").stdout == "text\n"
     for pid in (cluster.dir / "run").glob("mount*.pid"):
         # Everything is committed; init only has to reap the process.

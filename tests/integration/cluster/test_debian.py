@@ -94,7 +94,7 @@ def test_a_shutdown_commits_dirty_data_before_the_daemons_stop(tmp_path):
     with Machines(tmp_path, ["node1"]) as machines:
         one = machines["node1"]
         one.sh(f"dfs cluster init --machines {one.address}")
-        one.sh("dfs cluster bootstrap --wait 100; dfs volume create photos")
+        one.sh("dfs volume create photos")
         one.sh("echo DFS_MOUNT_OPTIONS=--exclusive > /etc/dfs/mount-photos.env")
         one.sh("systemctl start dfs-mount@photos")
         # The kernel holds the write, because nothing closes a descriptor of the file.
@@ -103,6 +103,7 @@ def test_a_shutdown_commits_dirty_data_before_the_daemons_stop(tmp_path):
         with one.begin(f'python3 -c "{write}; {wait}" &') as writer:
             assert writer.stdout.readline() == "written\n"
         one.sh("systemctl poweroff", timeout=300)
+        assert "not permitted" in one.sh("touch /mnt/dfs/photos/local", check=False).stderr
         one.sh("systemctl start dfs-metadata@node1 dfs-chunkserver@node1")
         wait_until(lambda: healthy(one), 120, "the node has restarted")
         assert one.sh("dfs cat photos:/a") == "unsynced"

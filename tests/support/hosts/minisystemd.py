@@ -28,7 +28,7 @@ def read(name):
     for line in text.splitlines():
         key, equals, value = line.partition("=")
         if equals and not line.startswith("#"):
-            service[key] = f"{service[key]} {value}" if key in service else value
+            service[key] = f"{service[key]}\n{value}" if key in service else value
     return service
 
 
@@ -60,8 +60,8 @@ def start(name):
         return 0
     service = read(name)
     env = environment(service)
-    if before := service.get("ExecStartPre"):
-        subprocess.run(arguments(before, env), env=env, check=True)
+    for before in service.get("ExecStartPre", "").splitlines():
+        subprocess.run(arguments(before.removeprefix("-/bin/"), env), env=env, check=True)
     notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     address = STATE / f"{name}.notify"
     address.unlink(missing_ok=True)
@@ -136,8 +136,8 @@ def poweroff():
 
 
 def main(command, *names):
-    names = [name for name in names if name != "--now"]
-    if command == "daemon-reload":
+    names = [name for name in names if not name.startswith("--")]
+    if command == "daemon-reload" or names == ["dfs-shutdown.service"]:  # that needs real jobs
         return 0
     if command == "poweroff":
         return poweroff()

@@ -63,6 +63,7 @@ def machine(tmp_path, monkeypatch):
         (programs / name).write_text(f'#!/bin/sh\necho "{name} $*" >> {tmp_path}/called\n')
         (programs / name).chmod(0o755)
     monkeypatch.setenv("PATH", f"{programs}:/usr/bin:/bin")
+    monkeypatch.setenv("LIBMOUNT_FSTAB", str(tmp_path / "fstab"))
     places = {"ETC": "etc", "DATA": "lib", "UNITS": "units", "HELPERS": "sbin"}
     for name, place in places.items():
         monkeypatch.setattr(here, name, tmp_path / place)
@@ -85,9 +86,10 @@ def test_a_machine_becomes_a_node(cluster, machine):
         os.umask(before)
     assert result.exit_code == 0, result.exception
     assert result.stdout.endswith("up: far (dfs-metadata@far, dfs-chunkserver@far)\n")
-    tried, loaded, formatted, started = machine.called.read_text().splitlines()
+    tried, loaded, armed, formatted, started = machine.called.read_text().splitlines()
     assert tried.endswith("-c import dfs")
     assert loaded == "systemctl daemon-reload"
+    assert armed == "systemctl enable --now --no-block --quiet dfs-shutdown.service"
     assert formatted.startswith("runuser -u root -- ")
     assert "node format --new --name far" in formatted
     assert formatted.endswith(f"--cluster-map {machine.etc}/map --data {machine.lib}/far")
@@ -202,6 +204,17 @@ def test_custom_units_are_kept_unless_renewal_is_requested(machine, monkeypatch)
     machine.called.unlink()
     trio.run(here.prepare)
     assert "systemctl" not in machine.called.read_text(), "nothing has changed"
+
+
+def test_setup_protects_the_mount_points_of_the_next_boot(machine, monkeypatch, tmp_path):
+    protected = []
+    monkeypatch.setattr(here, "try_to_protect", protected.append)
+    (here.UNITS / "multi-user.target.wants").mkdir(parents=True)
+    (here.UNITS / "multi-user.target.wants/dfs-mount@my.photos.service").touch()
+    entries = ("v /a\\040b dfs _netdev", "v /by-user dfs noauto,user", "/dev/x /disk ext4 defaults")
+    (tmp_path / "fstab").write_text("".join(f"{entry} 0 0\n" for entry in entries))
+    assert CliRunner().invoke(cli, ["node", "setup"]).exit_code == 0
+    assert list(map(str, protected)) == ["/mnt/dfs/my.photos", "/a b"]
 
 
 def test_only_a_new_directory_or_an_empty_disk_is_chowned_to_the_daemons(machine, monkeypatch):

@@ -81,3 +81,24 @@ def test_exit_statuses_are_those_of_mount(called):
         assert ends(mount_main, "v", "/m") == expected
         assert ends(umount_main, "/m", "-l") == expected
     assert called[1] == ["umount", "--lazy", "--", "/m"]
+
+
+def test_only_entries_of_fstab_are_protected_even_if_they_are_wrong(called, monkeypatch, tmp_path):
+    protected = []
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(mount_helper, "try_to_protect", lambda path: protected.append(str(path)))
+    monkeypatch.setenv("LIBMOUNT_FSTAB", str(tmp_path / "fstab"))
+    (tmp_path / "fstab").write_text("v /m dfs nofail,exclusiv 0 0\n")
+    assert ends(mount_main, "v", "/once") == ends(mount_main, "v", "/m", "-f") == 0
+    assert ends(mount_main, "v", "/m", "-o", "exclusiv") == USAGE
+    assert protected == ["/m"]
+
+
+def test_systemd_does_not_unmount_before_the_programs_have_stopped(called, monkeypatch):
+    phases = ["armed", "programs", "mounts", "done"]
+    monkeypatch.setattr(mount_helper, "POLL", 0)
+    monkeypatch.setattr(mount_helper, "_is_run_by_systemd", lambda: True)
+    monkeypatch.setattr(mount_helper, "is_shutting_down", lambda: True)
+    monkeypatch.setattr(mount_helper, "current_phase", lambda: phases.pop(0))
+    assert ends(umount_main, "/m") == 0
+    assert phases == called == []

@@ -12,6 +12,7 @@ from dfs.daemon.datadir import DIRECTORIES, PROGRAMS
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 UNITS = sorted((DEPLOY / "systemd").glob("*.service"))
+HOOKS = [DEPLOY / f"systemd/dfs-{name}.service" for name in ("credential", "shutdown")]
 SCRIPTS = sorted(DEPLOY.glob("*.sh"))
 
 
@@ -22,7 +23,7 @@ def read(path):
     return unit
 
 
-@pytest.mark.parametrize("path", UNITS, ids=lambda p: p.name)
+@pytest.mark.parametrize("path", sorted({*UNITS} - {*HOOKS}), ids=lambda p: p.name)
 def test_units_start_our_programs(path):
     unit = read(path)
     start = unit["Service"]["ExecStart"].split()
@@ -33,6 +34,16 @@ def test_units_start_our_programs(path):
     else:
         assert unit["Service"]["Restart"] == "on-failure"
         assert unit["Install"]["WantedBy"] == "multi-user.target"
+
+
+def test_every_unit_with_a_copy_of_the_credential_restarts_when_it_changes():
+    copying = {path.name: read(path) for path in UNITS if "LoadCredential" in read(path)["Service"]}
+    restart = read(DEPLOY / "systemd/dfs-credential.service")["Service"]["ExecStart"]
+    assert set(restart.partition("try-restart")[2].split()) == set(copying)
+    watched = read(DEPLOY / "systemd/dfs-credential.path")["Path"]["PathChanged"]
+    for unit in copying.values():
+        assert unit["Service"]["LoadCredential"].endswith(f":{watched}")
+        assert "dfs-credential.path" in unit["Unit"]["Wants"].split()
 
 
 @pytest.mark.parametrize("role", PROGRAMS)
@@ -54,7 +65,7 @@ def verify(directory, edit=lambda text: text):
     for path in UNITS:
         text = path.read_text().replace("/opt/dfs/.venv/bin/python", "/usr/bin/env")
         text = text.replace("/opt/dfs/.venv/bin/dfs", "/usr/bin/env")
-        assert "/usr/bin/env" in text
+        assert "/opt/dfs/.venv" not in text
         instance = directory / path.name.replace("@", "@x")
         instance.write_text(edit(text))
         paths.append(instance)

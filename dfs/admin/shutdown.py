@@ -1,0 +1,150 @@
+"""The stop command of dfs-shutdown.service, which makes mounts outlive the programs that write.
+
+systemd stops units in parallel unless they are ordered, and most programs declare no order with a
+mount. Open files do not identify the writers either, because a program may open its file only after
+SIGTERM. This command therefore waits until systemd has nothing else left that it can stop.
+
+The daemons, the network, the gateway and the mount services are ordered before the unit, so they
+keep running meanwhile. Other mounts wait by themselves (`dfs.system.shutdown_phase`): the mount
+process puts off SIGTERM, and the helper of umount(8) puts off the unmount of an fstab entry.
+"""
+
+import contextlib
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from dfs.admin.mount_users import describe_process, pids, using_processes
+from dfs.admin.mounts import mount_point
+from dfs.system.command_line import command_line
+from dfs.system.mountinfo import KIND, mounts
+from dfs.system.shutdown_phase import (
+    LINK,
+    POLL,
+    ShutdownPhase,
+    control_group,
+    is_shutting_down,
+    publish_phase,
+    systemctl,
+)
+
+log = logging.getLogger(__name__)
+
+UNIT = "dfs-shutdown.service"
+MOUNT_SERVICES = ("dfs-mount@", "dfs-mounts.")  # they end their own mounts afterwards
+HIERARCHIES = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
+# Seconds. Their sum is below the unit's TimeoutStopSec.
+UNITS_TIMEOUT, PROCESSES_TIMEOUT, MOUNTS_TIMEOUT = 1200.0, 90.0, 130.0
+
+
+def main() -> None:
+    """Wait for the programs and end the mounts, if the machine is shutting down."""
+    if not is_shutting_down():
+        publish_phase(ShutdownPhase.ABSENT)
+        return
+    publish_phase(ShutdownPhase.PROGRAMS)
+    try:
+        _adopt(_with_descendants(_unmanaged_mounts()))
+        wait_for_units()
+        _terminate(_remaining_users(), PROCESSES_TIMEOUT)
+    finally:
+        publish_phase(ShutdownPhase.MOUNTS)
+        _terminate(_unmanaged_mounts(), MOUNTS_TIMEOUT)
+        publish_phase(ShutdownPhase.DONE)
+
+
+def _stop_jobs() -> dict[str, str]:
+    """Return the state, `running` or `waiting`, of each unit that systemd has yet to stop."""
+    rows = map(str.split, systemctl("list-jobs", "--no-legend", "--full").splitlines())
+    return {row[1]: row[3] for row in rows if row[2:3] == ["stop"]}
+
+
+def wait_for_units() -> None:
+    """Wait until no other service or session is stopping, and none is about to."""
+    previous: dict[str, str] = {}
+
+    def pending() -> list[str]:
+        nonlocal previous
+        jobs = _stop_jobs()
+        # No job runs between the end of one and the start of the next. A list without this unit
+        # means that systemd has not answered.
+        settled, previous = jobs == previous and UNIT in jobs, jobs
+        running = [
+            unit
+            for unit, state in jobs.items()
+            if state == "running" and unit != UNIT and unit.endswith((".service", ".scope"))
+        ]
+        return running or ([] if settled else ["systemd"])
+
+    _wait(pending, UNITS_TIMEOUT)
+
+
+def _mount_processes() -> list[int]:
+    return [pid for pid in pids() if mount_point(pid) is not None]
+
+
+def _unmanaged_mounts() -> list[int]:
+    """Return the mount processes that neither a dfs service nor a container engine will end."""
+    services = {unit for unit in _stop_jobs() if unit.startswith(MOUNT_SERVICES)}
+    return [
+        pid
+        for pid in _mount_processes()
+        if control_group(pid).name not in services and os.path.lexists(f"/proc/{pid}/root{LINK}")
+    ]
+
+
+def _with_descendants(parents: Iterable[int]) -> list[int]:
+    found = list(parents)
+    for pid in found:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has exited
+            for task in Path(f"/proc/{pid}/task").iterdir():
+                found.extend(map(int, (task / "children").read_text().split()))
+    return found
+
+
+def _adopt(processes: list[int]) -> None:
+    """Move processes into this unit, so that their sessions neither wait for them nor kill them."""
+    files = [Path(f"{root}{control_group()}/cgroup.procs") for root in HIERARCHIES]
+    for file in filter(Path.exists, files):
+        for pid in processes:
+            try:
+                file.write_text(str(pid))
+            except OSError as e:
+                log.warning("cannot move process %d to %s: %s", pid, file.parent, e.strerror)
+
+
+def _remaining_users() -> set[int]:
+    """Return the processes that use a mount and have outlived their unit, as cron jobs do."""
+    found = {pid for mount in mounts() if mount.kind == KIND for pid in using_processes(mount)}
+    found -= {1, *_with_descendants(_mount_processes())}
+    jobs = _stop_jobs()
+    return {pid for pid in found if control_group(pid).name not in jobs}
+
+
+def _terminate(processes: Iterable[int], timeout: float) -> None:
+    names = {pid: f"process {describe_process(pid)}" for pid in processes}
+    for pid in names:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+            os.kill(pid, signal.SIGCONT)
+    _wait(lambda: [name for pid, name in names.items() if any(command_line(pid))], timeout)
+
+
+def _wait(pending: Callable[[], list[str]], timeout: float) -> None:
+    end, reported = time.monotonic() + timeout, ""
+    while names := ", ".join(pending()):
+        if time.monotonic() > end:
+            log.error("gave up waiting for %s after %g s: writes may be lost", names, timeout)
+            return
+        if names != reported:
+            log.info("waiting for %s", names)
+            reported = names
+        time.sleep(POLL)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(message)s")
+    main()
