@@ -7,6 +7,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
 
+import trio
+
 from dfs.client.backup.stores import TIMEOUT, StoreListing, run_blocking
 from dfs.errors import (
     AlreadyExists,
@@ -24,6 +26,7 @@ T = TypeVar("T")
 SCHEME = "s3://"
 INSTANCE_CREDENTIALS = "DFS_S3_INSTANCE_CREDENTIALS"
 RETRIES = 8  # with exponential backoff, after a server or connection error
+FIRST_BACKOFF = 0.1  # seconds after a conflict with an upload in progress; doubled each time
 _URL = re.compile(r"s3://([A-Za-z0-9][\w.-]*)((?:/(?!\.\.?(?:/|$))[\w.=+-]+)*)/*", re.ASCII)
 _ENDPOINT = re.compile(r"(?ai)https?://(?:[\w.-]+|\[[\da-f:]+])(?::(\d{1,5}))?(?:/[\w./-]*)?")
 _IN_HEADERS = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
@@ -78,9 +81,29 @@ class BucketStore:
         """Do nothing, because a bucket has no real folders."""
 
     async def put(self, name: str, data: bytes, *, exclusive: bool = False) -> None:
-        """See `ObjectStore`. With `exclusive`, an existing object raises `AlreadyExists`."""
+        """See `ObjectStore`. With `exclusive`, a different object raises `AlreadyExists`."""
         put = partial(self._bucket.put, name, data, use_multipart=False)
-        await self._run(name, partial(put, mode="create") if exclusive else put)
+        if not exclusive:
+            await self._run(name, put)
+            return
+        # obstore repeats a request whose reply was lost, and the first attempt then causes the
+        # refusal. That attempt may also still be in progress, and may yet fail.
+        for attempt in range(RETRIES):
+            try:
+                await self._run(name, partial(put, mode="create"))
+            except AlreadyExists:
+                try:
+                    stored = await self.get(name)
+                except NotFound:
+                    await trio.sleep(FIRST_BACKOFF * 2**attempt)
+                    continue
+                if stored != data:
+                    raise
+            return
+        raise StoreFailed(
+            f"{self.location}/{name}: {self._server} is still busy with an earlier upload of this"
+            " object; repeat the command"
+        )
 
     async def get(self, name: str) -> bytes:
         """See `ObjectStore`."""
@@ -123,7 +146,15 @@ class BucketStore:
         if code == "NoSuchBucket":
             return ConfigError(f"{self.location}: {self._server} has no such bucket; create it")
         if code in ("PreconditionFailed", "ConditionalRequestConflict"):
-            return AlreadyExists(f"another program has written {where}: choose another prefix")
+            return AlreadyExists(
+                f"another upload has written {where}: if that was an interrupted attempt of this"
+                " command, repeat the command; otherwise choose another prefix"
+            )
+        if code == "NotImplemented":
+            return StoreFailed(
+                f"{where}: {self._server} replied {code}: {reply[2] or 'no details'}; if it lacks"
+                " the conditional writes that `dfs send` needs, use `dfs backup`"
+            )
         if code in _REFUSALS:
             return Forbidden(
                 f"{where}: {self._server} refused access ({code}); check AWS_ACCESS_KEY_ID,"
