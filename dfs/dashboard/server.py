@@ -30,12 +30,13 @@ async def run(
                 "running a dashboard requires operator access: to use one that is running, get a"
                 " link with `dfs dashboard login`"
             )
-        log_in = "run `dfs dashboard login` if a dashboard is running there"
-        listeners = await listen("the dashboard", settings.host, settings.port, log_in)
-        settings = replace(settings, port=listeners[0].socket.getsockname()[1])
         python_gc.freeze_startup_objects()
         monitor = ClusterMonitor(cluster, file)
         feed = ReportFeed(monitor, LoadMeter(cluster), cluster.clock, await monitor.poll())
+        # The first poll can take a minute, and an open port tells probes that requests are served.
+        log_in = "run `dfs dashboard login` if a dashboard is running there"
+        listeners = await listen("the dashboard", settings.host, settings.port, log_in)
+        settings = replace(settings, port=listeners[0].socket.getsockname()[1])
         logins = DashboardLogins(cluster)
         app = DashboardApp(cluster, settings, feed, logins)
         nursery.start_soon(feed.run)
