@@ -22,6 +22,7 @@ from dfs.client.filesystem import Caller, FileSystem
 from dfs.client.history.browsing import BrowsingFileSystem
 from dfs.client.outages import DEADLINE
 from dfs.daemon.metrics import MetricsServer
+from dfs.daemon.metrics_socket import offer_metrics
 from dfs.errors import ConfigError, DfsError, FsError, leaves
 from dfs.fuse.cache.coherence import KernelCache
 from dfs.fuse.handlers.operations import Operations
@@ -79,6 +80,7 @@ class MountOptions:
     allow_other: bool = True  # only has an effect for root
     transport: str = field(default_factory=default_transport)  # "kernel" or "pyfuse3"
     metrics: tuple[str, int] | None = None  # host and port of the metrics endpoint
+    metrics_socket: str = ""  # the path at which the mount service collects the metrics
 
     def fuse_options(self) -> set[str]:
         """Return the options for libfuse, which would refuse `max_read` in this combination."""
@@ -294,11 +296,11 @@ async def serve(
             nursery.start_soon(_report_ready, fs, options, ready, tuned)
             if options.exclusive:
                 nursery.start_soon(_until_lost, fs, transport)
+            fill = partial(measure, fs, transport, cache, disk_cache=disk_cache)
+            if path := options.metrics_socket:
+                nursery.start_soon(offer_metrics, Path(path), fs.session.volume.hex(), fill)
             if options.metrics is not None:
-                server = MetricsServer(
-                    partial(measure, fs, transport, cache, disk_cache=disk_cache),
-                    partial(_health_problem, fs),
-                )
+                server = MetricsServer(fill, partial(_health_problem, fs))
                 await nursery.start(server.run, *options.metrics)
                 log.info("metrics at http://%s/metrics", server.address)
             if recovery is not None:

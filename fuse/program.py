@@ -23,6 +23,7 @@ from dfs.client.opening import open_volume
 from dfs.client.outages import OUTAGE_ERRORS
 from dfs.client.session.session import DEADLINE
 from dfs.daemon.metrics import parse_listen
+from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DfsError, VolumeDeleted, leaves, to_wire
 from dfs.fuse.memory.governor import memory_governor, prepare_for_budget
 from dfs.fuse.mount import MountOptions, serve
@@ -154,6 +155,7 @@ async def mount(
         group=arguments.gid,
         transport=KERNEL if arguments.survive else arguments.transport,
         metrics=parse_listen(arguments.metrics) if arguments.metrics else None,
+        metrics_socket=os.environ.get(SOCKET_VARIABLE, ""),
         anonymous=Caller(*parse_anonymous(arguments.anon)) if arguments.root_squash else None,
     )
     if conflict := find_conflict(vars(arguments)):

@@ -12,7 +12,7 @@ the event loop hangs, the request gets no response.
 import os
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -91,6 +91,12 @@ class MetricsPage:
             if isinstance(value, int | float):
                 suffix = "_total" if kind == COUNTER else ""
                 self._add(kind, name, text, [(suffix, value)], labels)
+
+    def include(self, families: Mapping[str, MetricFamily], labels: dict[str, str]) -> None:
+        """Add the metrics of another process, with `labels` that tell them from the others."""
+        for name, (kind, text, samples) in families.items():
+            family = self.families.setdefault(name, MetricFamily(kind, text, []))
+            family.samples.extend((suffix, own | labels, value) for suffix, own, value in samples)
 
     def workers(self, workers: Iterable[ListedWorker]) -> None:
         """Add the metrics of the background workers."""
@@ -204,10 +210,12 @@ def parse_listen(text: str) -> tuple[str, int]:
 class MetricsServer:
     """Serves `/metrics` and `/healthz`.  `address` is set once the server listens."""
 
-    def __init__(self, fill: Callable[[MetricsPage], None], health: Callable[[], str]) -> None:
+    def __init__(
+        self, fill: Callable[[MetricsPage], Awaitable[None] | None], health: Callable[[], str]
+    ) -> None:
         """`fill` adds the current metrics to a page; `health` returns a problem or "".
 
-        Both run in the event loop and must be quick.
+        Both run in the event loop and must not block it.  `fill` may be an async function.
         """
         self._fill = fill
         self._health = health
@@ -241,7 +249,8 @@ class MetricsServer:
             return 405, PLAIN_TEXT, b"only GET\n"
         if request.path == "/metrics":
             page = MetricsPage()
-            self._fill(page)
+            if isinstance(filling := self._fill(page), Awaitable):
+                await filling
             body, content_type = await trio.to_thread.run_sync(
                 render, page.families, limiter=self._thread, abandon_on_cancel=True
             )

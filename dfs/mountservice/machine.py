@@ -27,6 +27,7 @@ from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
 from dfs.admin.unmount import is_hard, unmount
+from dfs.daemon.metrics_socket import SOCKET_VARIABLE
 from dfs.errors import ConfigError, DeadlineExceeded, DfsError, InUse
 from dfs.mountservice.containers import ContainerMounts
 from dfs.mountservice.forking import ForkServerClient
@@ -44,6 +45,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 CREDENTIAL, KEY = ".dfs", ".key"  # suffixes of the files with secrets
 DEVICE = ".device"  # suffix of the file with the device number of the last mount
+METRICS = ".metrics"  # suffix of the socket at which the mount process offers its metrics
 SURVEY_INTERVAL = 3.0  # seconds between scans for the nested mounts of containers
 PROBE_TIMEOUT = 5.0  # seconds for a mount to answer statfs
 EXIT_TIMEOUT = 60.0  # seconds for a mount process to commit and exit
@@ -184,7 +186,7 @@ class LocalMountBackend:
                     place=self._runtime_dir,
                     timeout=timeout,
                     launch=self._fork_server.launch,
-                    variables=self._key(target) | budget_variables(self._secrets),
+                    variables=self._variables(target),
                 )
             except BaseException:
                 self._clear(where)
@@ -231,7 +233,7 @@ class LocalMountBackend:
                 arguments,
                 place=self._runtime_dir,
                 timeout=TAKEOVER_TIMEOUT,
-                variables=self._key(target) | budget_variables(self._secrets),
+                variables=self._variables(target),
                 launch=partial(self._fork_server.launch, take_over=True),
                 replacing=process,
             )
@@ -270,6 +272,14 @@ class LocalMountBackend:
         arguments += [f"--folder={folder}"] if folder not in ("", "/") else []
         own = self._secret(target)
         return own if own.exists() else self.cluster_file(mount.cluster), volume, arguments
+
+    def metrics_socket(self, target: str) -> Path:
+        """Return the socket of a target's mount process, which is the same in every container."""
+        return self._secret(target, METRICS)
+
+    def _variables(self, target: str) -> dict[str, str]:
+        metrics = {SOCKET_VARIABLE: str(self.metrics_socket(target))}
+        return self._key(target) | budget_variables(self._secrets) | metrics
 
     def _key(self, target: str) -> dict[str, str]:
         """Return the environment variables that give the mount process its key, if it has one."""
@@ -397,7 +407,7 @@ class LocalMountBackend:
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""
-        for kind in (CREDENTIAL, KEY, DEVICE):
+        for kind in (CREDENTIAL, KEY, DEVICE, METRICS):
             self._secret(target, kind).unlink(missing_ok=True)
 
     def _secret(self, target: str, kind: str = CREDENTIAL) -> Path:

@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import fields, replace
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -45,6 +45,13 @@ class MountBackend(Protocol):
     def forget_secret(self, target: str) -> None: ...  # noqa: D102 - see the implementation
 
 
+class MountCondition(NamedTuple):
+    """What the manager has observed of one mount."""
+
+    problem: str  # "" if it answered the last probe
+    died: float  # Unix time at which it was last found dead, or 0
+
+
 class MountManager:
     """Attaches and detaches the mounts of a machine, and restores those that die."""
 
@@ -65,6 +72,7 @@ class MountManager:
         self._clock = clock
         self._locks: dict[str, trio.Lock] = {}
         self._problems: dict[str, str] = {}  # by target
+        self._died: dict[str, float] = {}
         self._processes: dict[str, ProcessHandle] = {}
         self._watches: dict[str, trio.CancelScope] = {}
         self._inherited: set[str] = set()  # targets that the previous service may be mounting
@@ -92,6 +100,13 @@ class MountManager:
             )
             for target, entry in sorted(self._mount_list.entries.items())
         ]
+
+    def conditions(self) -> dict[str, MountCondition]:
+        """Return the condition of each mount by its resolved target."""
+        return {
+            target: MountCondition(self._problems.get(target, ""), self._died.get(target, 0))
+            for target in self._watches
+        }
 
     async def attach(self, mount: MountRequest, wait: float) -> None:
         """Mount a volume; see `dfs.mountservice.client.MountService.attach`."""
@@ -185,6 +200,7 @@ class MountManager:
         self._mount_list.remove(target)
         self._backend.forget_secret(target)
         self._problems.pop(target, None)
+        self._died.pop(target, None)
         self._processes.pop(target, None)
         self._inherited.discard(target)
         if target in self._watches:
@@ -216,6 +232,8 @@ class MountManager:
         """Mount if necessary, and wait until `end` for a response.  The caller holds the lock."""
         while problem := await self._backend.probe(target):
             if problem in (GONE, DEAD) and not await self._is_starting(target):
+                if target in self._watches:  # otherwise this is its first start
+                    self._died[target] = self._clock.time_ns() / 1e9
                 known = self._problems.get(target)
                 self._problems[target] = known or f"{problem}; it is being mounted"
                 left = max(POLL, end - trio.current_time())

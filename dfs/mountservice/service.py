@@ -12,12 +12,14 @@ import trio
 
 from dfs.admin.local import ClusterDir, locked
 from dfs.base.clock import SystemClock
-from dfs.errors import DfsError, InvalidArgument
+from dfs.daemon.metrics import MetricsServer
+from dfs.errors import ConfigError, DfsError, InvalidArgument
 from dfs.mountservice.docker import DockerBackend, DockerPlugin, DockerVolumeList
 from dfs.mountservice.dockervolume import create, delete
 from dfs.mountservice.machine import LocalMountBackend
 from dfs.mountservice.manager import MountManager
 from dfs.mountservice.memory import start_budget
+from dfs.mountservice.metrics import MountMetrics
 from dfs.mountservice.mount import MountRequest
 from dfs.mountservice.mount_list import MountList
 from dfs.mountservice.mount_logs import MountLogRelay
@@ -102,12 +104,14 @@ def run(
     container: int | None = None,
     memory: int | None = None,
     flags: Sequence[str] = (),
+    metrics: tuple[str, int] | None = None,
 ) -> None:
     """Serve until SIGTERM or SIGINT, which leave all mounts running; raises `ConfigError`.
 
     `container` is the ID of the container's main process (`dfs.mountservice.container_main`).
     `memory` is the limit of all mounts in bytes, in place of the cgroup's.
     `flags` are the operator's options for every mount process.
+    `metrics` is the host and port at which to serve the metrics of all mounts.
     """
     state.mkdir(parents=True, exist_ok=True)
     secrets.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -123,7 +127,13 @@ def run(
         )
         plugin = DockerPlugin(manager, volumes, state / "docker", docker_backend, clock)
         relay = MountLogRelay(ClusterDir(state).log)
-        trio.run(_run, sockets, machine, manager, plugin, relay, start_budget(secrets, memory))
+        budget_routes = start_budget(secrets, memory)
+        try:
+            trio.run(_run, sockets, machine, manager, plugin, relay, budget_routes, metrics)
+        except ExceptionGroup as group:
+            if isinstance(error := group.exceptions[0], ConfigError):  # the port is in use
+                raise error from group
+            raise
 
 
 def unmount_all_mounts(state: Path, secrets: Path = SECRETS) -> None:
@@ -162,10 +172,15 @@ async def _run(
     plugin: DockerPlugin,
     relay: MountLogRelay,
     budget_routes: Routes,
+    metrics: tuple[str, int] | None,
 ) -> None:
     routes = {**MountApi(manager).routes(), **plugin.routes(), **budget_routes}
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
         async with trio.open_nursery() as nursery:
+            if metrics is not None:
+                gather = MountMetrics(manager.conditions, machine.metrics_socket).gather
+                # A failing mount must not make a probe restart the service of all the others.
+                await nursery.start(MetricsServer(gather, lambda: "").run, *metrics)
             await nursery.start(manager.run)
             nursery.start_soon(plugin.run)
             nursery.start_soon(relay.run)

@@ -13,10 +13,8 @@ the predecessor keeps the mount, and starts a mount process again if necessary.
 """
 
 import contextlib
-import os
 import signal
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +25,7 @@ from dfs.client.opening import find_volume, granted_volumes
 from dfs.client.usage import survey
 from dfs.errors import ConfigError, DfsError, Forbidden
 from dfs.fuse.survive.handoff_log import readable
+from dfs.system.unix_sockets import listen_in_place, short_path
 
 # Different releases exchange these messages.  OFFER has the protocol's version.
 OFFER, RELEASE, RELEASED, DONE = b"dfs-takeover 1 ", b"release", b"released", b"done"
@@ -50,27 +49,9 @@ class MountOffer(NamedTuple):
         socket.send_fds(successor, [OFFER + self.device_number.encode()], descriptors)
 
 
-@contextlib.contextmanager
-def _short_path(path: Path) -> Iterator[str]:
-    """Yield a path to the same file that fits into the 108 bytes of a socket address."""
-    descriptor = os.open(path, os.O_PATH)
-    try:
-        yield f"/proc/self/fd/{descriptor}"
-    finally:
-        os.close(descriptor)
-
-
 def listen(pid_file: Path) -> socket.socket:
     """Listen for successors, in place of any predecessor; raises `OSError`."""
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    new = pid_file.with_name(f".{os.getpid()}.sock")
-    new.unlink(missing_ok=True)
-    with _short_path(new.parent) as directory:
-        listener.bind(f"{directory}/{new.name}")
-    new.chmod(0o600)
-    listener.listen()
-    new.rename(pid_file.with_suffix(".sock"))
-    return listener
+    return listen_in_place(pid_file.with_suffix(".sock"), socket.SOCK_SEQPACKET)
 
 
 def receive(connection: socket.socket) -> bytes:
@@ -86,7 +67,7 @@ def request_offer(pid_file: Path) -> tuple[socket.socket, MountOffer]:
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     connection.settimeout(OFFER_TIMEOUT)
     try:
-        with _short_path(pid_file.with_suffix(".sock")) as address:
+        with short_path(pid_file.with_suffix(".sock")) as address:
             connection.connect(address)
         message, descriptors, _, _ = socket.recv_fds(connection, 256, 3)
     except OSError as e:

@@ -52,6 +52,11 @@ _PATH = click.Path(path_type=Path)
 )
 @disk_cache_options
 @click.option(
+    "--metrics",
+    metavar="[HOST:]PORT",
+    help="Serve the Prometheus metrics of all mounts at this address.",
+)
+@click.option(
     "--unmount-all",
     is_flag=True,
     help="Unmount all mounts that a stopped service left behind, and exit.",
@@ -76,6 +81,7 @@ def mount_service(
     memory: int | None,
     cache_dir: str | None,
     cache_size: str | None,
+    metrics: str | None,
     unmount_all: bool,
     container: bool,
     ready_file: Path | None,
@@ -89,6 +95,7 @@ def mount_service(
     Example:
       dfs mount-service --socket /run/dfs/mounts.sock --socket /run/docker/plugins/dfs.sock
     """
+    from dfs.daemon.metrics import parse_listen
     from dfs.mountservice.container_main import ServiceContainer
     from dfs.mountservice.service import run, unmount_all_mounts
     from dfs.system.logs import start_logging
@@ -111,6 +118,8 @@ def mount_service(
     addresses, state = [path.absolute() for path in sockets], state.absolute()
     flags = to_arguments({"cache_dir": cache_dir, "cache_size": cache_size})
     service = partial(run, addresses, state, secrets.absolute(), cluster, memory=limit, flags=flags)
+    if metrics:
+        service = partial(service, metrics=parse_listen(metrics))
     if container:
         service = partial(service, container=os.getpid())
         ServiceContainer(service, state, addresses[0], ready_file).run()

@@ -9,8 +9,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 import pytest
 import trio
+from prometheus_client.parser import text_string_to_metric_families
 
 from dfs.admin.mounts import servers_of, serving, upgrade_mount
 from dfs.client.diagnosis import reached
@@ -20,7 +22,7 @@ from dfs.mountservice.client import MountRequest
 from dfs.system.command_line import command_line
 from dfs.system.forks import is_descendant
 from dfs.system.mountinfo import mounts_at
-from tests.support.clusters.localcluster import wait_gone
+from tests.support.clusters.localcluster import free_ports, wait_gone
 from tests.support.services.mountservice import Service
 from tests.support.waiting import wait_until
 
@@ -256,3 +258,40 @@ def test_a_takeover_outlasts_outages_before_and_after_the_release(container, sha
         file.write(b"written")
         os.fsync(file.fileno())
     assert shared_cluster.dfs("cat", "outage:/file").stdout == "written"
+
+
+def test_one_port_has_the_metrics_of_all_mounts_through_a_takeover_and_failures(container):
+    port = str(free_ports(1))
+
+    def scrape(name):
+        text = httpx.get(f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT, trust_env=False).text
+        assert "metered" not in text
+        samples = (s for family in text_string_to_metric_families(text) for s in family.samples)
+        return {s.labels["mount"]: s.value for s in samples if s.name == f"dfs_mount_{name}"}
+
+    def wait_for_up(*expected):
+        wait_until(lambda: sorted(scrape("up").values()) == [*expected], TIMEOUT, old.log)
+
+    old = container().begin("--metrics", port).wait_ready()
+    target, other = old.mount("metered"), old.mount("metered-too", exclusive=True)
+    before = scrape("sessions_total")
+    assert [*before.values()] == [1, 1]
+    new = container().begin("--metrics", port).wait_ready()
+    assert old.end() == 0
+    wait_for_up(1, 1)
+    assert scrape("sessions_total") == before
+
+    (server,) = servers_of(new.holder(target))
+    os.kill(server, signal.SIGSTOP)
+    try:
+        wait_for_up(0, 1)
+    finally:
+        os.kill(server, signal.SIGCONT)
+    wait_for_up(1, 1)
+    assert servers_of(new.holder(target)) == [server]
+    assert not any(scrape("died_timestamp_seconds").values())
+
+    new.ask("detach", str(other))
+    os.kill(new.holder(target), signal.SIGKILL)
+    wait_until(lambda: any(scrape("died_timestamp_seconds").values()), TIMEOUT, old.log)
+    wait_for_up(1)

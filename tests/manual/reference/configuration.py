@@ -87,6 +87,7 @@ VARIABLES = """
 | `DFS_TIMEOUT` | `20` | Seconds that a command waits for a quorum. Same as `--timeout`. |
 | `DFS_LOG` | no log; `info` for `dfs csi` | Log level of a command: `debug`, `info`, `warning` or `error`. |
 | `DFS_MAX_VOLUMES` | what fits into memory | The [volumes per node](../mount-memory.md#volumes-per-node) that `dfs csi` reports. Same as `--max-volumes`. |
+| `DFS_METRICS_SOCKET` | none | Set by the mount service, so that it can collect the [metrics of its mounts](../prometheus.md#mounts-of-containers). |
 | `DFS_MEMORY_LEDGER` | none | Set by the mount service, so that its mounts share a [memory budget](../mount-memory.md). |
 | `DFS_ROTATED_LOG` | none | Set by dfs for a process whose log file it has opened, so that the process [rotates](counters.md#counters-that-roll-over) that file. |
 | `DFS_KEY_FILE` | none | File that contains the key of an encrypted volume. |

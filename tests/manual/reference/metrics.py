@@ -15,6 +15,7 @@ SOURCES = {
     "metadata/geo_host.py": "The metadata node that replicates to mirrors and sites",
     "chunkserver/metrics.py": "Chunkservers",
     "fuse/metrics.py": "Mounts",
+    "dfs/mountservice/metrics.py": "The mount service, in addition to those of its mounts",
     "dfs/monitor/exporter.py": "The dashboard",
     "dfs/s3/metrics.py": "S3 gateways",
 }
