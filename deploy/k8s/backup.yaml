@@ -1,4 +1,5 @@
-# Makes the snapshots and backups that are due (docs/backup.md): kubectl apply -n dfs -f deploy/k8s/backup.yaml
+# COMPAT(0.3): the Deployment `backup` replaces this CronJob; see "Backups on Kubernetes" in docs/backup.md.
+# Set `image` to the installed one, and run: kubectl apply -n dfs -f deploy/k8s/backup.yaml
 # The schedules are in the policies of `dfs backup add`, not here. For a directory target, add its volume to the pod.
 apiVersion: batch/v1
 kind: CronJob

@@ -45,7 +45,7 @@ tests:
         exp_alerts:
           - exp_labels: {cluster: b, severity: warning}
             exp_annotations:
-              summary: "No dashboard is being scraped, so health checks raise no alerts."
+              summary: "No dashboard delivers a current report, so health checks raise no alerts."
               runbook: docs/prometheus.md#setting-up-prometheus
       - {alertname: DfsTargetDown, eval_time: 11m}
 
@@ -59,7 +59,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "No dashboard is being scraped, so health checks raise no alerts."
+              summary: "No dashboard delivers a current report, so health checks raise no alerts."
               runbook: docs/prometheus.md#setting-up-prometheus
 
   - name: The service discovery of one of two clusters finds nothing
@@ -210,3 +210,43 @@ tests:
             exp_annotations:
               summary: "The volume b has been degraded or unchecked for an hour."
               runbook: docs/monitoring.md#volume-states
+
+  - name: A mount of the mount service hangs, dies and is restored, while another is taken over
+    interval: 1m
+    input_series:
+      - {series: 'dfs_mount_up{instance="a", mount="1"}', values: 1 0x3 1x20}
+      - {series: 'dfs_mount_died_timestamp_seconds{instance="a", mount="1"}', values: 0x4 290x20}
+      - {series: 'dfs_mount_up{instance="a", mount="2"}', values: 1 1 1 0 1x20}
+      - {series: 'dfs_mount_died_timestamp_seconds{instance="a", mount="2"}', values: 0x25}
+    alert_rule_test:
+      - alertname: DfsMountDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {instance: a, mount: "1", severity: warning}
+            exp_annotations:
+              summary: "A mount on a does not respond. The log of the mount service names it."
+              runbook: docs/prometheus.md#mounts-of-containers
+      - alertname: DfsMountSessionLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {instance: a, mount: "1", severity: warning}
+            exp_annotations:
+              summary: "The mount a lost its session, so unsynced writes may be lost."
+              runbook: docs/troubleshooting.md#inputoutput-error-eio
+      - {alertname: DfsMountSessionLost, eval_time: 15m}
+
+  - name: A dashboard answers scrapes, but its polls fail
+    interval: 1m
+    input_series:
+      - {series: 'up{job="dfs-dashboard", cluster="a"}', values: 1x10}
+      - {series: 'dfs_health_status{cluster="a"}', values: 0x10}
+      - {series: 'dfs_health_report_age_seconds{cluster="a"}', values: 0+60x10}
+    alert_rule_test:
+      - {alertname: DfsDashboardAbsent, eval_time: 7m}
+      - alertname: DfsDashboardAbsent
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {cluster: a, severity: warning}
+            exp_annotations:
+              summary: "No dashboard delivers a current report, so health checks raise no alerts."
+              runbook: docs/prometheus.md#setting-up-prometheus

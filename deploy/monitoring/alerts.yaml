@@ -32,12 +32,11 @@ groups:
           summary: The volume {{ $labels.volume }} has been degraded or unchecked for an hour.
           runbook: docs/monitoring.md#volume-states
       - alert: DfsDashboardAbsent
-        # A dashboard whose report is out of date fails the scrape, so this rule covers that too.
-        expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) dfs_health_status) or absent(up{job=~"dfs-.+"})
+        expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) (dfs_health_status unless dfs_health_report_age_seconds > 120)) or absent(up{job=~"dfs-.+"})
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: No dashboard is being scraped, so health checks raise no alerts.
+          summary: No dashboard delivers a current report, so health checks raise no alerts.
           runbook: docs/prometheus.md#setting-up-prometheus
       - alert: DfsDaemonsAbsent
         expr: group by (cluster) (dfs_health_status) unless on (cluster) up{job="dfs-daemons"}
@@ -96,9 +95,17 @@ groups:
         annotations:
           summary: The chunkserver {{ $labels.instance }} has completed no scrub for two scrub periods.
           runbook: docs/reference/health.md#scrub_overdue
+      - alert: DfsMountDown
+        expr: dfs_mount_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A mount on {{ $labels.instance }} does not respond. The log of the mount service names it.
+          runbook: docs/prometheus.md#mounts-of-containers
       - alert: DfsMountSessionLost
         # A remount resets the counter to 1, which `increase` alone would count.
-        expr: increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1
+        # An exclusive mount ends with its session, so only the mount service can report that.
+        expr: (increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1) or time() - (dfs_mount_died_timestamp_seconds > 0) < 600
         labels: {severity: warning}
         annotations:
           summary: The mount {{ $labels.instance }} lost its session, so unsynced writes may be lost.

@@ -259,7 +259,7 @@ ROWS = {
             "Uncommitted data",
             "Written by programs, but not yet committed.",
             "bytes",
-            {"{{instance}}": "dfs_mount_dirty_bytes"},
+            {"{{instance}}": "sum by (instance) (dfs_mount_dirty_bytes)"},
         ),
     ],
 }

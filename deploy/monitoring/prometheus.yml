@@ -24,7 +24,7 @@ scrape_configs:
       - *cluster
       - {source_labels: [node, daemon], separator: /, regex: (.+/.+), target_label: instance}
 
-  # List the address of each `dfs mount --metrics HOST:PORT`.
+  # List the address of each `dfs mount --metrics HOST:PORT` and `dfs mount-service --metrics HOST:PORT`.
   - job_name: dfs-mounts
     static_configs:
       - targets: []

@@ -24,7 +24,9 @@ spec:
       containers:
         - name: mounts
           image: dfs:0.4
-          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready, --metrics, "0.0.0.0:9100"]
+          ports:
+            - {name: mount-metrics, containerPort: 9100}
           env:
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
             - name: NODE_NAME  # lets a "volume is in use" error name the machine

@@ -14,6 +14,8 @@ resources:
   - csi.yaml
   - csi-controller.yaml
   - csi-node.yaml
+  - mount-metrics.yaml
+  - backup.yaml
 configMapGenerator:
   - name: dfs-cluster
     files:
@@ -28,6 +30,7 @@ images:
 replicas:  # before you scale down, read "Scaling" in docs/kubernetes.md
   - {name: metadata, count: 3}
   - {name: chunkserver, count: 3}
+  - {name: backup, count: 0}  # 1 runs the scheduled backups
 labels:
   - pairs:
       app.kubernetes.io/part-of: dfs

@@ -37,12 +37,14 @@ spec:
               mkdir -p /dfs/fs
               chmod 0 /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive --metrics "0.0.0.0:9100" default /dfs/fs
           env:
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - {name: DFS_OWN_CGROUP, value: "1"}  # an OOM kill must not end the whole container
             - {name: DFS_MEMORY_LEDGER, value: /dev/shm/dfs.memory}  # fit the caches to the limit and the node
+          ports:
+            - {name: mount-metrics, containerPort: 9100}
           securityContext: {privileged: true, runAsUser: 0}
           # No liveness probe: a mount without a quorum must wait for it, not be killed with its open files.
           readinessProbe:

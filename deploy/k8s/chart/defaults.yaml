@@ -82,8 +82,10 @@ mounts:
       memory: 6Gi
   cacheDir: ''
   cacheSize: 10Gi
+  metrics: true
 mountDefault:
   enabled: null
+  metrics: true
   priorityClassName: system-node-critical
   tolerations:
   - operator: Exists
@@ -93,6 +95,20 @@ mountDefault:
       memory: 256Mi
     limits:
       memory: 1Gi
+backup:
+  enabled: false
+  replicas: 1
+  interval: 300
+  envSecret: dfs-backup
+  serviceAccountName: ''
+  volumes: []
+  volumeMounts: []
+  resources:
+    requests:
+      cpu: 100m
+      memory: 512Mi
+    limits:
+      memory: 1536Mi
 dashboard:
   enabled: false
   url: http://localhost:8480

@@ -14,6 +14,8 @@ spec:
       values:
       - metadata
       - chunkserver
+      - mounts
+      - mount-default
   podMetricsEndpoints:
   - port: metrics
     relabelings:
@@ -24,6 +26,17 @@ spec:
     - targetLabel: instance
       sourceLabels:
       - __meta_kubernetes_pod_name
+  - port: mount-metrics
+    relabelings:
+    - targetLabel: job
+      replacement: dfs-mounts
+    - targetLabel: cluster
+      replacement: main
+    - targetLabel: instance
+      sourceLabels:
+      - __meta_kubernetes_pod_node_name
+      - __meta_kubernetes_pod_label_app_kubernetes_io_name
+      separator: /
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
@@ -67,12 +80,12 @@ spec:
         summary: The volume {{ $labels.volume }} has been degraded or unchecked for an hour.
         runbook: docs/monitoring.md#volume-states
     - alert: DfsDashboardAbsent
-      expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) dfs_health_status) or absent(up{job=~"dfs-.+"})
+      expr: (group by (cluster) (up{job=~"dfs-.+"}) unless on (cluster) (dfs_health_status unless dfs_health_report_age_seconds > 120)) or absent(up{job=~"dfs-.+"})
       for: 5m
       labels:
         severity: warning
       annotations:
-        summary: No dashboard is being scraped, so health checks raise no alerts.
+        summary: No dashboard delivers a current report, so health checks raise no alerts.
         runbook: docs/prometheus.md#setting-up-prometheus
     - alert: DfsDaemonsAbsent
       expr: group by (cluster) (dfs_health_status) unless on (cluster) up{job="dfs-daemons"}
@@ -132,8 +145,16 @@ spec:
       annotations:
         summary: The chunkserver {{ $labels.instance }} has completed no scrub for two scrub periods.
         runbook: docs/reference/health.md#scrub_overdue
+    - alert: DfsMountDown
+      expr: dfs_mount_up == 0
+      for: 2m
+      labels:
+        severity: warning
+      annotations:
+        summary: A mount on {{ $labels.instance }} does not respond. The log of the mount service names it.
+        runbook: docs/prometheus.md#mounts-of-containers
     - alert: DfsMountSessionLost
-      expr: increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1
+      expr: (increase(dfs_mount_sessions_total[10m]) > 0 and dfs_mount_sessions_total > 1) or time() - (dfs_mount_died_timestamp_seconds > 0) < 600
       labels:
         severity: warning
       annotations:

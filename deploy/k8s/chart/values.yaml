@@ -58,12 +58,23 @@ mounts:
   resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 6Gi}}  # shared by all mounts of a node
   cacheDir: ""  # a directory of each node for a disk cache of file data; see docs/disk-cache.md
   cacheSize: 10Gi
+  metrics: true  # of all mounts of a node, on port 9100
 # Mounts the volume `default` on every node, without the CSI driver.
 mountDefault:
   enabled: null  # null: only if the installation has it already
+  metrics: true
   priorityClassName: system-node-critical
   tolerations: [{operator: Exists}]
   resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
+backup:  # runs the policies of `dfs backup add`; see docs/backup.md
+  enabled: false
+  replicas: 1  # a second pod runs the other policies during a long backup
+  interval: 300  # seconds between the checks for policies that are due
+  envSecret: dfs-backup  # a Secret with the AWS_* variables, which is read when the pod starts, if it exists
+  serviceAccountName: ""  # for an IAM role
+  volumes: []  # for directory targets, such as [{name: nas, persistentVolumeClaim: {claimName: nas}}]
+  volumeMounts: []  # such as [{name: nas, mountPath: /mnt/backup}]
+  resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 1536Mi}}
 dashboard:
   enabled: false
   url: http://localhost:8480  # the address that browsers use; this one is for `kubectl port-forward`

@@ -20,7 +20,7 @@ from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
 CHART = K8S / "chart"
-OPTIONAL = ("dashboard", "s3", "mountDefault", "serviceMonitor", "prometheusRule")
+OPTIONAL = ("backup", "dashboard", "s3", "mountDefault", "serviceMonitor", "prometheusRule")
 EVERYTHING = {name: {"enabled": True} for name in OPTIONAL} | {"snapshots": True}
 COMPONENTS = (
     *PORTS,
@@ -29,6 +29,7 @@ COMPONENTS = (
     "csiNode",
     "mounts",
     "mountDefault",
+    "backup",
     "dashboard",
     "s3",
 )
@@ -128,7 +129,7 @@ def test_the_objects_fit_the_kubernetes_schemas(version):
 
 def test_the_chart_runs_the_same_containers_as_the_manifests():
     chart = render(EVERYTHING)
-    files = (*PORTS, "csi-node", "csi-controller", "mount")
+    files = (*PORTS, "csi-node", "csi-controller", "mount", "backup")
     base = by_name("\n---\n".join((K8S / f"base/{name}.yaml").read_text() for name in files))
     for name, pod in pods(base).items():
         assert chart[name]["spec"].get("updateStrategy") == base[name]["spec"].get("updateStrategy")
@@ -224,6 +225,7 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
     [
         ({"imag": "dfs"}, "imag"),
         ({"metadata": {"replica": 3}}, "replica"),
+        ({"backup": {"interval": "5m"}}, "interval"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
         ({"s3": {"clientNamespaces": "apps"}}, "clientNamespaces"),
@@ -306,3 +308,37 @@ def test_the_disk_cache_is_a_host_directory_of_the_mount_service():
     for name, value in ("cacheDir", "nvme"), ("cacheSize", "1Mi"):
         with pytest.raises(ValueError, match=name):
             render({"mounts": {name: value}})
+
+
+def test_the_backup_pod_has_its_keys_and_targets_and_continues_after_a_failed_run():
+    disk, where = {"name": "nas", "hostPath": {"path": "/a: b"}}, {"name": "nas", "mountPath": "/b"}
+    values = {"enabled": True, "interval": 10**6, "envSecret": "123", "serviceAccountName": "iam"}
+    objects = render({"backup": values | {"volumes": [disk], "volumeMounts": [where]}})
+    pod = pods(objects)["Deployment/backup"]
+    (container,) = pod["containers"]
+    assert (pod["volumes"][-1], container["volumeMounts"][-1]) == (disk, where)
+    assert (pod["serviceAccountName"], container["envFrom"][0]["secretRef"]["name"]) == (
+        "iam",
+        "123",
+    )
+    *shell, script = container["args"]
+    fakes = 'dfs() { echo "$@"; false; }; sleep() { echo $1; [ $((n += 1)) = 1 ] || exit 0; }; '
+    assert subprocess.check_output([*shell, fakes + script]) == b"backup run\n1000000\n" * 2
+
+
+@pytest.mark.parametrize("metrics", [True, False])
+def test_mount_metrics_reach_only_prometheus(metrics):
+    values = {"mounts": {"metrics": metrics}, "mountDefault": {"enabled": True, "metrics": metrics}}
+    objects = render(EVERYTHING | values | {"monitoringNamespace": "watch"})
+    monitor = yaml.safe_load((K8S.parent / "monitoring/podmonitor.yaml").read_text())
+    _, endpoint = monitor["spec"]["podMetricsEndpoints"]
+    assert endpoint in objects["ServiceMonitor/dfs"]["spec"]["endpoints"]
+    for name in ("mounts", "mount-default"):
+        container = pods(objects)[f"DaemonSet/{name}"]["containers"][0]
+        assert ("--metrics" in str(container["args"])) == (f"Service/{name}" in objects) == metrics
+        (rule,) = objects[f"NetworkPolicy/{name}"]["spec"]["ingress"]
+        assert [*rule["from"][0]["namespaceSelector"]["matchLabels"].values()] == ["watch"]
+        if metrics:
+            (port,) = objects[f"Service/{name}"]["spec"]["ports"]
+            assert port["name"] == endpoint["port"]
+            assert port["targetPort"] == container["ports"][0]["name"] == rule["ports"][0]["port"]

@@ -145,7 +145,7 @@ def test_an_old_mounts_pod_stops_only_after_the_takeover():
     spec = documents(BASE / "csi-node.yaml")[0]["spec"]
     (container,) = spec["template"]["spec"]["containers"]
     ready_file = container["readinessProbe"]["exec"]["command"][-1]
-    assert container["args"][-3:] == ["--container", "--ready-file", ready_file]
+    assert container["args"][4:7] == ["--container", "--ready-file", ready_file]
     assert spec["updateStrategy"]["rollingUpdate"] == {"maxSurge": 1, "maxUnavailable": 0}
 
 

@@ -110,5 +110,5 @@ def test_the_prometheus_operator_gets_the_rules_and_finds_the_pods(role):
     pod = stateful_set["spec"]["template"]
     (selector,) = monitor["spec"]["selector"]["matchExpressions"]
     assert pod["metadata"]["labels"][selector["key"]] in selector["values"]
-    (endpoint,) = monitor["spec"]["podMetricsEndpoints"]
+    endpoint, _mounts = monitor["spec"]["podMetricsEndpoints"]
     assert endpoint["port"] in [port["name"] for port in pod["spec"]["containers"][0]["ports"]]

@@ -196,3 +196,32 @@ annotations:
 {{- define "dfs.hasGenerated" -}}
 {{- if .Files.Glob "generated/*" }}true{{ end -}}
 {{- end -}}
+
+{{/* The Service and the network policy for the metrics of a pod with mounts. Takes (list $ NAME VALUES). */}}
+{{- define "dfs.mountMetrics" -}}
+{{- $name := index . 1 -}}
+{{- if (last .).metrics }}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "dfs.metadata" (initial .) | nindent 2 }}
+spec:
+  clusterIP: None
+  selector: {app.kubernetes.io/name: {{ $name }}}
+  ports:
+    - {name: mount-metrics, port: 9100, targetPort: mount-metrics}
+{{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{- include "dfs.metadata" (initial .) | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: {{ $name }}}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: mount-metrics}]
+      from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ quote (first .).Values.monitoringNamespace }}}
+{{- end -}}

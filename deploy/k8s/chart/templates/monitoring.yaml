@@ -14,6 +14,13 @@ spec:
         - {targetLabel: job, replacement: dfs-daemons}
         - {targetLabel: cluster, replacement: main}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+    - port: mount-metrics
+      relabelings:
+        - {targetLabel: job, replacement: dfs-mounts}
+        - {targetLabel: cluster, replacement: main}
+        - targetLabel: instance  # such as node1/mounts, because an upgrade changes the pod's name
+          sourceLabels: [__meta_kubernetes_pod_node_name, __meta_kubernetes_pod_label_app_kubernetes_io_name]
+          separator: /
     {{- if .Values.s3.enabled }}
     - port: s3-metrics
       relabelings:

@@ -30,7 +30,11 @@ spec:
               mkdir -p /dfs/fs
               chmod 0 /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive{{ if .Values.mountDefault.metrics }} --metrics "0.0.0.0:9100"{{ end }} default /dfs/fs
+          {{- if .Values.mountDefault.metrics }}
+          ports:
+            - {name: mount-metrics, containerPort: 9100}
+          {{- end }}
           securityContext: {privileged: true, runAsUser: 0}
           # No liveness probe: a mount without a quorum must wait for it, not be killed with its open files.
           readinessProbe:
@@ -47,4 +51,5 @@ spec:
         - name: fuse
           hostPath: {path: /dev/fuse, type: CharDevice}
         {{- include "dfs.clusterVolume" . | nindent 8 }}
+{{- include "dfs.mountMetrics" (list . "mount-default" .Values.mountDefault) }}
 {{- end }}

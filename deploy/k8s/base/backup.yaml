@@ -1,0 +1,45 @@
+# Makes the snapshots and backups that are due (docs/backup.md), once `replicas` in kustomization.yaml is raised.
+# For a directory target, add its volume to the pod.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: backup
+  labels: {app.kubernetes.io/name: backup}
+spec:
+  replicas: 0
+  strategy: {type: Recreate}  # a target's disk may admit only one node
+  selector:
+    matchLabels: {app.kubernetes.io/name: backup}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: backup}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 7400
+        runAsGroup: 7400
+        fsGroup: 7400  # can read the credential
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: backup
+          image: dfs:0.4
+          args: [sh, -c, "while :; do dfs backup run; sleep 300; done"]
+          env:
+            - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
+          envFrom:
+            - secretRef: {name: dfs-backup, optional: true}  # the AWS_* variables
+          resources:
+            requests: {cpu: 100m, memory: 512Mi}
+            limits: {memory: 1536Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+      volumes:
+        - name: cluster
+          configMap: {name: dfs-cluster}

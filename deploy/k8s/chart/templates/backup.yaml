@@ -1,0 +1,38 @@
+{{- include "dfs.defaults" . -}}
+{{- $backup := .Values.backup }}
+{{- if $backup.enabled }}
+# Makes the snapshots and backups that are due. Operators also run `dfs backup` here, because this pod has the keys.
+# A Job would need a deadline in case its pod cannot start, and a long backup might never meet that deadline.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {{- include "dfs.metadata" (list . "backup") | nindent 2 }}
+spec:
+  replicas: {{ $backup.replicas }}
+  strategy: {type: Recreate}  # a target's disk may admit only one node
+  {{- include "dfs.pods" (list . "backup" $backup) | nindent 2 }}
+      {{- with $backup.serviceAccountName }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
+      {{- include "dfs.unprivilegedPod" . | nindent 6 }}
+        fsGroupChangePolicy: OnRootMismatch
+      containers:
+        - name: backup
+          {{- include "dfs.container" (list . $backup) | nindent 10 }}
+            - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
+          {{- with $backup.envSecret }}
+          envFrom:
+            - secretRef: {name: {{ quote . }}, optional: true}
+          {{- end }}
+          {{- include "dfs.lockedContainer" . | nindent 10 }}
+          args: [sh, -c, "while :; do dfs backup run; sleep {{ int $backup.interval }}; done"]
+          volumeMounts:
+            - {name: cluster, mountPath: /etc/dfs, readOnly: true}
+            {{- range $backup.volumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+      volumes:
+        {{- include "dfs.clusterVolume" . | nindent 8 }}
+        {{- range $backup.volumes }}
+        - {{ toJson . }}
+        {{- end }}
+{{- end }}
