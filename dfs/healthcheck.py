@@ -11,7 +11,7 @@ from pathlib import Path
 
 COMMAND_LINE = Path("/proc/1/cmdline")  # of the container's first process
 TIMEOUT = 5.0  # seconds
-_ANY = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - asked, not bound
+_ANY = {"": "127.0.0.1", "*": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}  # noqa: S104 - asked, not bound
 
 
 def healthy(command_line: str) -> tuple[bool, str]:

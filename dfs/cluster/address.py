@@ -2,6 +2,7 @@
 
 import ipaddress
 
+ANY_HOST = "*"  # to listen on all addresses of IPv4 and, if the kernel has it, IPv6
 _NOWHERE = "unix:///dev/null/removed-node-"
 
 

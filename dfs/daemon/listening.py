@@ -1,8 +1,14 @@
-"""The listening sockets of a server that has the flag `--listen`."""
+"""The listening sockets of the HTTP servers."""
 
 import trio
 
+from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError
+
+
+async def open_listeners(host: str, port: int) -> list[trio.SocketListener]:
+    """Open a socket for each address of the host. Raises `OSError`."""
+    return await trio.open_tcp_listeners(port, host=None if host == ANY_HOST else host.strip("[]"))
 
 
 async def listen(
@@ -10,7 +16,7 @@ async def listen(
 ) -> list[trio.SocketListener]:
     """Open the sockets. Raises `ConfigError`, which names `server` and suggests `alternative`."""
     try:
-        return await trio.open_tcp_listeners(port, host=host.strip("[]"))
+        return await open_listeners(host, port)
     except OSError as e:
         raise ConfigError(
             f"{server} cannot listen on {host}:{port} ({e.strerror}): choose another address with"

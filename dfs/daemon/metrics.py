@@ -22,6 +22,7 @@ import trio
 from dfs.base.clock import Clock
 from dfs.base.histogram import BOUNDS, LatencyHistogram
 from dfs.cluster.map import ROLES, ClusterMap
+from dfs.daemon.listening import open_listeners
 from dfs.daemon.workers import ListedWorker
 from dfs.env import Handler, Reply, RequestContext
 from dfs.errors import ConfigError
@@ -229,7 +230,7 @@ class MetricsServer:
         from dfs.system.http_server import HttpServer  # without --metrics, h11 is never loaded
 
         try:
-            listeners = await trio.open_tcp_listeners(port, host=host)
+            listeners = await open_listeners(host, port)
         except OSError as e:
             raise ConfigError(
                 f"metrics cannot be served at {host}:{port}: {e.strerror or e}; "

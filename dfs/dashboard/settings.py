@@ -5,14 +5,14 @@ import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dfs.cluster.address import is_local
+from dfs.cluster.address import ANY_HOST, is_local
 from dfs.errors import ConfigError
 from dfs.system.listen_options import AUTHORITY, listen_address, load_tls
 from dfs.system.usertext import read_text, trim
 
 MIN_TOKEN = 16  # characters of the bearer token
 _DEFAULT_PORTS = {"http": "80", "https": "443"}
-_WILDCARDS = ("0.0.0.0", "[::]")  # noqa: S104 - recognized, not chosen
+_WILDCARDS = (ANY_HOST, "0.0.0.0", "[::]")  # noqa: S104 - recognized, not chosen
 
 
 def _is_loopback(host: str) -> bool:

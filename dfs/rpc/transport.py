@@ -18,6 +18,7 @@ from typing import Any
 import trio
 from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_rescheduled
 
+from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
 from dfs.system import linux
 from dfs.system.poller import current_poller
@@ -156,11 +157,16 @@ def listening(address: str) -> Iterator[tuple[socket.socket, str]]:
             target: Any = path
         else:
             host, port = parse_address(address)  # type: ignore[str-unpack]  # no path, so a pair
+            dual_stack = host == ANY_HOST and socket.has_dualstack_ipv6()
+            if host == ANY_HOST:
+                host = "::" if dual_stack else "0.0.0.0"  # noqa: S104 - as requested
             family, _, _, _, target = socket.getaddrinfo(
                 host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
             )[0]
             sock = socket.socket(family, socket.SOCK_STREAM)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            if dual_stack:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
     except OSError as e:
         raise ConfigError(f"cannot listen at {address}: {e.strerror or e}") from e
     try:
@@ -212,7 +218,9 @@ async def accept(listener: socket.socket) -> tuple[socket.socket, str]:
         sock.setblocking(False)
         with suppress(OSError):  # the peer may be gone again; reading will tell
             _tune(sock, bulk=True)
-        return sock, f"{source[0]}:{source[1]}" if isinstance(source, tuple) else "unix"
+        if not isinstance(source, tuple):
+            return sock, "unix"
+        return sock, f"{source[0].removeprefix('::ffff:')}:{source[1]}"  # IPv4 on a dual stack
 
 
 async def peek(sock: socket.socket) -> bytes:

@@ -7,11 +7,13 @@ from pathlib import Path
 from dfs.errors import ConfigError
 
 AUTHORITY = re.compile(r"(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
+_ALL_ADDRESSES = re.compile(r"(?P<host>\*):(?P<port>[0-9]{1,5})")
 
 
 def listen_address(listen: str) -> tuple[str, int]:
     """Parse `[HOST:]PORT`. An IPv6 address keeps its brackets. Raises `ConfigError`."""
-    found = AUTHORITY.fullmatch(listen.lower() if ":" in listen else f"127.0.0.1:{listen}")
+    address = listen.lower() if ":" in listen else f"127.0.0.1:{listen}"
+    found = AUTHORITY.fullmatch(address) or _ALL_ADDRESSES.fullmatch(address)
     if not found or not found["port"] or int(found["port"]) > 65535:
         raise ConfigError(f"--listen {listen!r} is not an address: write PORT or HOST:PORT")
     return found["host"], int(found["port"])

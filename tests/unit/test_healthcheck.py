@@ -33,7 +33,7 @@ def daemon():
 
 
 @pytest.mark.parametrize(
-    "option", ["--metrics {}", "--metrics=0.0.0.0:{}", "--metrics 127.0.0.1:{}"]
+    "option", ["--metrics {}", "--metrics=0.0.0.0:{}", "--metrics=*:{}", "--metrics 127.0.0.1:{}"]
 )
 def test_the_check_uses_the_metrics_address_of_the_command_line(daemon, option):
     command_line = (

@@ -14,6 +14,7 @@ from dfs.system.extras import extra_advice
     ("listen", "options", "message"),
     [
         ("0.0.0.0:8480", {}, "unencrypted"),
+        ("*:8480", {}, "unencrypted"),
         ("dfs.test:8480", {"url": "https://dfs.test"}, "unencrypted"),
         ("8480", {"url": "http://dfs.test", "behind_proxy": True}, "use https"),
         ("8480", {"behind_proxy": True}, "add --url"),
