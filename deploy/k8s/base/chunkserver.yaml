@@ -118,7 +118,7 @@ spec:
       containers:
         - name: chunkserver
           image: dfs:0.4
-          args: [python, -m, chunkserver, --data, /data/chunkserver, --map, /etc/dfs/map, --listen, "tcp://0.0.0.0:7402", --insecure-listen-any, --metrics, "0.0.0.0:9100"]
+          args: [python, -m, chunkserver, --data, /data/chunkserver, --map, /etc/dfs/map, --listen, "tcp://*:7402", --insecure-listen-any, --metrics, "*:9100"]
           env:
             - {name: GLIBC_TUNABLES, value: glibc.malloc.hugetlb=1}  # buffers in huge pages
           ports:

@@ -24,7 +24,7 @@ spec:
       containers:
         - name: mounts
           image: dfs:0.4
-          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready, --metrics, "0.0.0.0:9100"]
+          args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready, --metrics, "*:9100"]
           ports:
             - {name: mount-metrics, containerPort: 9100}
           env:

@@ -118,7 +118,7 @@ spec:
       containers:
         - name: metadata
           image: dfs:0.4
-          args: [python, -m, metadata, --data, /data/metadata, --map, /etc/dfs/map, --listen, "tcp://0.0.0.0:7401", --insecure-listen-any, --metrics, "0.0.0.0:9100"]
+          args: [python, -m, metadata, --data, /data/metadata, --map, /etc/dfs/map, --listen, "tcp://*:7401", --insecure-listen-any, --metrics, "*:9100"]
           ports:
             - {name: rpc, containerPort: 7401}
             - {name: metrics, containerPort: 9100}  # /metrics for Prometheus, /healthz

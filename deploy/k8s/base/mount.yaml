@@ -37,7 +37,7 @@ spec:
               mkdir -p /dfs/fs
               chmod 0 /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive --metrics "0.0.0.0:9100" default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive --metrics "*:9100" default /dfs/fs
           env:
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}

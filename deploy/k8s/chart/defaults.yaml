@@ -21,6 +21,8 @@ kubeletDir: /var/lib/kubelet
 zoneLabel: topology.kubernetes.io/zone
 hostPath: /var/lib/dfs
 growWithNodes: true
+growAfterMinutes: 30
+seLinuxOptions: {}
 metadata:
   replicas: 3
   storageClass: null

@@ -23,6 +23,8 @@ zoneLabel: topology.kubernetes.io/zone  # a node without this label is a zone of
 hostPath: /var/lib/dfs
 # Start only as many daemons as there are nodes for, up to `replicas`. With false, the others stay pending.
 growWithNodes: true
+growAfterMinutes: 30  # a running cluster grows from one copy to three only onto nodes of this age
+seLinuxOptions: {}  # for the pods that use host directories; nodes that enforce SELinux need {type: spc_t}
 
 # Every component from here to `s3` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
 # and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts others

@@ -233,7 +233,7 @@ class Kubernetes:
         own = f"{pod}.{pod.rpartition('-')[0]}.dfs.svc"
         known = {"$(POD_NAME)": pod, "$(MACHINE)": f"machine-{pod[-1]}", "$(ZONE)": ""}
         words = container["args"]
-        for variable, value in {**known, "0.0.0.0:": f"{own}:"}.items():
+        for variable, value in {**known, "*:": f"{own}:"}.items():
             words = [word.replace(variable, value) for word in words]
         volumes = {v["name"]: v for v in template.get("volumes", [])}
         group = template.get("securityContext", {}).get("fsGroup")

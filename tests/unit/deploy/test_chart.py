@@ -15,7 +15,7 @@ from dfs.cli.servers.kubernetes_setup_cmd import kubernetes_setup
 from dfs.cli.servers.s3_cmd import serve
 from dfs.daemon.datadir import MARKER
 from dfs.kubernetes.controller import IN_USE, PORTS, SetupOptions
-from dfs.kubernetes.daemons import WANTED
+from dfs.kubernetes.daemons import GROW_AFTER, WANTED
 from tests.support.services.kubernetes_api import TOKEN, MemoryApi, serving
 
 K8S = Path(__file__).resolve().parents[3] / "deploy/k8s"
@@ -96,6 +96,13 @@ def render_over(installed, folder, values=None, chart=CHART):
         return render(values, *options, *server, chart=chart, HOME=folder)
 
 
+def released_chart(commit, folder):
+    command = ["git", "archive", "--prefix=old/", f"{commit}:deploy/k8s/chart"]
+    archive = subprocess.check_output(command, cwd=K8S.parents[1])
+    subprocess.run(["tar", "-x"], input=archive, cwd=folder, check=True)
+    return folder / "old"
+
+
 def pods(objects):
     templates = {name: d.get("spec", {}).get("template") for name, d in objects.items()}
     return {name: template["spec"] for name, template in templates.items() if template}
@@ -117,6 +124,7 @@ def test_a_new_installation_is_deterministic_and_has_no_secret_or_job(tmp_path):
     for role in PORTS:
         assert "replicas" not in objects[f"StatefulSet/{role}"]["spec"]
         assert objects[f"StatefulSet/{role}"]["metadata"]["annotations"][WANTED] == "3"
+        assert objects[f"StatefulSet/{role}"]["metadata"]["annotations"][GROW_AFTER] == "30"
 
 
 @pytest.mark.full
@@ -226,6 +234,8 @@ def test_storage_classes_need_no_root_and_no_right_to_create_volumes():
         ({"imag": "dfs"}, "imag"),
         ({"metadata": {"replica": 3}}, "replica"),
         ({"backup": {"interval": "5m"}}, "interval"),
+        ({"growAfterMinutes": -1}, "growAfterMinutes"),
+        ({"seLinuxOptions": {"typ": "spc_t"}}, "typ"),
         ({"hostPath": "relative"}, "hostPath"),
         ({"dashboard": {"url": "http://dfs.example"}}, "url"),
         ({"s3": {"clientNamespaces": "apps"}}, "clientNamespaces"),
@@ -249,10 +259,7 @@ def test_an_upgrade_never_changes_a_claim_template(tmp_path):
 @pytest.mark.parametrize("reuse_values", [False, True])
 @pytest.mark.parametrize("generated", [False, True])
 def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, generated, reuse_values):
-    command = ["git", "archive", "--prefix=old/", "7bc1a43:deploy/k8s/chart"]
-    archive = subprocess.check_output(command, cwd=K8S.parents[1])
-    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
-    old, new = tmp_path / "old", shutil.copytree(CHART, tmp_path / "new")
+    old, new = released_chart("7bc1a43", tmp_path), shutil.copytree(CHART, tmp_path / "new")
     (old / "generated").mkdir()
     for name in ("map", "cluster.json", "credential.pem", "authority.pem"):
         (old / "generated" / name).write_bytes(b"\xff\0" + name.encode())
@@ -342,3 +349,63 @@ def test_mount_metrics_reach_only_prometheus(metrics):
             (port,) = objects[f"Service/{name}"]["spec"]["ports"]
             assert port["name"] == endpoint["port"]
             assert port["targetPort"] == container["ports"][0]["name"] == rule["ports"][0]["port"]
+
+
+@pytest.mark.parametrize(
+    "reused", ["", *(pytest.param(c, marks=pytest.mark.full) for c in ("7bc1a43", "c120a5b"))]
+)
+def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing(tmp_path, reused):
+    chart = shutil.copytree(CHART, tmp_path / "new")
+    if reused:
+        shutil.copy(released_chart(reused, tmp_path) / "values.yaml", chart)
+    objects = render({"snapshots": True, "metadata": {"tolerations": [{"key": "a"}]}}, chart=chart)
+    (scope,) = objects["ResourceQuota/dfs-critical-pods"]["spec"]["scopeSelector"][
+        "matchExpressions"
+    ]
+    for name, pod in pods(objects).items():
+        assert pod["priorityClassName"] in scope["values"]
+        assert {t.get("key") for t in pod["tolerations"]} & {
+            None,
+            "node.kubernetes.io/disk-pressure",
+        }
+        if name.startswith(("Deployment/", "DaemonSet/mounts")):
+            for container in pod["containers"]:
+                assert container["resources"]["requests"] == {"cpu": "0", "memory": "0"}, name
+
+
+@pytest.mark.full
+def test_an_upgrade_from_0_3_keeps_immutable_fields_and_chosen_values(tmp_path):
+    old, new = released_chart("c120a5b", tmp_path), shutil.copytree(CHART, tmp_path / "new")
+    shutil.copy(old / "values.yaml", new)
+    values = {"mounts": {"resources": {"requests": {"cpu": "1"}}}}
+    values["setup"] = {"priorityClassName": "", "resources": None}
+    before = render(values, chart=old)
+    after = render_over(before, tmp_path, values, new)
+    for name in pods(before):
+        assert before[name]["spec"] | {"template": 0} == after[name]["spec"] | {"template": 0}
+    assert pods(after)["DaemonSet/mounts"]["containers"][0]["resources"]["requests"]["cpu"] == "1"
+    assert not pods(after)["Deployment/setup"].keys() & {"priorityClassName", "tolerations"}
+
+
+def test_only_pods_with_host_directories_get_the_selinux_type_and_block_autoscalers():
+    values = {"seLinuxOptions": {"type": "spc_t"}, "metadata": {"storageClass": "ssd"}}
+    objects = render(EVERYTHING | values)
+    for text, expected in (
+        ('"seLinuxOptions": {"type": "spc_t"}', {"StatefulSet/chunkserver", "DaemonSet/csi-node"}),
+        ('do-not-disrupt": "true"', {"StatefulSet/chunkserver"}),
+        ('safe-to-evict": "false"', {"StatefulSet/chunkserver"}),
+    ):
+        assert {name for name in pods(objects) if text in json.dumps(objects[name])} == expected
+
+
+def test_no_manifest_listens_on_ipv4_only():
+    assert not [path for path in K8S.rglob("*.yaml") if "0.0.0.0:" in path.read_text()]
+
+
+def test_a_daemon_refuses_to_format_a_dfs_volume(tmp_path):
+    (tmp_path / "df").write_text("#!/bin/sh\necho Type; echo fuse.dfs")
+    (tmp_path / "df").chmod(0o755)
+    env = {"DATA": tmp_path, "PATH": f"{tmp_path}:/bin"}
+    command = ["sh", "-e", CHART / "format.sh"]
+    done = subprocess.run(command, env=env, capture_output=True, text=True, check=False)
+    assert (done.returncode, "is on a dfs volume" in done.stderr) == (1, True)

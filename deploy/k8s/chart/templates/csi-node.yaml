@@ -6,6 +6,9 @@ kind: DaemonSet
 metadata: {{- include "dfs.metadata" (list . "csi-node") | nindent 2 }}
 spec:
   {{- include "dfs.pods" (list . "csi-node" .Values.csiNode) | nindent 2 }}
+      {{- with .Values.seLinuxOptions }}
+      securityContext: {seLinuxOptions: {{ toJson . }}}  # the sidecars connect to the socket of a privileged container
+      {{- end }}
       containers:
         - name: driver
           {{- include "dfs.container" (list . .Values.csiNode) | nindent 10 }}

@@ -12,6 +12,11 @@
   {{- $_ := set $values "storage" $claim.resources.requests.storage }}
   {{- $_ := set $values "storageClass" $claim.storageClassName }}
 {{- end }}
+{{- $mayUseHost := and $.Values.hostPath (not $values.storageClass) }}
+{{- if $mayUseHost }}
+  {{- /* An autoscaler would delete the directory with its node. */}}
+  {{- $_ := merge $values.podAnnotations (dict "cluster-autoscaler.kubernetes.io/safe-to-evict" "false" "karpenter.sh/do-not-disrupt" "true") }}
+{{- end }}
 {{- range $.Values.storageClasses }}
   {{- if or (eq .name (toString $values.storageClass)) (and .default (kindIs "invalid" $values.storageClass)) }}
     {{- fail (printf "%s would keep its data in dfs's own class %s: set metadata.storageClass and chunkserver.storageClass to another class, or to \"\" for a host directory. Installed StatefulSets must be recreated for that: see \"Growing the disks\" in docs/kubernetes.md" $role .name) }}
@@ -62,6 +67,7 @@ metadata:
   {{- if not $fixed }}
   annotations:
     csi.dfs/replicas: {{ $values.replicas | quote }}  # the setup pod scales up to this number
+    csi.dfs/grow-after-minutes: {{ int $.Values.growAfterMinutes | quote }}
   {{- end }}
 spec:
   {{- if $fixed }}
@@ -74,6 +80,9 @@ spec:
       terminationGracePeriodSeconds: 30
       {{- include "dfs.unprivilegedPod" $ | nindent 6 }}
         fsGroupChangePolicy: OnRootMismatch
+        {{- if and $.Values.seLinuxOptions (not $values.storageClass) }}
+        seLinuxOptions: {{ toJson $.Values.seLinuxOptions }}
+        {{- end }}
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -87,7 +96,7 @@ spec:
           labelSelector:
             matchLabels: {app.kubernetes.io/name: {{ $role }}}
       initContainers:
-        {{- if and $.Values.hostPath (not $values.storageClass) }}
+        {{- if $mayUseHost }}
         - name: chown  # kubelet creates a host directory for root, and does not apply fsGroup to it
           {{- include "dfs.container" (list $ $values) | nindent 10 }}
           args: [find, /data, -maxdepth, "0", -uid, "0", -gid, "0", "!", -perm, -o+w, -exec, chown, "7400:7400", "{}", +]
@@ -135,7 +144,7 @@ spec:
             {{- end }}
           {{- include "dfs.lockedContainer" $ | nindent 10 }}
           # args, not command: the image's entry point (tini) forwards signals and reaps child processes.
-          args: [python, -m, {{ $role }}, --data, /data/{{ $role }}, --map, /etc/dfs/map, --listen, "tcp://0.0.0.0:{{ $port }}", --metrics, "0.0.0.0:9100"]
+          args: [python, -m, {{ $role }}, --data, /data/{{ $role }}, --map, /etc/dfs/map, --listen, "tcp://*:{{ $port }}", --metrics, "*:9100"]
           ports:
             - {name: rpc, containerPort: {{ $port }}}
             - {name: metrics, containerPort: 9100}

@@ -28,6 +28,7 @@ kind: Deployment
 metadata: {{- include "dfs.metadata" (list . "dashboard") | nindent 2 }}
 spec:
   replicas: 1
+  strategy: {rollingUpdate: {maxUnavailable: 1}}  # on full nodes, a new pod needs the room of an old one
   {{- include "dfs.pods" (list . "dashboard" .Values.dashboard) | nindent 2 }}
       {{- include "dfs.unprivilegedPod" . | nindent 6 }}
       containers:
@@ -36,7 +37,7 @@ spec:
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
             - {name: DFS_DASHBOARD_URL, value: {{ .Values.dashboard.url | quote }}}
           {{- include "dfs.lockedContainer" . | nindent 10 }}
-          args: [dfs, dashboard, "--listen=0.0.0.0:8480", --behind-proxy, --no-link, --metrics-token-file=/etc/dfs-metrics/token]
+          args: [dfs, dashboard, "--listen=*:8480", --behind-proxy, --no-link, --metrics-token-file=/etc/dfs-metrics/token]
           ports:
             - {name: http, containerPort: 8480}
           readinessProbe:

@@ -30,7 +30,7 @@ spec:
               mkdir -p /dfs/fs
               chmod 0 /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
-              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive{{ if .Values.mountDefault.metrics }} --metrics "0.0.0.0:9100"{{ end }} default /dfs/fs
+              exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive{{ if .Values.mountDefault.metrics }} --metrics "*:9100"{{ end }} default /dfs/fs
           {{- if .Values.mountDefault.metrics }}
           ports:
             - {name: mount-metrics, containerPort: 9100}

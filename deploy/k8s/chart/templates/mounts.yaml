@@ -16,7 +16,7 @@ spec:
           {{- include "dfs.container" (list . .Values.mounts) | nindent 10 }}
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
           args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready
-            {{- if .Values.mounts.metrics }}, --metrics, "0.0.0.0:9100"{{ end }}
+            {{- if .Values.mounts.metrics }}, --metrics, "*:9100"{{ end }}
             {{- if .Values.mounts.cacheDir }}, --cache-dir, /var/cache/dfs, --cache-size, {{ .Values.mounts.cacheSize }}{{ end }}]
           {{- if .Values.mounts.metrics }}
           ports:

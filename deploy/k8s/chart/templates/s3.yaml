@@ -44,6 +44,9 @@ kind: Deployment
 metadata: {{- include "dfs.metadata" (list . "s3") | nindent 2 }}
 spec:
   replicas: {{ $s3.replicas }}
+  {{- if gt (int $s3.replicas) 1 }}
+  strategy: {rollingUpdate: {maxUnavailable: 1}}  # on full nodes, a new pod needs the room of an old one
+  {{- end }}
   {{- include "dfs.pods" (list . "s3" $s3) | nindent 2 }}
       {{- include "dfs.unprivilegedPod" . | nindent 6 }}
       terminationGracePeriodSeconds: 40
@@ -65,8 +68,8 @@ spec:
             - dfs
             - s3
             - serve
-            - --listen=0.0.0.0:9000
-            - --metrics=0.0.0.0:9100
+            - --listen=*:9000
+            - --metrics=*:9100
             {{- if $s3.tlsSecret }}
             - --tls-cert=/etc/dfs-tls/tls.crt
             - --tls-key=/etc/dfs-tls/tls.key
