@@ -112,7 +112,7 @@ class DaemonGroup:
         hosts = set(map(_hostname, self._volumes.values()))
         return warnings + [
             f"kubelet's disk on {node.name} is nearly full, and {self.name} has a host directory on"
-            ' that node: see "Full nodes" in docs/kubernetes.md'
+            ' that node: see "Full nodes" in docs/kubernetes-nodes.md'
             for node in self._nodes
             if node.hostname in hosts and node.has_taint(DISK_PRESSURE)
         ]
@@ -177,7 +177,7 @@ class DaemonGroup:
     def _skipped_nodes(self) -> list[str]:
         return [
             f'{name} {problem}, so it gets no new directory for {self.name}: see "Autoscalers" in'
-            " docs/kubernetes.md"
+            " docs/kubernetes-nodes.md"
             for name, problem in self._problems.items()
         ]
 
