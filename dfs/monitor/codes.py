@@ -420,7 +420,7 @@ _TYPES = (
         "A scheduled backup is overdue",
         "A backup has been due for longer than the policy's grace period. No daemon makes"
         " backups, so a timer must start them.",
-        "Check the timer or CronJob that calls `dfs backup run`.",
+        "Check the timer or pod that calls `dfs backup run`.",
         "backup.md",
     ),
     CheckType(

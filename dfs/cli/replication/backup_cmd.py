@@ -75,7 +75,7 @@ def backup() -> None:
 
     A policy backs up one volume or the whole cluster at regular times. The cluster stores the
     policies, and `dfs backup run` does what is due. Start that command every few minutes from a
-    systemd timer or a Kubernetes CronJob.
+    systemd timer, or set backup.enabled in the Helm chart.
 
     A TARGET is a directory or s3://BUCKET/PREFIX. S3 needs AWS_ACCESS_KEY_ID and
     AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
