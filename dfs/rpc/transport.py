@@ -20,6 +20,7 @@ from trio.lowlevel import Abort, Task, current_task, reschedule, wait_task_resch
 
 from dfs.cluster.address import ANY_HOST
 from dfs.errors import ConfigError, DeadlineExceeded, InvalidArgument, Unreachable
+from dfs.rpc.resolver import resolve_host
 from dfs.system import linux
 from dfs.system.poller import current_poller
 from dfs.wire.connection import Connection, Event
@@ -76,7 +77,7 @@ async def connect(address: str, *, bulk: bool) -> socket.socket:
     try:
         if isinstance(where, str):
             return await _connect_one(socket.AF_UNIX, where, bulk=bulk)
-        found = await trio.socket.getaddrinfo(*where, type=socket.SOCK_STREAM)
+        found = await resolve_host(*where)
         failure: OSError | None = None
         for family, _, _, _, target in found:
             try:

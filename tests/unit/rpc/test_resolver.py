@@ -1,0 +1,39 @@
+"""Host names stay usable while the name server is down."""
+
+import socket
+import threading
+
+import pytest
+
+from dfs.rpc import resolver
+
+
+@pytest.mark.realtime
+async def test_the_last_answer_outlives_the_name_server_but_not_the_name(monkeypatch):
+    silent = threading.Event()
+    replies = ["127.0.0.2", "127.0.0.3", socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_AGAIN]
+
+    def getaddrinfo(_host, port, *more, **_):
+        if more and more[-1] & socket.AI_NUMERICHOST:
+            raise socket.gaierror(socket.EAI_NONAME, "not an address")
+        reply = replies.pop(0) if replies else silent.wait() and socket.EAI_AGAIN
+        if isinstance(reply, int):
+            raise socket.gaierror(reply, "failed")
+        return [(socket.AF_INET, 0, 0, "", (reply, port))]
+
+    async def address():
+        return (await resolver.resolve_host("daemon", 1))[0][-1][0]
+
+    monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+    monkeypatch.setattr(resolver, "_answers", {})
+    monkeypatch.setattr(resolver, "REFRESH_TIMEOUT", 60)
+    assert [await address() for _ in range(3)] == ["127.0.0.2", "127.0.0.3", "127.0.0.3"]
+    for _ in range(2):
+        with pytest.raises(socket.gaierror):
+            await address()
+    replies.append("127.0.0.4")
+    monkeypatch.setattr(resolver, "REFRESH_TIMEOUT", 0.05)
+    try:
+        assert [await address() for _ in range(2)] == ["127.0.0.4"] * 2
+    finally:
+        silent.set()
