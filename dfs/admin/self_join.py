@@ -7,20 +7,23 @@ share.
 
 import logging
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import trio
 
 from dfs.admin.local import ClusterDir, check_name
 from dfs.admin.members import membership
+from dfs.admin.nodes import statuses
+from dfs.admin.status import availability
 from dfs.cluster.amendments import ChangeMustWait
 from dfs.cluster.domains import inherit_domains
-from dfs.cluster.edits import NewNode, replacement_weights
-from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.edits import Edit, NewNode, Replace, SetDomains, replacement_weights
+from dfs.cluster.map import METADATA, ROLES, ClusterMap, ClusterNode
 from dfs.daemon.datadir import MARKER, read_map, read_marker
 from dfs.daemon.lifecycle import check_not_removed
-from dfs.errors import DfsError, StaleEpoch
+from dfs.env import Rpc
+from dfs.errors import ConfigError, DfsError, StaleEpoch
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +40,7 @@ class JoiningNode:
     address: str
     zone: str = ""
     host: str = ""
+    relocate: bool = False  # take the place of a member of this name on another host
 
     def node(self, m: ClusterMap) -> NewNode:
         """Describe the node for the map. The default zone is that of its host, or the host name."""
@@ -72,7 +76,7 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
     try:
         return await _take_in(ClusterDir.of_file(given).file, who)
     except DfsError as e:
-        if not _has(first, who.name):
+        if who.relocate or not _has(first, who.name):
             raise
         log.info(
             f"formatting {who.name} from the initial map, because the cluster does not answer: {e}"
@@ -81,15 +85,18 @@ async def find_map(given: Path, data: Path, who: JoiningNode) -> ClusterMap:
 
 
 async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
-    async with membership(file, TIMEOUT) as (_, members):
+    async with membership(file, TIMEOUT) as (cluster, members):
         waits = False
         while True:
             newest = await members.newest()
-            if _has(newest, who.name):
+            old, new = next((x for x in newest.nodes if x.name == who.name), None), who.node(newest)
+            if old is not None and (old.host == new.host or not who.relocate):
                 return newest
-            new = who.node(newest)
             try:
-                await members.admit(newest, new, f"{who.name} joined")
+                if old is None:
+                    await members.admit(newest, new, f"{who.name} joined")
+                else:
+                    await members.change(newest, [await _relocation(cluster.rpc, newest, old, new)])
             except StaleEpoch:
                 log.debug("another change of the cluster came first")
             except ChangeMustWait as e:
@@ -103,6 +110,23 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
                 )
                 continue
             await trio.sleep(_POLL)
+
+
+async def _relocation(rpc: Rpc, m: ClusterMap, old: ClusterNode, new: NewNode) -> Edit:
+    """The edit for a member that starts empty on another host. Raises `ConfigError` if unsafe."""
+    if (old.metadata_addr, old.chunk_addr) != (new.metadata_addr, new.chunk_addr):
+        raise ConfigError(f"{old.name} has other addresses: use `dfs cluster node replace`")
+    answers = await statuses(rpc, m)
+    if any(isinstance(answers.get((old.number, role)), dict) for role in ROLES):
+        raise ConfigError(f"{old.name} still runs on {old.host}: stop it first")
+    if not old.metadata_addr:
+        return SetDomains(old.name, new.zone, new.rack, new.host)
+    if availability(m, answers).partitions_without_majority():
+        raise ConfigError(
+            f"{old.name} cannot be replaced while some metadata has no majority without its disk"
+            f" on {old.host}: start the other metadata nodes"
+        )
+    return Replace(old.name, replace(new, metadata_weight=replacement_weights(m, old.name)[0]))
 
 
 def _has(m: ClusterMap, name: str) -> bool:

@@ -91,6 +91,13 @@ node.add_command(list_nodes)
     default="",
     help="With --join: the machine of the new node. [default: the host in ADDRESS]",
 )
+@click.option(
+    "--relocate",
+    is_flag=True,
+    help="With --join: if DATA is empty and the cluster has this node on another host, give up "
+    "that disk. A metadata node is replaced by a new member, and a chunkserver gets the new host "
+    "and zone.",
+)
 def format_(
     cluster_map: Path,
     name: str,
@@ -101,6 +108,7 @@ def format_(
     join: str | None,
     zone: str,
     host: str,
+    relocate: bool,
 ) -> JsonObject:
     """Create the data directories of a node.
 
@@ -133,12 +141,14 @@ def format_(
     from dfs.cluster.map import METADATA
     from dfs.daemon.datadir import DIRECTORIES, MARKER, read_map
 
+    if relocate and not (join and host):
+        raise click.UsageError("--relocate needs --join and --host")
     if join is None:
         cluster = read_map(cluster_map)
     elif role is None:
         raise click.UsageError("--join applies to one daemon: select it with --role")
     else:
-        who = JoiningNode(name, ROLE_OF[role], join, zone, host)
+        who = JoiningNode(name, ROLE_OF[role], join, zone, host, relocate)
         cluster = run_async(find_map, cluster_map, data, who)
     member = next((n for n in cluster.nodes if n.name == name), None)
     if member is None:

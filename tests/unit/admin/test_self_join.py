@@ -10,6 +10,7 @@ from dfs.cluster.map import CHUNK, METADATA
 from dfs.daemon.datadir import read_map, read_marker
 from dfs.disk.real import RealDisk
 from dfs.errors import ConfigError, Unreachable
+from dfs.version import VERSION
 from tests.support.clusters.fakecluster import FakeCluster
 
 
@@ -134,3 +135,24 @@ def test_only_nodes_of_the_first_map_are_formatted_before_the_cluster_answers(
     assert "made" in format_("node1")
     assert isinstance(format_("node5"), Unreachable)
     assert cluster.proposed == []
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("role", ["metadata", "chunkserver"])
+def test_an_empty_member_on_another_host_gives_up_its_old_disk(cluster, format_, tmp_path, role):
+    def start(host):
+        options = "--relocate", f"--host={host}", f"--zone=zone-{host}"
+        return str(format_("pod", role, *options, data=tmp_path / host))
+
+    cluster.answers["node.status"] = ({"version": VERSION, "problems": ()},)
+    assert "made" in start("old")
+    assert "still runs on old" in start("new")
+    cluster.down = {"tcp://pod.svc:7402"}
+    if role == "metadata":
+        cluster.down |= (others := {cluster.address("node3"), cluster.address("node4")})
+        assert "has no majority" in start("new")
+        cluster.down -= others
+    assert len(cluster.proposed) == 1
+    assert "made" in start("new")
+    (node,) = (node for node in cluster.map.nodes if node.name.startswith("pod"))
+    assert (node.host, node.zone, node.number) == ("new", "zone-new", 5 + (role == "metadata"))
