@@ -41,7 +41,7 @@ class KubernetesApi(Protocol):
 
 def collection(namespace: str, kind: str) -> str:
     """Return the path of a namespace's objects of one kind, such as `secrets`."""
-    group = "apis/apps" if kind == "statefulsets" else "api"
+    group = {"statefulsets": "apis/apps", "poddisruptionbudgets": "apis/policy"}.get(kind, "api")
     return f"/{group}/v1/namespaces/{namespace}/{kind}"
 
 

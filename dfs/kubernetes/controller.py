@@ -2,24 +2,25 @@
 
 import logging
 import secrets
-import tempfile
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
 import trio
 
 from dfs.admin.processes import bootstrap_cluster
-from dfs.admin.sharedfile import replace_file
 from dfs.base.clock import Clock, SystemClock
 from dfs.base.formatting import count
 from dfs.cluster.map import ClusterMap, ClusterNode
 from dfs.errors import ConfigError, DfsError
 from dfs.kubernetes.api import LABELS, KubernetesApi, Resource, WriteConflict, collection
+from dfs.kubernetes.budgets import DisruptionBudgets
 from dfs.kubernetes.daemons import COPIES, DaemonGroup
-from dfs.kubernetes.identity import CLUSTER_FILE, MAP, RESTORE, Files, IdentityStore
+from dfs.kubernetes.exposure import read_exposure
+from dfs.kubernetes.identity import MAP, RESTORE, Files, IdentityStore, cluster_file_of
 from dfs.kubernetes.nodes import KubernetesNode
 
 log = logging.getLogger(__name__)
@@ -56,10 +57,8 @@ class SetupProgress(NamedTuple):
 
 def create_system_volume(identity: Files) -> None:
     """Bootstrap the cluster if it is new. Raises `DfsError` while its daemons do not answer."""
-    with tempfile.TemporaryDirectory(prefix="dfs-") as directory:
-        for name, content in identity.items():
-            replace_file(Path(directory, name), content, secret=True)
-        trio.run(bootstrap_cluster, Path(directory, CLUSTER_FILE), BOOTSTRAP_TIMEOUT)
+    with cluster_file_of(identity) as file:
+        trio.run(bootstrap_cluster, file, BOOTSTRAP_TIMEOUT)
 
 
 class SetupController:
@@ -129,7 +128,8 @@ class SetupController:
             except DfsError as e:
                 return SetupProgress(False, [*warnings, f"waiting for the metadata pods: {e}"])
             self._update_state(self._read_state(), {IN_USE: _cluster_id(identity)})
-        return SetupProgress(True, warnings)
+        budgets = DisruptionBudgets(api, options.namespace, nodes)
+        return SetupProgress(True, warnings + budgets.update(partial(read_exposure, identity)))
 
     def _create_identity(self, groups: Sequence[DaemonGroup]) -> list[str]:
         """Create the identity once all pods have nodes. Until then, return a warning."""

@@ -2,10 +2,14 @@
 
 import json
 import secrets
+import tempfile
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 
 from dfs.admin.node_credentials import operator
+from dfs.admin.sharedfile import replace_file
 from dfs.auth.authority import FILE as AUTHORITY
 from dfs.auth.authority import CertificateAuthority
 from dfs.auth.credentials import FILE as CREDENTIAL
@@ -19,6 +23,15 @@ MAP, CLUSTER_FILE = "map", "cluster.json"
 RESTORE = 'see "Restoring the identity" in docs/kubernetes.md'
 _CLUSTER_ID = "cluster-id"
 _BINARY_FIELD = {"secrets": "data", "configmaps": "binaryData"}
+
+
+@contextmanager
+def cluster_file_of(identity: Files) -> Iterator[Path]:
+    """Write an identity to a temporary directory, and yield its cluster file."""
+    with tempfile.TemporaryDirectory(prefix="dfs-") as directory:
+        for name, content in identity.items():
+            replace_file(Path(directory, name), content, secret=True)
+        yield Path(directory, CLUSTER_FILE)
 
 
 class IdentityStore:

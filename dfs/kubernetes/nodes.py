@@ -40,6 +40,7 @@ class KubernetesNode:
     schedulable: bool
     created: float = 0.0  # seconds since the epoch
     allocatable: dict[str, str] = field(default_factory=dict)
+    cordoned: bool = False
 
     @classmethod
     def parse(cls, node: Resource, zone_label: str) -> "KubernetesNode":
@@ -56,6 +57,7 @@ class KubernetesNode:
             ready and not spec.get("unschedulable") and "deletionTimestamp" not in node["metadata"],
             datetime.fromisoformat(created).timestamp() if created else 0.0,
             node.get("status", {}).get("allocatable", {}),
+            bool(spec.get("unschedulable")),
         )
 
     @property

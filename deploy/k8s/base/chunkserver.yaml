@@ -56,7 +56,7 @@ spec:
       labels: {app.kubernetes.io/name: chunkserver}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9100", kubectl.kubernetes.io/default-container: chunkserver}
     spec:
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 40
       automountServiceAccountToken: false
       enableServiceLinks: false
       priorityClassName: system-node-critical  # kubelet never evicts such a pod
@@ -124,6 +124,9 @@ spec:
           ports:
             - {name: rpc, containerPort: 7402}
             - {name: metrics, containerPort: 9100}  # /metrics for Prometheus, /healthz
+          lifecycle:
+            preStop:  # a node that shuts down stops its mounts at the same moment, and they still commit
+              exec: {command: [sleep, "10"]}
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2

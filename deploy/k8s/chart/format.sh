@@ -19,5 +19,8 @@ if [ ! -e "$DATA/MARKER" ]; then
             'other metadata pods. To discard the cluster, see "Uninstalling" in docs/kubernetes.md.' >&2
         exit 1
     fi
+    if [ -e "$SETUP/_cluster" ] && [ -n "${RELOCATE-}" ]; then
+        set -- "$@" --relocate
+    fi
 fi
 exec dfs node format --data="$DATA" --host="$NODE_NAME" --zone="$zone" "$@"

@@ -284,6 +284,7 @@ def test_an_installation_of_the_released_chart_upgrades_in_place(tmp_path, gener
     for name, found in before.items():
         for field in found.keys() - {"metadata", "spec", "rules"}:
             assert after[name][field] == found[field], name
+        found.get("spec", {}).pop("maxUnavailable", None)  # The setup controller restores it.
         for field in found.get("spec", {}).keys() - {"template", "updateStrategy", "ports"}:
             assert after[name]["spec"][field] == found["spec"][field], name
 

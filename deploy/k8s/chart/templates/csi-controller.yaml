@@ -30,8 +30,7 @@ rules:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "dfs.metadata" (list . "csi-controller") | nindent 2 }}
-spec:
-  maxUnavailable: 1
+spec:  # the setup pod sets maxUnavailable while evictions are safe
   selector:
     matchLabels: {app.kubernetes.io/name: csi-controller}
 ---

@@ -37,8 +37,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "dfs.metadata" (list $ $role) | nindent 2 }}
-spec:
-  maxUnavailable: 1  # two of three replicas stay up through every voluntary eviction
+spec:  # the setup pod sets maxUnavailable while evictions are safe
   selector:
     matchLabels: {app.kubernetes.io/name: {{ $role }}}
 ---
@@ -77,7 +76,7 @@ spec:
   podManagementPolicy: Parallel
   minReadySeconds: 10  # a rolling update leaves each pod time to catch up before the next one stops
   {{- include "dfs.pods" (list $ $role $values) | nindent 2 }}
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 40
       {{- include "dfs.unprivilegedPod" $ | nindent 6 }}
         fsGroupChangePolicy: OnRootMismatch
         {{- if and $.Values.seLinuxOptions (not $values.storageClass) }}
@@ -115,6 +114,9 @@ spec:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: DATA, value: /data/{{ $role }}}
+            {{- if not (or $.Values.existingSecret (include "dfs.hasGenerated" $)) }}
+            - {name: RELOCATE, value: "1"}  # the hosts in the cluster map are the names of the nodes
+            {{- end }}
             - {name: SETUP, value: /etc/dfs-setup}
             - {name: DFS_CLUSTER, value: /etc/dfs/cluster.json}
           {{- include "dfs.lockedContainer" $ | nindent 10 }}
@@ -148,6 +150,9 @@ spec:
           ports:
             - {name: rpc, containerPort: {{ $port }}}
             - {name: metrics, containerPort: 9100}
+          lifecycle:
+            preStop:  # a node that shuts down stops its mounts at the same moment, and they still commit
+              exec: {command: [sleep, "10"]}
           startupProbe:
             httpGet: {path: /metrics, port: metrics}
             periodSeconds: 2

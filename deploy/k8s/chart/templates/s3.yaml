@@ -34,8 +34,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "dfs.metadata" (list . "s3") | nindent 2 }}
-spec:
-  maxUnavailable: 1
+spec:  # the setup pod sets maxUnavailable while evictions are safe
   selector:
     matchLabels: {app.kubernetes.io/name: s3}
 ---

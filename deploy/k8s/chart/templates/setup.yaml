@@ -8,7 +8,7 @@ metadata:
   name: dfs-setup
   labels: {app.kubernetes.io/part-of: dfs}
 rules:
-  - {apiGroups: [""], resources: [nodes, persistentvolumes], verbs: [list]}
+  - {apiGroups: [""], resources: [nodes, persistentvolumes, pods], verbs: [list]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [list]}
   {{- $hostDirectories := and .Values.hostPath (not (and .Values.metadata.storageClass .Values.chunkserver.storageClass)) }}
   {{- if $hostDirectories }}
@@ -20,6 +20,7 @@ kind: Role
 metadata: {{- include "dfs.metadata" (list . "setup") | nindent 2 }}
 rules:
   - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [list]}
+  - {apiGroups: [policy], resources: [poddisruptionbudgets], verbs: [list, patch]}
   - {apiGroups: [""], resources: [configmaps, secrets], verbs: [create]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [dfs-cluster], verbs: [get]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [dfs-setup], verbs: [get, patch]}
@@ -29,6 +30,14 @@ rules:
     verbs: [get]
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [metadata, chunkserver], verbs: [get]}
   - {apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [metadata, chunkserver], verbs: [patch]}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {{- include "dfs.metadata" (list . "setup") | nindent 2 }}
+spec:  # the setup pod sets maxUnavailable while evictions are safe
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels: {app.kubernetes.io/name: setup}
 ---
 apiVersion: apps/v1
 kind: Deployment

@@ -1,0 +1,70 @@
+"""The pods that must end before the storage stops."""
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+
+from dfs.kubernetes.api import KubernetesApi, Resource
+from dfs.kubernetes.daemons import VOLUMES
+
+DRIVER = "csi.dfs"
+DEFAULT_MOUNTS = "/var/lib/dfs/mnt"  # where `mount-default` mounts the volume `default`
+APP = "app.kubernetes.io/name"
+_CORDON = "node.kubernetes.io/unschedulable"
+
+
+@dataclass(frozen=True, slots=True)
+class WorkloadPod:
+    """A pod that has a node and has not finished."""
+
+    name: str  # NAMESPACE/NAME
+    node: str
+    volumes: frozenset[str]  # the names of the dfs volumes that it uses
+    terminating: bool
+    drainable: bool  # a drain removes it from its node for good
+
+
+def workload_pods(
+    api: KubernetesApi, namespace: str, ignored: Collection[str] = ()
+) -> Iterator[WorkloadPod]:
+    """Yield the pods of all namespaces, except the `ignored` components in dfs's `namespace`."""
+    claims = {
+        (claim["namespace"], claim["name"]): spec["csi"]["volumeHandle"].partition("@")[0]
+        for spec in (volume["spec"] for volume in api.items(VOLUMES))
+        if spec.get("csi", {}).get("driver") == DRIVER and (claim := spec.get("claimRef"))
+    }
+    for pod in api.items("/api/v1/pods"):
+        metadata, node = pod["metadata"], pod["spec"].get("nodeName")
+        component = metadata["namespace"] == namespace and metadata.get("labels", {}).get(APP)
+        terminating = "deletionTimestamp" in metadata
+        finished = pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
+        if node and (terminating or not finished) and component not in ("mount-default", *ignored):
+            name = f"{metadata['namespace']}/{metadata['name']}"
+            volumes = frozenset(_volumes(pod, claims))
+            yield WorkloadPod(name, node, volumes, terminating, terminating or not _stays(pod))
+
+
+def pod_names(pods: Collection[WorkloadPod]) -> str:
+    """List the first few pods for a message."""
+    names = sorted(pod.name for pod in pods)
+    return ", ".join(names[:5]) + (f" and {len(names[5:])} more" if names[5:] else "")
+
+
+def _volumes(pod: Resource, claims: dict[tuple[str, str], str]) -> Iterator[str]:
+    for volume in pod["spec"].get("volumes", ()):
+        claim = volume.get("persistentVolumeClaim", {}).get("claimName")
+        if "ephemeral" in volume:
+            claim = f"{pod['metadata']['name']}-{volume['name']}"
+        if name := claims.get((pod["metadata"]["namespace"], claim)):
+            yield name
+        if PurePosixPath(volume.get("hostPath", {}).get("path", "")).is_relative_to(DEFAULT_MOUNTS):
+            yield "default"
+
+
+def _stays(pod: Resource) -> bool:
+    """Whether a drain skips the pod, or its successor may return to the cordoned node."""
+    owners = {owner["kind"] for owner in pod["metadata"].get("ownerReferences", ())}
+    return bool(owners & {"DaemonSet", "Node"}) or any(
+        t.get("key", "") in ("", _CORDON) and t.get("effect", "") in ("", "NoSchedule")
+        for t in pod["spec"].get("tolerations", ())
+    )
