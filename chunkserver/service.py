@@ -125,7 +125,7 @@ class ChunkNode:
         await self._queue_repairs()
         boot = await self._join_gossip() if self._gossip else None
         self._watch_health()
-        readiness = ChunkReadiness(self.peers, self.store.index, self.catch_up)
+        readiness = ChunkReadiness(self.peers, self.store.index, self.catch_up, env.disk)
         self.health.catching_up = readiness.obstacle
         unsubscribe = self._keeper.subscribe(self._map_changed)
         try:

@@ -14,6 +14,7 @@ import trio
 from dfs.auth.grants import status_for
 from dfs.base.disk_limits import DiskLimits, DiskWatch
 from dfs.cluster.map import METADATA, ClusterMap
+from dfs.cluster.newcomers import joining_obstacle
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
@@ -368,6 +369,13 @@ class MetadataNode:
         health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
+        health.catching_up = self._catching_up
+
+    def _catching_up(self) -> str:
+        """Say why no other node may be stopped yet. Writes that a restart missed have a quorum."""
+        if self.sync.pull_first.partitions():
+            return "catching up: has yet to compare some partitions with their other replicas"
+        return joining_obstacle(self._get_map(), METADATA, self._number)
 
     def _lsm(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (self.store.lsm(),), b""

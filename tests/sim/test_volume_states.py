@@ -223,9 +223,9 @@ async def test_an_emptied_server_is_not_relied_on_before_it_has_caught_up(redund
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("down", "emptied", "ready"), [({3}, [1], True), ({2, 3}, [], True), ({2, 3}, [1], False)]
+    ("down", "emptied", "ready"), [({3}, [1], False), ({2, 3}, [], True), ({2, 3}, [1], False)]
 )
-async def test_readiness_waits_for_stopped_servers_only_when_empty_and_alone(down, emptied, ready):
+async def test_readiness_waits_for_stopped_servers_only_when_empty(down, emptied, ready):
     async with staged(v=0) as stage:
         await stage.restart_all(emptied)
         stage.stop(*down)

@@ -1,0 +1,176 @@
+"""Machines are destroyed under load as soon as all daemons are ready, and nothing is lost."""
+
+from dataclasses import astuple, replace
+from random import Random
+
+import pytest
+import trio
+
+from dfs.base.clock import SystemClock
+from dfs.base.ids import CLUSTER_SPACE
+from dfs.chunkserver import boot, readiness
+from dfs.chunkserver.catchup import CatchUp
+from dfs.chunkserver.service import ChunkNode
+from dfs.cluster.edits import NewNode, Replace, apply_edits
+from dfs.cluster.map import ClusterMap
+from dfs.cluster.settings import KEY, ClusterSettings
+from dfs.errors import DfsError
+from dfs.metadata import node
+from dfs.testing.clusters.changing_cluster import CLUSTER_ID, member
+from dfs.testing.leader.journal_model import Violation
+from dfs.testing.maps import scenario_growth
+from dfs.testing.maps.scenario_growth import DataClient, GrowthRun, whole_machine
+from dfs.testing.simulator.network import SimNetwork
+from dfs.testing.simulator.seeded import run_judged
+
+pytestmark = pytest.mark.full
+CHUNKS = 100  # added to a machine's number, for a chunkserver that is a member of its own
+
+
+@pytest.fixture(autouse=True)
+def probed_chunkservers(monkeypatch):
+    def probed(*args, **options):
+        made = ChunkNode(*args, **options)
+        made.metrics_address = "probed"
+        return made
+
+    monkeypatch.setattr(scenario_growth, "ChunkNode", probed)
+    monkeypatch.setattr(boot, "INTERVAL", 1.0)  # Here all metadata nodes change within seconds.
+
+
+class PoolUpgrade(GrowthRun):
+    """As on Kubernetes, a metadata node is replaced and a chunkserver returns with a new disk."""
+
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.nodes = 3
+
+    def first_map(self):
+        servers = (replace(whole_machine(CHUNKS + n), metadata_addr="") for n in (1, 2, 3))
+        return ClusterMap.create(CLUSTER_ID, [*map(member, (1, 2, 3)), *servers])
+
+    async def add_chunkserver(self, number):
+        await super().add_chunkserver(number + CHUNKS * (self.nodes == 3))
+
+    async def reasons(self, host):
+        (status,), _ = await self.operator.call(host.address, "node.status", timeout=5)
+        return status["unhealthy"] or status["catching_up"]
+
+    async def all_ready(self):
+        hosts, end = [*self.cluster.live(), *self.servers.values()], trio.current_time() + 300
+        while any(reasons := [await self.reasons(host) for host in hosts]):
+            if trio.current_time() > end:
+                raise Violation(f"never ready: {reasons}")
+            await trio.sleep(0.2)
+
+    async def main(self):
+        self.network = SimNetwork(Random(self.random.random()), SystemClock(), reorder=0.02)
+        async with self.network, trio.open_nursery() as nursery:
+            await self.found(nursery)
+            await self.all_ready()
+            idle, busy = self.clients = [DataClient(self, n) for n in range(2)]
+            async with trio.open_nursery() as load:
+                for client in self.clients:
+                    load.start_soon(client.run)
+                    load.start_soon(client.write_data)
+                await self.progress(self.clients)
+                idle.stop = True
+                await self.disrupt()
+                await self.progress([busy])
+                busy.stop = True
+            idle.chunks, idle.blobs = busy.chunks, busy.blobs  # Its own map has only lost nodes.
+            for client in self.clients:
+                await client.check_data()
+            self.check_journal(busy.volume)
+            nursery.cancel_scope.cancel()
+
+    async def disrupt(self):
+        rebooted = self.cluster.machines[3], self.servers[CHUNKS + 3]
+        for host in rebooted:
+            host.crash()
+        await self.progress(self.clients[1:])
+        for host in rebooted:
+            await host.start()
+        for number in (1, 2, 3):
+            await self.all_ready()
+            self.cluster.machines.pop(number).crash()
+            self.servers[CHUNKS + number].crash()
+            await trio.sleep(self.random.uniform(0, 3))
+            old, new = member(number), member(self.cluster.newest.number_for_new())
+            edit = Replace(old.name, NewNode(*astuple(new)[1:]))
+            await self.propose(lambda m, edit=edit: apply_edits(m, [edit]))
+            await self.cluster.add_machine(new.number)
+            await self.add_chunkserver(number)
+        await self.all_ready()
+        self.check_journal(self.clients[0].volume)
+
+
+class GrowthThenLoss(PoolUpgrade):
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.nodes, self.automatic = 1, True
+
+    first_map = GrowthRun.first_map
+
+    async def disrupt(self):
+        await self.clients[0].kv("kv.put", CLUSTER_SPACE, KEY, ClusterSettings(60.0).encode(), None)
+        for number in (2, 3):
+            await self.join(number)
+        await self.all_ready()
+        self.cluster.machines.pop(1).crash()
+        self.servers.pop(1).crash()
+
+
+class InterruptedRefill(PoolUpgrade):
+    async def disrupt(self):
+        """The second server is down, and has the last copy of what the third has missed."""
+        first, second, third = self.servers.values()
+        third.crash()
+        await self.clients[0].write_chunk()
+        first.crash()
+        second.crash()
+        await third.start()
+        await self.add_chunkserver(1)
+        emptied = self.servers[CHUNKS + 1]
+        for _ in range(2):
+            await trio.sleep(30)
+            assert member(second.number).name in await self.reasons(emptied)
+            emptied.crash()
+            await emptied.start()
+        await second.start()
+        await self.all_ready()
+        second.crash()
+
+
+def run(schedule, seed):
+    return run_judged(
+        schedule(seed).main, seed=seed, name="readiness", wanted=(Violation, DfsError)
+    )
+
+
+@pytest.mark.parametrize("schedule", [PoolUpgrade, GrowthThenLoss, InterruptedRefill])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 3))])
+def test_nothing_is_lost(schedule, seed):
+    assert run(schedule, seed) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("owner", "rule", "violation"),
+    [
+        (node, "joining_obstacle", "waited in vain for a stable map"),
+        (readiness.ChunkReadiness, "obstacle", "a synced chunk is lost"),
+    ],
+)
+def test_mutants_that_are_ready_early_fail(monkeypatch, owner, rule, violation):
+    monkeypatch.setattr(owner, rule, lambda *_: "")
+    monkeypatch.setattr(scenario_growth, "WAIT_TIMEOUT", 60)
+    pull = CatchUp.run_once
+
+    async def large_disk(self):
+        await trio.sleep(30)
+        return await pull(self)
+
+    if owner is not node:
+        monkeypatch.setattr(CatchUp, "run_once", large_disk)
+    assert violation in str(run(PoolUpgrade, 0))
