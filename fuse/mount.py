@@ -42,6 +42,7 @@ from dfs.fuse.survive.recovery import MountRecovery
 from dfs.fuse.survive.supervisor import is_disconnected
 from dfs.fuse.transport import KERNEL, FuseTransport, default_transport
 from dfs.fuse.writeback import write_back
+from dfs.system.extras import extra_advice
 from dfs.system.mountinfo import mounts_at
 from dfs.system.python_gc import freeze_startup_objects
 from dfs.system.systemd import STOPPING, notify
@@ -132,8 +133,7 @@ def make_transport(name: str) -> FuseTransport:
         from dfs.fuse.pyfuse.transport import LibfuseTransport
     except ImportError as e:
         raise ConfigError(
-            f"--transport pyfuse3 needs pyfuse3 ({e}): install the extra `mount`"
-            " (see docs/install.md#extras)"
+            f"--transport pyfuse3 needs pyfuse3 ({e}): {extra_advice('mount')}"
         ) from e
     return LibfuseTransport()
 

@@ -21,6 +21,7 @@ from dfs.errors import (
     Unreachable,
 )
 from dfs.system import usertext
+from dfs.system.extras import extra_advice
 
 T = TypeVar("T")
 SCHEME = "s3://"
@@ -58,10 +59,7 @@ class BucketStore:
             from obstore.exceptions import BaseError
             from obstore.store import S3Store
         except ImportError as e:
-            raise ConfigError(
-                f"{self.location} needs obstore: install the extra `s3`"
-                " (see docs/install.md#extras)"
-            ) from e
+            raise ConfigError(f"{self.location} needs obstore: {extra_advice('s3')}") from e
         self._errors = (BaseError, OSError, ValueError)
         try:
             self._bucket = S3Store(

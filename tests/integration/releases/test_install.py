@@ -187,3 +187,31 @@ def test_the_installed_wheel_runs(wheel, tmp_path, kind):
     run(python, "-m", "pip", "install", f"{wheel}[csi]", *pins)
     run(python, "-P", "-c", "import dfs.blocking, dfs.csi.driver, dfs.mountservice.service")
     main_job(InstalledCluster(tmp_path, [prefix / "bin/dfs"], nodes=3))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "install",
+    [
+        "pipx install",
+        "uv tool install --python tools/bin/python",
+        "python -m venv . && bin/pip install",
+        "python -m venv --without-pip . && pip --python bin/python install",
+    ],
+)
+def test_the_command_in_the_error_installs_a_missing_extra(wheel, tmp_path, install):
+    run(sys.executable, "-m", "venv", tmp_path / "tools")
+    if install.startswith(("pipx", "uv")):
+        run(tmp_path / "tools/bin/pip", "install", install.split()[0])
+    env = os.environ | {"PATH": f"{tmp_path}/tools/bin:/usr/bin:/bin", "PYTHONPATH": ""}
+    env |= dict.fromkeys(["PIPX_HOME", "PIPX_MAN_DIR", "UV_TOOL_DIR"], f"{tmp_path}/home")
+    env |= dict.fromkeys(["PIPX_BIN_DIR", "UV_TOOL_BIN_DIR"], f"{tmp_path}/bin")
+
+    def sh(script):
+        return run("sh", "-c", script, cwd=tmp_path, env=env)
+
+    sh(f"{install} {wheel}")
+    for command in ("s3 serve", "dashboard"):
+        attempt = f"! bin/dfs {command} --cluster absent.json 2>&1"
+        sh(re.search(r"install the extra `\w+` with `(.*)`", sh(attempt))[1])
+        assert "absent.json" in sh(attempt)
