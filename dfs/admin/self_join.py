@@ -95,8 +95,10 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
             try:
                 if old is None:
                     await members.admit(newest, new, f"{who.name} joined")
+                elif edit := await _relocation(cluster.rpc, newest, old, new):
+                    await members.change(newest, [edit])
                 else:
-                    await members.change(newest, [await _relocation(cluster.rpc, newest, old, new)])
+                    return newest
             except StaleEpoch:
                 log.debug("another change of the cluster came first")
             except ChangeMustWait as e:
@@ -112,7 +114,7 @@ async def _take_in(file: Path, who: JoiningNode) -> ClusterMap:
             await trio.sleep(_POLL)
 
 
-async def _relocation(rpc: Rpc, m: ClusterMap, old: ClusterNode, new: NewNode) -> Edit:
+async def _relocation(rpc: Rpc, m: ClusterMap, old: ClusterNode, new: NewNode) -> Edit | None:
     """The edit for a member that starts empty on another host. Raises `ConfigError` if unsafe."""
     if (old.metadata_addr, old.chunk_addr) != (new.metadata_addr, new.chunk_addr):
         raise ConfigError(f"{old.name} has other addresses: use `dfs cluster node replace`")
@@ -121,11 +123,15 @@ async def _relocation(rpc: Rpc, m: ClusterMap, old: ClusterNode, new: NewNode) -
         raise ConfigError(f"{old.name} still runs on {old.host}: stop it first")
     if not old.metadata_addr:
         return SetDomains(old.name, new.zone, new.rack, new.host)
-    if availability(m, answers).partitions_without_majority():
+    model = availability(m, answers)
+    if model.partitions_without_majority():
         raise ConfigError(
             f"{old.name} cannot be replaced while some metadata has no majority without its disk"
             f" on {old.host}: start the other metadata nodes"
         )
+    if not model.can_change_map():
+        # An unfinished replacement needs this member's vote. It may start if it has never served.
+        return None
     return Replace(old.name, replace(new, metadata_weight=replacement_weights(m, old.name)[0]))
 
 

@@ -5,7 +5,7 @@ from click.testing import CliRunner
 
 from dfs.admin import self_join
 from dfs.cli.commands import cli
-from dfs.cluster.edits import Remove, apply_edits
+from dfs.cluster.edits import Add, Remove, Replace, apply_edits
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.daemon.datadir import read_map, read_marker
 from dfs.disk.real import RealDisk
@@ -156,3 +156,15 @@ def test_an_empty_member_on_another_host_gives_up_its_old_disk(cluster, format_,
     assert "made" in start("new")
     (node,) = (node for node in cluster.map.nodes if node.name.startswith("pod"))
     assert (node.host, node.zone, node.number) == ("new", "zone-new", 5 + (role == "metadata"))
+
+
+@pytest.mark.full
+def test_a_replacement_whose_vote_is_needed_is_not_replaced_again(cluster, format_):
+    three = FakeCluster(3).map
+    pod = self_join.JoiningNode("pod", METADATA, "tcp://pod.svc:7402", host="old").node(three)
+    spare = self_join.JoiningNode("spare", CHUNK, "tcp://spare:1").node(three)
+    cluster.down = {pod.metadata_addr, cluster.address("node1")}
+    cluster.map = apply_edits(three, [Replace("node1", pod), Add(spare)])
+    cluster.answers["node.status"] = ({"version": VERSION, "problems": ()},)
+    assert "made" in format_("pod", "metadata", "--relocate", "--host=new")
+    assert cluster.proposed == []
