@@ -14,6 +14,7 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import compile_path
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.dashboard import cluster_pages, file_pages, login_pages, prometheus, volume_pages
 from dfs.dashboard.feed import ReportFeed
@@ -102,7 +103,8 @@ class DashboardApp:
         logins: DashboardLogins,
     ) -> None:
         self._settings = settings
-        self._shared = cluster, settings, feed, logins
+        self.budget = OpenVolumeBudget()  # of the downloads; the owner runs it
+        self._shared = cluster, settings, feed, logins, self.budget
         self._running: Counter[str] = Counter()  # requests by user name
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

@@ -66,7 +66,8 @@ class FileDownload:
                 )
             handle = await fs.open(attr.ino)
             try:
-                await self._send(fs, handle, await fs.getattr(attr.ino), send)
+                with self.visit.budget.including(fs):
+                    await self._send(fs, handle, await fs.getattr(attr.ino), send)
             finally:
                 await fs.release(handle)
 

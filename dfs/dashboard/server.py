@@ -41,6 +41,7 @@ async def run(
         app = DashboardApp(cluster, settings, feed, logins)
         nursery.start_soon(feed.run)
         nursery.start_soon(logins.run)
+        nursery.start_soon(app.budget.run)
         nursery.start_soon(serve, app, listeners, settings.tls)
         announce(settings.url, logins.tickets.issue(""))
         systemd.notify(systemd.READY)

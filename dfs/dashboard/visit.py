@@ -4,7 +4,7 @@ import hashlib
 import logging
 import re
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
@@ -12,6 +12,7 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse
 
 from dfs.base.formatting import printable
+from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.dashboard.display import TEMPLATES
 from dfs.dashboard.feed import STALE, ReportFeed
@@ -44,6 +45,7 @@ class PageVisit:
     settings: DashboardSettings
     feed: ReportFeed
     logins: DashboardLogins
+    budget: OpenVolumeBudget = field(default_factory=OpenVolumeBudget)
 
     @property
     def cookie_name(self) -> str:

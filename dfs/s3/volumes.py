@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import trio
 
+from dfs.client.cache_budget import OpenVolumeBudget
 from dfs.client.connect import Cluster
 from dfs.client.filesystem import FileSystem
 from dfs.client.links import check_mode
@@ -63,6 +64,7 @@ class GatewayVolumes:
         """`nursery` runs the sessions. `timeout` is the seconds to wait for a quorum."""
         self._cluster = cluster
         self._timeout = timeout
+        self.budget = OpenVolumeBudget()  # the owner runs it
         self._registries = GatewayPool[Registry](nursery, 1)
         self._sessions = GatewayPool[_OpenBucket](nursery, MAX_SESSIONS)
         self._names: dict[str, VolumeInfo] = {}
@@ -185,7 +187,9 @@ class GatewayVolumes:
             async with opening as volume:
                 if volume.fs.session.volume != info.volume_id:
                     raise S3Error("ServiceUnavailable", f"Volume {info.name} was replaced: retry.")
-                yield volume.fs
+                volume.chunks.allowance = volume.fs.files.dirty.allowance
+                with self.budget.including(volume.fs):
+                    yield volume.fs
         except ConfigError as e:  # the key of an encrypted volume is missing
             raise S3Error("AccessDenied", f"The gateway cannot open {info.name}: {e}") from e
         except Forbidden as e:
