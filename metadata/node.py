@@ -14,7 +14,6 @@ import trio
 from dfs.auth.grants import status_for
 from dfs.base.disk_limits import DiskLimits, DiskWatch
 from dfs.cluster.map import METADATA, ClusterMap
-from dfs.cluster.newcomers import joining_obstacle
 from dfs.daemon import credential_rollout
 from dfs.daemon.gc_cycle import GcCycleKeeper
 from dfs.daemon.health import Health, failing_workers, watch_disk, watch_map
@@ -41,6 +40,7 @@ from dfs.metadata.maps.recovery import ForcedRecoverySteps
 from dfs.metadata.maps.redundancy import Redundancy
 from dfs.metadata.metrics import measure
 from dfs.metadata.presence import MetadataPresence
+from dfs.metadata.readiness import MetadataReadiness
 from dfs.metadata.recode_host import RecodeHost
 from dfs.metadata.store.engine import Store
 from dfs.metadata.store.options import LsmOptions
@@ -281,6 +281,10 @@ class MetadataNode:
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
         nursery.start_soon(presence.run)
+        readiness = MetadataReadiness(env.rpc, sync, self.journals)
+        self.health.catching_up = readiness.obstacle
+        if self.metrics_address:  # where a probe may be waiting
+            readiness.start(nursery)
         serving.update(real)  # the server looks methods up in this very dict
         boot.admitted.set()
         self.health.starting = ""
@@ -369,13 +373,6 @@ class MetadataNode:
         health.add(lambda: failing_workers(self.workers), code="WORKER_FAILED")
         if isinstance(keeper, MapKeeper):
             watch_map(health, keeper)
-        health.catching_up = self._catching_up
-
-    def _catching_up(self) -> str:
-        """Say why no other node may be stopped yet. Writes that a restart missed have a quorum."""
-        if self.sync.pull_first.partitions():
-            return "catching up: has yet to compare some partitions with their other replicas"
-        return joining_obstacle(self._get_map(), METADATA, self._number)
 
     def _lsm(self, _ctx: RequestContext, _args: tuple[Any, ...], _data: memoryview) -> Reply:
         return (self.store.lsm(),), b""

@@ -113,6 +113,16 @@ class JournalHost:
             journal.genesis_entry(entry)
         return journal
 
+    def lacks(self, volume: bytes, seq: int) -> bool:
+        """Whether this node should have a journal up to the chosen entry `seq`, but does not."""
+        journal = self._journals.get(volume)
+        behind = journal is None or journal.chosen < seq
+        return behind and volume not in self.deleted and self._expects(volume)
+
+    def catch_up(self, volume: bytes, peer: int) -> None:
+        """Ask a peer for the entries that this node `lacks`. Call it repeatedly."""
+        (self._journals.get(volume) or self._blank(volume)).catch_up((peer,))
+
     def after_change(self, listener: Callable[[bytes], None]) -> None:
         """Call `listener(volume)` for each chosen entry or snapshot, except in the map journal.
 

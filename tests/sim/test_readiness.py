@@ -1,12 +1,16 @@
 """Machines are destroyed under load as soon as all daemons are ready, and nothing is lost."""
 
 from dataclasses import astuple, replace
+from functools import partial
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
+import trio.lowlevel
 
 from dfs.base.clock import SystemClock
+from dfs.base.hashing import PARTITIONS
 from dfs.base.ids import CLUSTER_SPACE
 from dfs.chunkserver import boot, readiness
 from dfs.chunkserver.catchup import CatchUp
@@ -15,8 +19,10 @@ from dfs.cluster.edits import NewNode, Replace, apply_edits
 from dfs.cluster.map import ClusterMap
 from dfs.cluster.settings import KEY, ClusterSettings
 from dfs.errors import DfsError
-from dfs.metadata import node
-from dfs.testing.clusters.changing_cluster import CLUSTER_ID, member
+from dfs.metadata.digests import TABLES
+from dfs.metadata.node import MetadataNode
+from dfs.metadata.readiness import MetadataReadiness
+from dfs.testing.clusters.changing_cluster import CLUSTER_ID, MapClusterHost, member
 from dfs.testing.leader.journal_model import Violation
 from dfs.testing.maps import scenario_growth
 from dfs.testing.maps.scenario_growth import DataClient, GrowthRun, whole_machine
@@ -28,13 +34,14 @@ CHUNKS = 100  # added to a machine's number, for a chunkserver that is a member 
 
 
 @pytest.fixture(autouse=True)
-def probed_chunkservers(monkeypatch):
-    def probed(*args, **options):
-        made = ChunkNode(*args, **options)
+def probed_daemons(monkeypatch):
+    def probed(daemon, *args, **options):
+        made = daemon(*args, **options)
         made.metrics_address = "probed"
         return made
 
-    monkeypatch.setattr(scenario_growth, "ChunkNode", probed)
+    monkeypatch.setattr(scenario_growth, "ChunkNode", partial(probed, ChunkNode))
+    monkeypatch.setattr(MapClusterHost, "node_class", staticmethod(partial(probed, MetadataNode)))
     monkeypatch.setattr(boot, "INTERVAL", 1.0)  # Here all metadata nodes change within seconds.
 
 
@@ -142,23 +149,60 @@ class InterruptedRefill(PoolUpgrade):
         second.crash()
 
 
+class ColdStart(PoolUpgrade):
+    async def disrupt(self):
+        """A node misses writes. After a power cut, their volume has no leader to send them."""
+        machines, writer = self.cluster.machines, DataClient(self, 2)
+        (late := machines[3]).crash()
+        async with trio.open_nursery() as load:
+            load.start_soon(writer.run)
+            load.start_soon(writer.write_data)
+            for _ in range(3):
+                await self.progress([writer])
+            writer.stop = True
+        expected = contents(machines[2].node)
+        for host in machines.values():
+            host.crash()
+        for host in machines.values():
+            await host.start()
+            next(w for w in host.node.workers if w.name == "anti-entropy").pause()
+        await self.all_ready()
+        expected &= contents(machines[2].node)  # It may have lost unsynced entries itself.
+        if missing := expected - contents(late.node):
+            raise Violation(f"a ready node lacks {missing}")
+
+
+def contents(node):
+    """The journal positions of a node, and the partitions in which it has keys or tree nodes."""
+    entries = {(volume, n) for volume, seq, _ in node.homes.status() for n in range(1, seq)}
+    rows = {(t, p) for t in TABLES for p in range(PARTITIONS) if node.sync.digests.total(t, p)}
+    return entries | rows
+
+
 def run(schedule, seed):
     return run_judged(
         schedule(seed).main, seed=seed, name="readiness", wanted=(Violation, DfsError)
     )
 
 
-@pytest.mark.parametrize("schedule", [PoolUpgrade, GrowthThenLoss, InterruptedRefill])
+@pytest.mark.parametrize("schedule", [PoolUpgrade, GrowthThenLoss, InterruptedRefill, ColdStart])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 3))])
 def test_nothing_is_lost(schedule, seed):
     assert run(schedule, seed) == []
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("step", ["_fetch_journals", "_fetch_rows"])
+def test_mutants_that_skip_a_fetch_fail(monkeypatch, step):
+    monkeypatch.setattr(MetadataReadiness, step, AsyncMock())
+    assert "a ready node lacks" in str(run(ColdStart, 0))
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "rule", "violation"),
     [
-        (node, "joining_obstacle", "waited in vain for a stable map"),
+        (MetadataReadiness, "obstacle", "waited in vain for a stable map"),
         (readiness.ChunkReadiness, "obstacle", "a synced chunk is lost"),
     ],
 )
@@ -171,6 +215,6 @@ def test_mutants_that_are_ready_early_fail(monkeypatch, owner, rule, violation):
         await trio.sleep(30)
         return await pull(self)
 
-    if owner is not node:
+    if owner is not MetadataReadiness:
         monkeypatch.setattr(CatchUp, "run_once", large_disk)
     assert violation in str(run(PoolUpgrade, 0))

@@ -17,6 +17,7 @@ from dfs.client.session.checkpoints import force_checkpoint
 from dfs.client.snapshots import create_snapshot, delete_snapshot, find_snapshot
 from dfs.cluster.map import CHUNK, METADATA
 from dfs.errors import ConfigError, DfsError, StoreFailed
+from dfs.kubernetes.exposure import find_exposure
 from dfs.metadata.sync.workers import AntiEntropyWorker, DigestCheck, HintDelivery
 from dfs.monitor import census, loss_audit
 from dfs.monitor.census import CensusTaker
@@ -454,3 +455,18 @@ async def test_a_synced_write_that_only_the_intent_log_has_is_not_erased():
                 await fs.session.sync()
             assert fs.session.statistics()["intents"]
             assert await stage.costs(*stage.holders(), erase=True) == {("data", "v")}
+
+
+@pytest.mark.full
+async def test_an_eviction_exposes_only_single_copies_and_flushes_their_clients():
+    async with staged(one=1, two=2, three=0, coded=CODED.redundancy()) as stage:
+        async with stage.world.filesystem(stage.connect(), "one") as fs:
+            handle = await fs.open((await fs.lookup(ROOT_INO, b"f0")).ino, writable=True)
+            await fs.write(handle, 0, b"unsynced")
+            assert fs.handles.file(handle).file.buffer
+            assert await find_exposure(stage.connect(), flush=True) == (False, {"one"}, "")
+            assert not fs.handles.file(handle).file.buffer
+        stage.stop(1)
+        for name in ("two", "three", "coded"):
+            assert await stage.can_write(name)
+            assert await stage.can_read(name)
