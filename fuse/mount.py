@@ -45,6 +45,13 @@ from dfs.fuse.writeback import write_back
 from dfs.system.extras import extra_advice
 from dfs.system.mountinfo import mounts_at
 from dfs.system.python_gc import freeze_startup_objects
+from dfs.system.shutdown_phase import (
+    POLL,
+    ShutdownPhase,
+    control_group,
+    current_phase,
+    must_outlive_programs,
+)
 from dfs.system.systemd import STOPPING, notify
 
 log = logging.getLogger(__name__)
@@ -268,7 +275,7 @@ async def serve(
     disk_cache: DiskCache | None = None,
     on_unmounted: Callable[[], None] = lambda: None,
 ) -> None:
-    """Mount, call `ready`, and serve until SIGTERM, SIGINT or an unmount; then commit dirty data.
+    """Mount, call `ready`, and serve until a stop signal or an unmount; then commit dirty data.
 
     An exclusive mount also ends when it loses its session, because the kernel's cached writes would
     overwrite the later changes of other clients.
@@ -279,6 +286,8 @@ async def serve(
     """
     # Catch signals from before mounting until the last commit, or one could leave a dead mount.
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
+    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a login session ends with this one
+        expected.append(signal.SIGHUP)
     with trio.open_signal_receiver(*expected) as signals:
         async with (
             mounted(fs, options, recovery) as (transport, cache),
@@ -404,9 +413,14 @@ async def _until_signal(
     transport: FuseTransport,
     cache: KernelCache,
 ) -> None:
+    group = control_group()  # a shutdown moves the process
     number = await anext(signals)
     if number == signal.SIGUSR1:
         await _exit_for_upgrade(fs)
+    if await trio.to_thread.run_sync(must_outlive_programs, group, abandon_on_cancel=True):
+        log.info("the machine is shutting down: serving until its programs have stopped")
+        while current_phase() in (ShutdownPhase.ARMED, ShutdownPhase.PROGRAMS):  # noqa: ASYNC110 - another process sets it
+            await trio.sleep(POLL)
     log.info("%s: unmounting", signal.Signals(number).name)
     notify(STOPPING)
     fs.outages.limit_waiting()
