@@ -1,10 +1,13 @@
 """The options `--listen`, `--tls-cert` and `--tls-key` of the dashboard and the S3 gateway."""
 
+import logging
 import re
 import ssl
 from pathlib import Path
 
 from dfs.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 AUTHORITY = re.compile(r"(?P<host>[a-z0-9._-]+|\[[0-9a-f:.]+\])(?::(?P<port>[0-9]{1,5}))?")
 _ALL_ADDRESSES = re.compile(r"(?P<host>\*):(?P<port>[0-9]{1,5})")
@@ -20,11 +23,43 @@ def listen_address(listen: str) -> tuple[str, int]:
 
 
 def load_tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | None:
-    """The TLS context of a server, or None without a certificate. Raises `ConfigError`."""
+    """The TLS context of a server, or None without a certificate. Raises `ConfigError`.
+
+    When the files are replaced, new connections get the new certificate.
+    """
     if certificate is None:
         if key is not None:
             raise ConfigError("--tls-key needs its certificate: add --tls-cert")
         return None
+    seen = _version(certificate), _version(key or certificate)
+    newest = _load_context(certificate, key)
+
+    def use_newest(
+        connection: ssl.SSLSocket | ssl.SSLObject, _name: object, _first: object
+    ) -> None:
+        nonlocal seen, newest
+        if (now := (_version(certificate), _version(key or certificate))) != seen:
+            seen = now
+            try:
+                newest = _load_context(certificate, key)
+            except ConfigError as e:  # for example, only one of the two files is new yet
+                log.warning("continuing with the previous certificate: %s", e)
+        connection.context = newest
+
+    newest.sni_callback = use_newest  # OpenSSL also calls it for clients that send no name
+    return newest
+
+
+def _version(path: Path) -> tuple[int, ...]:
+    """A value that changes with a file's content or permissions; empty if the file is missing."""
+    try:
+        found = path.stat()
+    except OSError:
+        return ()
+    return found.st_ino, found.st_ctime_ns, found.st_size
+
+
+def _load_context(certificate: Path, key: Path | None) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     try:
         context.load_cert_chain(certificate, key, password="")  # never prompt
