@@ -23,6 +23,7 @@ import trio
 
 from dfs.admin.fstab import program_arguments
 from dfs.admin.local import ClusterDir, ManagedProcess
+from dfs.admin.mount_points import release, try_to_protect
 from dfs.admin.mount_users import copies
 from dfs.admin.mounts import check_mount_point, forget_dead, serving, start_mount
 from dfs.admin.sharedfile import replace_file
@@ -175,6 +176,7 @@ class LocalMountBackend:
             self._clear(where)  # any access to a dead mount would fail
             where.mkdir(parents=True, exist_ok=True)
             check_mount_point(where)
+            try_to_protect(where)
             forget_dead(self._runtime_dir)
             file, volume, arguments = self._command_line(target, mount)
             try:
@@ -404,6 +406,14 @@ class LocalMountBackend:
         except OSError as e:
             raise ConfigError(f"the secrets of a mount cannot be read: {e}") from e
         return replace(mount, credential=credential, key=key)
+
+    def release_target(self, target: str) -> None:
+        """Undo the protection of `start`, so that kubelet or the plugin can remove the target."""
+        try:
+            if not mounts_at(target):  # otherwise the directory belongs to another mount
+                release(Path(target))
+        except ConfigError as e:
+            log.warning("%s", e)
 
     def forget_secret(self, target: str) -> None:
         """Delete the files that the service keeps for a target in the secrets directory."""

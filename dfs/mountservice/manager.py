@@ -42,6 +42,7 @@ class MountBackend(Protocol):
     async def end(self, target: str) -> None: ...  # noqa: D102 - see the implementation
     def keep_secret(self, target: str, mount: MountRequest) -> None: ...  # noqa: D102 - see the implementation
     def with_secret(self, target: str, mount: MountRequest) -> MountRequest: ...  # noqa: D102 - see the implementation
+    def release_target(self, target: str) -> None: ...  # noqa: D102 - see the implementation
     def forget_secret(self, target: str) -> None: ...  # noqa: D102 - see the implementation
 
 
@@ -80,6 +81,8 @@ class MountManager:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Watch the listed mounts, and those attached later, until cancelled."""
+        for target in self._mount_list.expired:
+            self._backend.release_target(target)
         async with trio.open_nursery() as self._nursery:
             for target in self._mount_list.entries:
                 self._problems[target] = "the mount service has just started"
@@ -197,6 +200,7 @@ class MountManager:
         self._forget(target)
 
     def _forget(self, target: str) -> None:
+        self._backend.release_target(target)
         self._mount_list.remove(target)
         self._backend.forget_secret(target)
         self._problems.pop(target, None)

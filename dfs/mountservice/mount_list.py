@@ -43,6 +43,7 @@ class MountList:
         self._path = path
         self._boot = BOOT_ID.read_text().strip() if boot is None else boot
         self.entries: dict[str, MountListEntry] = {}  # by canonical target
+        self.expired: list[str] = []  # the targets of an earlier boot
         try:
             value = json.loads(path.read_bytes())
             written = value["format"], value["boot"]
@@ -52,6 +53,8 @@ class MountList:
                     self.entries[target] = MountListEntry(
                         **{**known, "mount": MountRequest.from_json(one["mount"])}
                     )
+            elif written[0] == FORMAT:
+                self.expired = list(value["mounts"])
         except FileNotFoundError:
             return
         except (OSError, ValueError, KeyError, TypeError, AttributeError, DfsError) as e:

@@ -155,6 +155,7 @@ async def _end_all(machine: LocalMountBackend, mount_list: MountList) -> None:
         except DfsError as e:  # a shutdown must still wait for the other mounts
             problems.append(str(e))
             return
+        machine.release_target(target)
         mount_list.remove(target)
         machine.forget_secret(target)
 

@@ -27,15 +27,14 @@ spec:
           image: dfs:0.4
           # With --survive, pods keep their open files when the mount process is killed. If the whole container is
           # killed, it leaves a dead mount. Init containers do not run again on a
-          # restart, so this script clears it. Mode 0 keeps pods from writing to the unmounted directory.
+          # restart, so this script clears it. It also keeps pods from writing to the unmounted directory.
           # On SIGTERM the mount writes back dirty data and unmounts; no preStop hook is needed.
           args:
             - sh
             - -ec
             - |
               while umount -l /dfs/fs 2>/dev/null; do :; done
-              mkdir -p /dfs/fs
-              chmod 0 /dfs/fs
+              dfs mount-point protect /dfs/fs
               until dfs --cluster /etc/dfs/cluster.json volume info default >/dev/null; do sleep 20; done
               exec dfs --cluster /etc/dfs/cluster.json mount --foreground --survive --metrics "*:9100" default /dfs/fs
           env:

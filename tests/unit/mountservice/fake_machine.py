@@ -31,6 +31,7 @@ class FakeMachine:
         self.there = {}  # target -> the mount's problem, or "" if it is healthy
         self.processes = {}
         self.started = []
+        self.released = []
         self.refuse = []  # errors of the next starts
         self.busy = []  # errors of the next ends
         self.secrets = {}
@@ -77,6 +78,9 @@ class FakeMachine:
 
     def with_secret(self, target, mount):
         return replace(mount, credential=self.secrets.get(target))
+
+    def release_target(self, target):
+        self.released.append(target)
 
     def forget_secret(self, target):
         self.secrets.pop(target, None)

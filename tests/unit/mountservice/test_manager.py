@@ -18,7 +18,7 @@ from dfs.errors import (
 )
 from dfs.mountservice.machine import GONE
 from dfs.mountservice.mount import MountRequest
-from dfs.mountservice.mount_list import MountList
+from dfs.mountservice.mount_list import MountList, MountListEntry
 from dfs.mountservice.service import MountApi
 from tests.unit.mountservice.fake_machine import FakeMachine, keeping
 
@@ -34,6 +34,18 @@ def book(tmp_path):
 
 
 MOUNT = MountRequest("photos", "/m/photos", options=["noexec"])
+
+
+async def test_targets_are_released_after_a_reboot_a_failure_and_a_detach(book, machine):
+    MountList(book, "an earlier boot").put("/old", MountListEntry(MOUNT, 0.0))
+    machine.refuse.append(NoQuorum("down"))
+    async with keeping(book, machine) as keeper:
+        with pytest.raises(NoQuorum):
+            await keeper.attach(MountRequest("photos", "/failed"), 30)
+        await keeper.attach(MOUNT, 30)
+        assert machine.released == ["/old", "/failed"]
+        await keeper.detach(MOUNT.target, 30)
+        assert machine.released[2:] == [MOUNT.target]
 
 
 async def test_concurrent_equal_requests_create_one_mount(book, machine):

@@ -18,7 +18,7 @@ async def test_a_failing_mount_does_not_cut_short_the_wait_for_another():
         await trio.sleep(20)
 
     ended = []
-    backend = SimpleNamespace(end=end, forget_secret=lambda _: None)
+    backend = SimpleNamespace(end=end, release_target=lambda _: None, forget_secret=lambda _: None)
     mount_list = SimpleNamespace(entries=["/failing", "/slow"], remove=ended.append)
     with pytest.raises(DfsError, match="/failing has lost writes"):
         await _end_all(backend, mount_list)
