@@ -1,4 +1,4 @@
-"""A real Prometheus, configured by deploy/monitoring, scrapes daemons, a mount and the dashboard."""
+"""A real Prometheus, configured by deploy/monitoring, scrapes daemons, mounts and the dashboard."""
 
 import contextlib
 import re
@@ -9,14 +9,17 @@ import httpx
 import pytest
 import yaml
 
+from dfs.mountservice.client import MountRequest
 from tests.support.clusters.geoclusters import GEO_TIMEOUT
 from tests.support.clusters.localcluster import free_ports
 from tests.support.services.dashboardserver import DashboardServer
+from tests.support.services.mountservice import Service
 from tests.support.services.prometheusfiles import (
     MONITORING,
     RULES,
     needs_prometheus,
     panel_queries,
+    unknown_names,
 )
 from tests.support.waiting import wait_until
 
@@ -24,14 +27,14 @@ pytestmark = [pytest.mark.full, pytest.mark.mount, needs_prometheus]
 
 
 @contextlib.contextmanager
-def running_prometheus(directory, dashboard, mount):
+def running_prometheus(directory, dashboard, *mount_ports):
     """A function that runs a query. Only addresses and delays differ from the shipped files."""
     text = (MONITORING / "prometheus.yml").read_text()
     config = yaml.safe_load(text.replace("127.0.0.1:8480", dashboard))
     config["global"] = {"scrape_interval": "5s", "evaluation_interval": "1s"}
     _, daemons, mounts = config["scrape_configs"]
     daemons["http_sd_configs"][0]["refresh_interval"] = "5s"
-    mounts["static_configs"][0]["targets"] = [mount]
+    mounts["static_configs"][0]["targets"] = [*mount_ports]
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
     rules = (MONITORING / "alerts.yaml").read_text()
     (directory / "alerts.yaml").write_text(re.sub(r"for: \w+", "for: 0s", rules))
@@ -71,28 +74,20 @@ def query(seoul, busan, tmp_path_factory):
     seoul.add("mirror", "photos", busan)
     seoul.dfs("backup", "add", "photos")
     seoul.dfs("backup", "run")
-    mount = f"127.0.0.1:{free_ports(1)}"
+    first = free_ports(2)
+    mount, mounts = f"127.0.0.1:{first}", f"127.0.0.1:{first + 1}"
     with (
         seoul.mounted("photos", f"--metrics={mount}") as top,
+        contextlib.closing(Service(tmp_path_factory.mktemp("node"), seoul)) as service,
         DashboardServer(seoul, "--metrics-token-file", token) as dashboard,
-        running_prometheus(directory, dashboard.url.removeprefix("http://"), mount) as query,
+        running_prometheus(
+            directory, dashboard.url.removeprefix("http://"), mount, mounts
+        ) as query,
     ):
+        service.start("--metrics", mounts)
+        service.ask("attach", MountRequest("photos", str(service.base / "m")), wait=GEO_TIMEOUT)
         (top / "small").write_bytes(b"x")
         yield query
-
-
-def unknown_names(query, expression, template=""):
-    """The metrics and labels of an expression, and of its legend or annotations, that no scrape has."""
-    named = {*re.findall(r'(\w+)(?:=|=~|!=|!~)"', expression)}
-    named.update(re.findall(r"\{\{(?: \$labels\.)?(\w+)", template))
-    for group in re.findall(r"\b(?:by|on) \((.*?)\)", expression):
-        named.update(group.split(", "))
-    unknown = set()
-    for metric in re.findall(r"\b(?:dfs_\w+|process_\w+|up)\b", expression):
-        if not (found := query(metric)):
-            unknown.add(metric)
-        named.difference_update(*found)
-    return unknown | named
 
 
 def wait_for_none(find):

@@ -1,6 +1,7 @@
 """The files in deploy/monitoring, in the forms that tests pass to Prometheus."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -23,3 +24,17 @@ def panel_queries():
         for target in panel.get("targets", ()):
             query = target["expr"].replace("$cluster", "main").replace("$__rate_interval", "10m")
             yield query, target["legendFormat"]
+
+
+def unknown_names(query, expression, template=""):
+    """The metrics and labels of an expression, and of its legend or annotations, that no scrape has."""
+    named = {*re.findall(r'(\w+)(?:=|=~|!=|!~)"', expression)}
+    named.update(re.findall(r"\{\{(?: \$labels\.)?(\w+)", template))
+    for group in re.findall(r"\b(?:by|on) \((.*?)\)", expression):
+        named.update(group.split(", "))
+    unknown = set()
+    for metric in re.findall(r"\b(?:dfs_\w+|process_\w+|up)\b", expression):
+        if not (found := query(metric)):
+            unknown.add(metric)
+        named.difference_update(*found)
+    return unknown | named
