@@ -107,8 +107,8 @@ backup:
   volumeMounts: []
   resources:
     requests:
-      cpu: 100m
-      memory: 512Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 1536Mi
 dashboard:
@@ -117,8 +117,8 @@ dashboard:
   proxyNamespace: ''
   resources:
     requests:
-      cpu: 20m
-      memory: 128Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 1Gi
 s3:
@@ -130,8 +130,8 @@ s3:
   extraArgs: []
   resources:
     requests:
-      cpu: 100m
-      memory: 256Mi
+      cpu: '0'
+      memory: '0'
     limits:
       memory: 2Gi
 storageClasses:

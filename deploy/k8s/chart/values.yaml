@@ -28,7 +28,7 @@ seLinuxOptions: {}  # for the pods that use host directories; nodes that enforce
 
 # Every component from here to `s3` also takes nodeSelector, tolerations, priorityClassName, podAnnotations
 # and env. Kubelet never evicts a pod of a system-* priority class; "" sets no class. Such a pod preempts others
-# to get its requests, so those that start beside their predecessor in an upgrade request 0.
+# to get its requests, so only the pods that an upgrade replaces in place request more than 0.
 metadata:
   replicas: 3  # before you lower it, read "Scaling" in docs/kubernetes.md
   # null: the default class, or a host directory if there is none. "": always a host directory.
@@ -76,12 +76,12 @@ backup:  # runs the policies of `dfs backup add`; see docs/backup.md
   serviceAccountName: ""  # for an IAM role
   volumes: []  # for directory targets, such as [{name: nas, persistentVolumeClaim: {claimName: nas}}]
   volumeMounts: []  # such as [{name: nas, mountPath: /mnt/backup}]
-  resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 1536Mi}}
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 1536Mi}}
 dashboard:
   enabled: false
   url: http://localhost:8480  # the address that browsers use; this one is for `kubectl port-forward`
   proxyNamespace: ""  # the namespace of the ingress controller that serves an https URL
-  resources: {requests: {cpu: 20m, memory: 128Mi}, limits: {memory: 1Gi}}
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 1Gi}}
 s3:  # the S3 gateway; see docs/s3.md
   enabled: false
   replicas: 2
@@ -89,7 +89,7 @@ s3:  # the S3 gateway; see docs/s3.md
   clientNamespaces: []  # the namespaces that may connect; if empty, all clients with TLS and none without
   keySecret: ""  # a Secret whose entry `key` opens encrypted volumes
   extraArgs: []  # further flags of `dfs s3 serve`
-  resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 2Gi}}
+  resources: {requests: {cpu: "0", memory: "0"}, limits: {memory: 2Gi}}
 
 # Each class also takes `parameters` and `mountOptions`; see docs/kubernetes-volumes.md. `default: true` needs
 # metadata and chunkserver to be installed with a storageClass that is not null. An erasure-coded class is

@@ -359,16 +359,17 @@ def test_essential_pods_survive_disk_pressure_and_their_upgrade_preempts_nothing
     chart = shutil.copytree(CHART, tmp_path / "new")
     if reused:
         shutil.copy(released_chart(reused, tmp_path) / "values.yaml", chart)
-    objects = render({"snapshots": True, "metadata": {"tolerations": [{"key": "a"}]}}, chart=chart)
+    optional = {name: {"enabled": True} for name in ("backup", "dashboard", "s3")}
+    values = {"snapshots": True, "metadata": {"tolerations": [{"key": "a"}]}, **optional}
+    objects = render(values, chart=chart)
     (scope,) = objects["ResourceQuota/dfs-critical-pods"]["spec"]["scopeSelector"][
         "matchExpressions"
     ]
     for name, pod in pods(objects).items():
-        assert pod["priorityClassName"] in scope["values"]
-        assert {t.get("key") for t in pod["tolerations"]} & {
-            None,
-            "node.kubernetes.io/disk-pressure",
-        }
+        if name.partition("/")[2] not in optional:
+            assert pod["priorityClassName"] in scope["values"]
+            tolerated = {toleration.get("key") for toleration in pod["tolerations"]}
+            assert tolerated & {None, "node.kubernetes.io/disk-pressure"}
         if name.startswith(("Deployment/", "DaemonSet/mounts")):
             for container in pod["containers"]:
                 assert container["resources"]["requests"] == {"cpu": "0", "memory": "0"}, name

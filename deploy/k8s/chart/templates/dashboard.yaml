@@ -28,7 +28,6 @@ kind: Deployment
 metadata: {{- include "dfs.metadata" (list . "dashboard") | nindent 2 }}
 spec:
   replicas: 1
-  strategy: {rollingUpdate: {maxUnavailable: 1}}  # on full nodes, a new pod needs the room of an old one
   {{- include "dfs.pods" (list . "dashboard" .Values.dashboard) | nindent 2 }}
       {{- include "dfs.unprivilegedPod" . | nindent 6 }}
       containers:

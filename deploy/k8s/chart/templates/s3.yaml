@@ -43,9 +43,6 @@ kind: Deployment
 metadata: {{- include "dfs.metadata" (list . "s3") | nindent 2 }}
 spec:
   replicas: {{ $s3.replicas }}
-  {{- if gt (int $s3.replicas) 1 }}
-  strategy: {rollingUpdate: {maxUnavailable: 1}}  # on full nodes, a new pod needs the room of an old one
-  {{- end }}
   {{- include "dfs.pods" (list . "s3" $s3) | nindent 2 }}
       {{- include "dfs.unprivilegedPod" . | nindent 6 }}
       terminationGracePeriodSeconds: 40
