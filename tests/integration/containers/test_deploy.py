@@ -230,7 +230,7 @@ class Kubernetes:
         assert privileged or context["capabilities"] == {"drop": ["ALL"]}
         assert "command" not in container  # it would replace the image's tini
         # containers of this machine share one network: each listens on its own address of it
-        own = f"{pod}.{pod.rpartition('-')[0]}.dfs.svc"
+        own = f"{pod}.{pod.rpartition('-')[0]}.dfs.svc" if pod[-1].isdigit() else "127.0.0.1"
         known = {"$(POD_NAME)": pod, "$(MACHINE)": f"machine-{pod[-1]}", "$(ZONE)": ""}
         words = container["args"]
         for variable, value in {**known, "*:": f"{own}:"}.items():
@@ -442,6 +442,8 @@ def test_the_kubernetes_manifests_form_a_working_cluster(tmp_path, objects):
         machine.until(
             lambda: output.read_text().endswith(f"{len(TEXT)}\n"), "a pod sees the file again"
         )
+        scrape = see(machine, "curl -sSf --noproxy '*' 127.0.0.1:9100/metrics")
+        assert "dfs_mount_sessions_total 1" in scrape.stdout, scrape.stderr
         machine.stop("consumer", sig=signal.SIGKILL)
         assert machine.stop("mount") == {"mount": 0}
         # Only root can write to the directory while nothing is mounted on it.
