@@ -18,6 +18,7 @@ MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
 _being_read: list[Path] = []  # the mounts in which a thread of this process waits for `statvfs`
+_being_synced: set[Path] = set()
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -100,6 +101,26 @@ def unbind(target: str, volume: str) -> None:
         _unmount(where)
     with contextlib.suppress(FileNotFoundError):
         where.rmdir()
+
+
+def sync(target: str, volume: str) -> None:
+    """Make the writes to the closed files of a published volume durable.  Raises `OSError`."""
+    where = at(target, volume)
+    if where is None or "ro" in mounts_at(where)[-1].options.split(","):
+        return
+    if where in _being_synced:  # Kubelet's retries must not pile up threads in a hard mount.
+        raise Unreachable(f"volume {volume} is still committing its writes: see `dfs health`")
+    with contextlib.ExitStack() as stack:
+        _being_synced.add(where)
+        stack.callback(_being_synced.discard, where)
+        stack.callback(os.close, path := os.open(where, os.O_PATH))
+        try:
+            root = os.open(".", os.O_RDONLY, dir_fd=path)
+        except PermissionError:  # with root-squash; the change affects only this thread
+            stack.callback(_libc.setfsuid, _libc.setfsuid(os.fstat(path).st_uid))
+            root = os.open(".", os.O_RDONLY, dir_fd=path)
+        stack.callback(os.close, root)
+        os.fsync(root)
 
 
 def space(where: Path) -> MountSpace:

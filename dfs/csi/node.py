@@ -4,6 +4,7 @@ Staging asks the machine's mount service for a mount.  Publishing bind-mounts th
 driver serves no mounts itself, so it can restart without affecting pods.
 """
 
+import errno
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ from typing import Any, TypeVar
 import trio
 
 from dfs.admin.sharedfile import replace_file
+from dfs.admin.status import ask_daemons
 from dfs.client.links import check_mode
 from dfs.client.opening import find_volume
 from dfs.csi import binds, group_mounts
@@ -242,13 +244,35 @@ class NodeService:
             await trio.sleep(POLL)
 
     async def node_unpublish_volume(self, request: Any) -> dict[str, Any]:
-        """Remove a pod's bind mount and its target directory."""
+        """Make a pod's writes durable, and remove its bind mount and its target directory.
+
+        Kubelet deletes the pod before it unstages, and a drained machine may be switched off then.
+        """
         require_fields(request, "volume_id", "target_path")
         name = _name(request)
         async with self._locks.hold(f"mount of {name}"):
+            await self._sync(name, request.target_path)
             await _in_thread(lambda: binds.unbind(request.target_path, name), MOUNT_TIMEOUT)
             await self._end_unused_group_mounts(name)
         return {}
+
+    async def _sync(self, name: str, target: str) -> None:
+        """Raise `DfsError` if waiting can still save writes.  A dead or fenced mount has none."""
+        for last in (False, True):
+            try:
+                return await _in_thread(lambda: binds.sync(target, name), MOUNT_TIMEOUT)
+            except OSError as e:
+                if last or e.errno != errno.EIO:
+                    log.warning("the last writes to volume %s may be lost: %s", name, e)
+                    break
+            async with connect_as_caller(self._file, {}) as cluster:
+                *_, status = await ask_daemons(cluster)
+            if not status["available"]:
+                raise Unreachable(
+                    f"volume {name} cannot commit its writes, because too few daemons run: see"
+                    " `dfs health`"
+                )
+        return None
 
     async def _end_unused_group_mounts(self, name: str) -> None:
         try:

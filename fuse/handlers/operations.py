@@ -728,9 +728,16 @@ class Operations(binding.Operations):
 
     @fuse_handler
     async def fsyncdir(self, fh: int, _datasync: bool) -> None:
-        """FSYNCDIR."""
-        if fh != REMOVED:  # which has nothing left to sync
-            await self._fs.fsyncdir(fh)
+        """FSYNCDIR. On the mount's root it stands in for syncfs(2), which FUSE does not pass on."""
+        if fh == REMOVED:  # which has nothing left to sync
+            return
+        if self.cache.inodes.name_of(self.cache.open_inodes.inode(fh)) is None:
+            try:
+                await self._fs.files.writeback.commit_all()
+            except FsError as e:
+                if e.errno == errno.EIO:  # Other errors concern one file, which reports them.
+                    raise
+        await self._fs.fsyncdir(fh)
 
     @fuse_handler
     async def releasedir(self, fh: int) -> None:

@@ -12,10 +12,14 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import grpc
 import pytest
 
+from dfs.admin.mount_users import pids
+from dfs.admin.mounts import mount_point
 from dfs.csi.messages import SERVICES
 from dfs.csi.node import ZONE
+from dfs.kubernetes.exposure import read_exposure
 from tests.support.hosts.namespaces import forgets
 from tests.support.services.csidriver import GIB, WRITER, Pod, mode, running
 from tests.support.waiting import wait_until
@@ -517,3 +521,45 @@ def test_an_encrypted_volume_needs_its_key(driver):
     driver.refused("INVALID_ARGUMENT", "CreateVolume", **copy, **key)
     for one in (volume, plain.volume_id):
         driver.delete(one)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "capability",
+    [WRITER, mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])],
+    ids=["exclusive", "squashed"],
+)
+def test_unpublishing_makes_unsynced_writes_durable(driver, capability, request):
+    """The frozen mount stands for a machine that is switched off before kubelet unstages."""
+    name = f"drained-{request.node.callspec.id}"
+    volume = driver.create(name).volume_id
+    owner = Pod(driver, volume, name).stage()
+    os.chown(owner.publish(), 1234, 1234)
+    owner.where.chmod(0o700)
+    owner.end()
+    pod = Pod(driver, volume, name, capability).stage()
+    where = pod.publish()
+    serving = [pid for pid in pids() if str(mount_point(pid)) == str(pod.staging)]
+    assert serving
+    script = "seq 500000 > large; echo saved > new; mv new state"
+    subprocess.run(["sh", "-ec", script], cwd=where, user=1234, check=True)
+    pod.unpublish()
+    try:
+        for pid in serving:
+            os.kill(pid, signal.SIGSTOP)
+        assert driver.cluster.dfs("cat", f"{name}:/state").stdout == "saved\n"
+        assert driver.cluster.dfs("cat", f"{name}:/large").stdout.endswith("\n500000\n")
+    finally:
+        for pid in serving:
+            os.kill(pid, signal.SIGCONT)
+        with contextlib.suppress(grpc.RpcError):  # It reports that the session has expired.
+            pod.unstage()
+
+
+@pytest.mark.full
+def test_the_setup_controller_finds_a_volume_with_one_copy(driver):
+    driver.create("scratch", parameters={"copies": "1"})
+    driver.create("replicated")
+    files = (driver.cluster.dir / name for name in ("cluster.json", "credential.pem"))
+    found = read_exposure({f.name: f.read_bytes() for f in files if f.exists()}, flush=True)
+    assert (found.narrow, found.volumes & {"scratch", "replicated"}) == (False, {"scratch"})

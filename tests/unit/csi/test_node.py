@@ -1,12 +1,15 @@
-"""The node information that the driver reports."""
+"""The node information that the driver reports, and when it lets a pod go."""
 
-from contextlib import asynccontextmanager
+import errno
+from contextlib import asynccontextmanager, nullcontext
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
 from dfs.csi import node
+from dfs.csi.named_locks import NamedLocks
 from dfs.csi.node import ZONE, NodeLocation, NodeService
 from dfs.errors import UnknownMethod, Unreachable
 
@@ -68,3 +71,21 @@ async def test_the_volume_limit_comes_from_the_mount_service(errors, reported):
     with trio.fail_after(KUBELET - node.CLUSTER_START_TIMEOUT):
         found = await NodeService(None, mounts, None, NodeLocation("m1", "z1")).node_get_info(None)
     assert found["max_volumes_per_node"] == reported
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize(
+    ("error", "available", "leaves"),
+    [(errno.EIO, False, False), (errno.EIO, True, True), (errno.ENOTCONN, False, True)],
+    ids=["outage", "fenced", "dead"],
+)
+async def test_a_failed_commit_holds_a_pod_only_in_an_outage(monkeypatch, error, available, leaves):
+    binds = Mock(sync=Mock(side_effect=OSError(error, "failed")))
+    monkeypatch.setattr(node, "binds", binds)
+    monkeypatch.setattr(node, "connect_as_caller", lambda *_: nullcontext())
+    monkeypatch.setattr(node, "ask_daemons", AsyncMock(return_value=[{"available": available}]))
+    mounts = Mock(mounts=AsyncMock(return_value=[]))
+    service = NodeService(None, mounts, NamedLocks(), NodeLocation("m1"))
+    with nullcontext() if leaves else pytest.raises(Unreachable):
+        await service.node_unpublish_volume(SimpleNamespace(volume_id="v", target_path="/pod"))
+    assert binds.unbind.called == leaves
