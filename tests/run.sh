@@ -33,7 +33,7 @@ if [ "${tier[*]:-}" != --quick ]; then
         dockerd:docker.io prometheus /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical
     )
 fi
-[[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark)
+[[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark mmdebstrap)
 (setup "$extra" "${tools[@]}") || exit 1
 require_fuse
 

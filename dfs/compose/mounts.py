@@ -1,0 +1,63 @@
+"""Finds the mounts of all volumes, and makes them commit their writes."""
+
+from pathlib import Path
+
+import trio
+
+from dfs.client.connect import Cluster
+from dfs.client.diagnosis import reached
+from dfs.client.opening import registry
+from dfs.client.registry import CREATED
+from dfs.client.session.flushing import LEADER_WAIT, flush_sessions
+from dfs.client.session.router import VolumeRouter
+from dfs.errors import DfsError, from_wire
+from dfs.monitor.replicas import TIMEOUT
+from dfs.monitor.volumes import SESSION_TIMEOUT
+
+PARALLEL = 16  # volumes
+
+
+async def flush_mounts(cluster_file: Path) -> dict[str, bool]:
+    """Return whether each live mount, by session name, has committed its earlier writes.
+
+    Raises `DfsError` if a volume is unavailable, after it has flushed the others.
+    """
+    mounts: dict[str, bool] = {}
+    errors: list[DfsError] = []
+    limit = trio.CapacityLimiter(PARALLEL)
+
+    async def flush(volume: bytes) -> None:
+        try:
+            async with limit:
+                mounts.update(await _flush_volume(cluster, volume))
+        except DfsError as e:
+            errors.append(e)
+
+    async with reached(cluster_file, name="wait-for-mounts") as cluster:
+        async with registry(cluster, mode="ro") as opened:
+            volumes = await opened.list()
+        async with trio.open_nursery() as nursery:
+            for info in volumes:
+                if info.state == CREATED:
+                    nursery.start_soon(flush, info.volume_id)
+    if errors:
+        raise errors[0]
+    return mounts
+
+
+async def _flush_volume(cluster: Cluster, volume: bytes) -> dict[str, bool]:
+    unconfirmed = await flush_sessions(cluster, volume, deadline=TIMEOUT)
+    # Only the leader knows which sessions are alive. A question about an old flush names it.
+    *_, leader = await VolumeRouter(cluster, volume).ask_any(
+        "vol.flush", (volume, 1), timeout=TIMEOUT, waits=LEADER_WAIT
+    )
+    address = cluster.get_map().node(leader).metadata_addr
+    (rows,), _ = await cluster.rpc.call(address, "vol.summaries", ((volume,),), timeout=TIMEOUT)
+    ((_, sessions, error),) = rows
+    if error:
+        raise from_wire(*error)
+    return {
+        name: name not in unconfirmed
+        for _, name, _, silent, *_ in sessions
+        if name.startswith("mount ") and silent is not None and silent <= SESSION_TIMEOUT
+    }
