@@ -31,7 +31,7 @@ spec:
               envFrom:
                 - secretRef: {name: dfs-backup, optional: true}  # the AWS_* variables
               resources:
-                requests: {cpu: 100m, memory: 512Mi}
+                requests: {cpu: "0", memory: "0"}
                 limits: {memory: 1536Mi}
               securityContext:
                 allowPrivilegeEscalation: false
