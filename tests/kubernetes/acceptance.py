@@ -1,6 +1,7 @@
-"""Installs, grows and upgrades dfs on a real Kubernetes; see README.md.
+"""Installs, grows, drains and upgrades dfs on a real Kubernetes; see README.md.
 
-pytest collects this file only when it is named on the command line.
+pytest collects this file only when it is named on the command line.  The tests of a class share a
+cluster, and those that change it for good come last.
 """
 
 import contextlib
@@ -9,26 +10,41 @@ import os
 import re
 import shutil
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from kubernetes import images
+import yaml
+from kubernetes import daemons, images, monitoring, nodes, services
 from kubernetes.cluster import Kubernetes, require
 from kubernetes.session import Session
-from kubernetes.workloads import Database, SharedClaim
+from kubernetes.watch import PodWatch
+from kubernetes.workloads import Claim, Database
 
-RELEASE = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
-WAIT = "--wait --timeout=10m"
+RELEASE_0_2 = "7bc1a43"  # COMPAT(0.2): its mount pods cannot hand their mounts over
+RELEASE_0_3 = "c120a5b"
+INSTALL = f"helm install dfs deploy/k8s/chart --wait --set image=dfs:one,{services.VALUES}"
 UPGRADE = "helm upgrade dfs deploy/k8s/chart --reset-then-reuse-values"
-SERVERS = ("sts/metadata", "sts/chunkserver", "deploy/csi-controller", "ds/csi-node")
+DAEMONS = ("sts/metadata", "sts/chunkserver")
+SERVERS = (*DAEMONS, "deploy/csi-controller", "ds/csi-node")
 
 
 @contextlib.contextmanager
-def empty_cluster(nodes, logs):
-    """A session with a new Kubernetes that has the work tree as dfs:one."""
-    with Kubernetes(os.environ.get("DFS_LAB", "acceptance")).running(nodes) as cluster:
-        cluster.load(images.dfs("dfs:one"))
+def open_session(node_count, logs):
+    """A session with a Kubernetes that has the work tree as dfs:one.
+
+    The cluster is new, unless DFS_LAB names a running one.
+    """
+    cluster = Kubernetes(os.environ.get("DFS_LAB", "acceptance"))
+    borrowed = "DFS_LAB" in os.environ and cluster.control.pid
+    with (
+        contextlib.nullcontext() if borrowed else cluster.running(node_count),
+        PodWatch(cluster).running() as watch,
+    ):
+        if not is_installed(cluster):
+            cluster.load(work_tree("one"))
         print()
-        session = Session(cluster)
+        session = Session(cluster, watch)
         try:
             yield session
         finally:
@@ -36,68 +52,122 @@ def empty_cluster(nodes, logs):
 
 
 @pytest.fixture
-def start(tmp_path):
-    with contextlib.ExitStack() as stack:
-        yield lambda nodes: stack.enter_context(empty_cluster(nodes, tmp_path))
-
-
-@pytest.fixture(scope="class")
-def session(tmp_path_factory):
-    """One installation on three nodes, for all tests of a class."""
-    with empty_cluster(3, tmp_path_factory.mktemp("three-nodes")) as session:
-        assert "WARNING" not in install(session)
+def empty(tmp_path):
+    with open_session(3, tmp_path) as session:
         yield session
 
 
-def test_one_node_grows_to_three_and_survives_the_loss_of_the_first(start):
-    session = start(nodes=1)
-    assert "WARNING" in install(session)
-    session.run("helm test dfs")
-    assert session.status()["copies"] == 1
-    claim = SharedClaim(session)
-    claim.write(1, "before-growth")
+@pytest.fixture(scope="class")
+def session(request, tmp_path_factory):
+    """One installation for all tests of a class, which has NODES and `install`."""
+    directory = tmp_path_factory.mktemp(request.cls.__name__)
+    with open_session(request.cls.NODES, directory) as session:
+        if not is_installed(session.cluster):
+            request.cls.install(session, directory)
+        yield session
 
-    with session.step("add node2 and node3"):
-        session.cluster.add_nodes(2, 3)
-    session.wait("three copies", lambda: has_three_copies(session))
-    session.dfs("cluster wait")
-    session.dfs("cluster status")
-    claim.write(1, "after-growth")
 
-    with session.step("kill node1"):
-        session.cluster.node(1).kill()
-    claim.verify(2)
-    claim.write(2, "after-loss")
-    claim.verify(3)
-    session.run("kubectl wait --for=condition=Ready=Unknown --timeout=5m node/node1")
-    session.run("kubectl taint node node1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute")
-    session.run("helm test dfs")
+class TestOneNode:
+    NODES = 1
 
-    replace_first_node(session)
-    with session.step("kill node2"):
-        session.cluster.node(2).kill()
-    claim.verify(4)
-    claim.write(4, "after-replacement")
+    @staticmethod
+    def install(session, directory):
+        assert "WARNING" in install(session, "--set growAfterMinutes=0")
+
+    def test_all_services_work(self, session):
+        session.run("helm test dfs")
+        assert session.report("cluster status")["copies"] == 1
+        services.check(session)
+
+    def test_a_drain_keeps_what_programs_write_while_they_stop(self, session):
+        with drained_under_writers(session, 1) as claims:
+            assert not nodes.daemons_on(session, "node1")
+        for claim in claims:
+            claim.verify(1)
+            claim.stop_pods()
+
+    def test_a_hard_mount_waits_out_an_outage(self, session):
+        storage_class = session.cluster.get("storageclass/dfs")[0]
+        storage_class |= {"metadata": {"name": "hard"}, "mountOptions": ["hard"]}
+        session.cluster.apply(storage_class)
+        soft, hard = Claim(session), Claim(session, storageClassName="hard")
+        for claim in (soft, hard):
+            claim.write(1, "before", 1)
+        session.run("kubectl cordon node1")
+        session.run("kubectl -n dfs delete pod metadata-0 chunkserver-0")
+        with ThreadPoolExecutor() as pool:
+            writing = pool.submit(hard.write, 1, "during")
+            try:
+                error = soft.shell(1, "date | dd of=/data/during conv=fsync", status=1)
+                assert "Input/output error" in error
+                time.sleep(10)
+                assert not writing.done(), writing.exception()
+            finally:
+                session.run("kubectl uncordon node1")
+            writing.result()
+        session.rollout(*DAEMONS)
+        for claim in (soft, hard):
+            claim.stop_pods()
+        hard.verify(1)
+        hard.stop_pods()
+
+    def test_it_grows_to_three_and_survives_the_loss_of_the_first(self, session):
+        claim = Claim(session)
+        claim.write(1, "before-growth")
+
+        with session.step("add node2 and node3"):
+            session.cluster.add_nodes(2, 3)
+        session.wait("three copies", lambda: has_three_copies(session))
+        session.dfs("cluster wait")
+        session.dfs("cluster status")
+        claim.write(1, "after-growth")
+
+        with session.step("kill node1"):
+            session.cluster.node(1).kill()
+        claim.verify(2)
+        claim.write(2, "after-loss")
+        claim.verify(3)
+        session.run("kubectl wait --for=condition=Ready=Unknown --timeout=5m node/node1")
+        session.run(
+            "kubectl taint node node1 node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+        )
+        session.run("helm test dfs")
+
+        session.run("kubectl delete node node1")
+        session.cluster.add_nodes(4)
+        nodes.give_up_disks(session, ("metadata-0", "chunkserver-0"))
+        session.rollout(*DAEMONS)
+        with session.step("kill node2"):
+            session.cluster.node(2).kill()
+        claim.verify(4)
+        claim.write(4, "after-replacement")
 
 
 class TestThreeNodes:
-    def test_three_nodes_share_a_claim(self, session):
+    NODES = 3
+
+    @staticmethod
+    def install(session, directory):
+        assert "WARNING" not in install(session)
+
+    def test_the_nodes_share_and_cache_a_claim(self, session):
         session.run("helm test dfs")
         assert has_three_copies(session)
-        claim = SharedClaim(session)
+        claim = Claim(session)
         claim.write(1, "file")
         claim.verify(2)
         claim.verify(3)
+        reader = session.cluster.node(3)
+        session.wait(
+            "the file in the disk cache",
+            lambda: nodes.mebibytes_in(session, reader, services.CACHE) >= 16,
+            30,
+        )
         session.dfs("health")
+        claim.stop_pods()
 
-    def test_pgbench_keeps_running_during_an_upgrade(self, session):
-        session.cluster.load(images.dfs("dfs:two"))
-        database = Database(session)
-        with database.under_load():
-            session.run(f"{UPGRADE} --set image=dfs:two {WAIT}")
-            wait_for_image(session, "dfs:two")
-        database.move()
-        database.verify()
+    def test_every_grafana_panel_has_data(self, session):
+        monitoring.check(session)
 
     def test_the_csi_conformance_suite_passes(self, session):
         require("csi-sanity")
@@ -109,15 +179,150 @@ class TestThreeNodes:
         # The suite skips, and does not fail, the tests of a capability that the driver stops claiming.
         assert int(re.search(r"(\d+) Passed \| 0 Failed", report)[1]) >= 79
 
+    def test_an_upgrade_on_full_nodes_preempts_nothing_and_pgbench_keeps_running(self, session):
+        session.cluster.load(work_tree("two"))
+        database = Database(session)
+        with nodes.fully_requested(session, "node1", "node2", "node3"), database.under_load():
+            session.run(f"{UPGRADE} --set image=dfs:two --wait")
+            wait_for_image(session, "dfs:two")
+        database.move()
+        database.verify()
+
+    def test_a_drain_keeps_what_programs_write_while_they_stop(self, session):
+        with drained_under_writers(session, 1) as claims:
+            for claim in claims:
+                claim.verify(2)
+                claim.stop_pods()
+
+    def test_all_nodes_are_replaced_as_fast_as_the_budgets_allow(self, session):
+        claim = Claim(session)
+        claim.write(1, "file", 128)
+        claim.stop_pods()
+        with contextlib.ExitStack() as stack:
+            session.cluster.add_nodes(4, 5, 6)
+            for new in (4, 5, 6):
+                stack.enter_context(nodes.slow_chunk_traffic(session, new))
+            for old in map(session.cluster.node, (1, 2, 3)):
+                pods = nodes.daemons_on(session, old.name)
+                nodes.drain(session, old.name)
+                old.kill()
+                session.run(f"kubectl delete node {old.name}")
+                nodes.give_up_disks(session, pods)
+        claim.verify(6)
+        session.rollout(*DAEMONS)
+        session.wait("three copies", lambda: has_three_copies(session, "456"))
+        session.dfs(f"fsck --all-copies {claim.volume}")
+        session.dfs("fsck --lost")
+        services.check(session)
+
+
+class TestExistingSecret:
+    NODES = 3
+
+    @staticmethod
+    def install(session, directory):
+        identity = directory / "identity"
+        session.run(
+            f"{sys.executable} -m dfs.cli.main cluster init --secure"
+            f" --spec deploy/k8s/base/cluster.yaml --dir {identity}"
+        )
+        session.run("kubectl create namespace dfs")
+        session.run(f"kubectl -n dfs create secret generic dfs-identity --from-file {identity}")
+        install(session, "--set existingSecret=dfs-identity")
+
+    def test_all_services_work(self, session):
+        hosts = {node["host"] for node in session.report("cluster status")["nodes"]}
+        assert hosts == {"host-a", "host-b", "host-c"}
+        assert "dfs-authority" not in session.run("kubectl -n dfs get secrets")
+        services.check(session)
+
+    def test_a_deleted_claim_is_restored_and_bound_again(self, session):
+        claim = Claim(session)
+        claim.write(1, "file")
+        volume, policy = claim.volume, claim.name
+        services.back_up(session, policy, "--all")
+        claim.delete()
+        assert volume not in session.dfs("volume list")
+        session.dfs(f"backup restore {policy} {volume} --volume {volume}", pod="deploy/backup")
+        session.cluster.apply(*yaml.safe_load_all(session.dfs(f"backup claims {volume}")))
+        claim.create()
+        claim.verify(2)
+        claim.stop_pods()
+
+    def test_uninstalling_is_refused_while_a_claim_is_used_and_keeps_the_data(self, session):
+        claim = Claim(session)
+        claim.write(1, "before")
+        assert "check-volumes-unused" in session.run("helm uninstall dfs", status=1)
+        assert claim.name in session.run("kubectl -n dfs logs check-volumes-unused")
+        session.run("helm rollback dfs 1")
+        claim.write(1, "after")
+        claim.stop_pods()
+        session.run("helm uninstall dfs --wait --cascade=foreground")
+        session.run(f"{INSTALL} --set existingSecret=dfs-identity")
+        session.rollout(*SERVERS)
+        claim.verify(2)
+        claim.stop_pods()
+
+    def test_data_can_be_read_and_deleted_with_kubelets_disks_at_91_percent(self, session):
+        claim, hosts = Claim(session), session.cluster.nodes
+        claim.write(1, "file", 64)
+        names = "metadata,chunkserver,setup,csi-controller,csi-node,mounts"
+        essential = ("-n", "dfs", "-l", f"app.kubernetes.io/name in ({names})")
+        before = session.containers(*essential)
+        for node in hosts:
+            nodes.fill_disk(node, 91)
+        session.run("kubectl wait --for=condition=DiskPressure --timeout=2m node --all")
+        session.wait(
+            "the kubelets to evict all that they can",
+            lambda: all("unable to evict any pods" in n.log("kubelet").read_text() for n in hosts),
+        )
+        assert not session.containers("-l", f"app={claim.name}")
+        assert session.containers(*essential) == before
+
+        session.run("kubectl -n dfs delete pod metadata-0 chunkserver-0")
+        session.rollout(*DAEMONS)
+        read = f"dfs cat {claim.volume}:/file | sha256sum"
+        digest = session.run(f"kubectl -n dfs exec metadata-0 -- sh -c '{read}'").split()[0]
+        assert digest == claim.digests["file"]
+
+        def stored():
+            return sum(
+                nodes.mebibytes_in(session, n, "/var/lib/dfs/dfs/chunkserver") for n in hosts
+            )
+
+        full = stored()
+        claim.delete()
+        session.dfs("gc run")
+        session.wait("the space of three copies", lambda: stored() <= full - 3 * 60)
+
+
+def test_release_0_3_is_upgraded_under_load(empty, tmp_path):
+    session, tree = empty, images.checkout(RELEASE_0_3, tmp_path / "old")
+    session.cluster.load(images.dfs("dfs:0.3", tree))
+    session.run(f"helm install dfs {tree}/deploy/k8s/chart --set {services.VALUES_OF_0_3}")
+    start_critical_pods(session)
+    session.rollout(*SERVERS, "deploy/setup")
+    claim, database = Claim(session), Database(session)
+    claim.write(1, "before")
+    with nodes.fully_requested(session, database.node), database.under_load():
+        session.run(f"{UPGRADE} --set image=dfs:one,{services.VALUES} --wait")
+        wait_for_image(session, "dfs:one")
+    claim.write(1, "after")
+    claim.verify(2)
+    database.move()
+    database.verify()
+    services.provide_backup_target(session)
+    services.check(session)
+
 
 @pytest.mark.parametrize("tool", ["helm", "kustomize"])
-def test_the_last_release_is_upgraded_with_one_drain(start, tmp_path, tool):
-    session = start(nodes=3)
-    generated = install_release(session, images.checkout(RELEASE, tmp_path / "old"), tool)
+def test_release_0_2_is_upgraded_with_one_drain(empty, tmp_path, tool):
+    session = empty
+    generated = install_0_2(session, images.checkout(RELEASE_0_2, tmp_path / "old"), tool)
     database = Database(session)
     with database.under_load():
         if tool == "helm":
-            session.run(f"{UPGRADE} --set image=dfs:one")
+            session.run(f"{UPGRADE} --set image=dfs:one,{services.VALUES}")
         else:
             manifests = shutil.copytree(images.REPO / "deploy/k8s", tmp_path / "new")
             shutil.copytree(generated, manifests / "base/generated", dirs_exist_ok=True)
@@ -131,13 +336,41 @@ def test_the_last_release_is_upgraded_with_one_drain(start, tmp_path, tool):
     session.run("kubectl -n dfs delete pod -l app.kubernetes.io/name=mount-default")
     wait_for_image(session, "dfs:one")
     database.verify()
+    if tool == "helm":
+        services.provide_backup_target(session)
+        services.check(session)
 
 
-def install(session):
-    return session.run(f"helm install dfs deploy/k8s/chart --set image=dfs:one {WAIT}")
+@functools.cache
+def work_tree(tag):
+    return images.dfs(f"dfs:{tag}")
 
 
-def install_release(session, tree, tool):
+def is_installed(cluster):
+    return cluster.succeeds("helm", "status", "dfs")
+
+
+def install(session, options=""):
+    """Install the chart with all its services, and return Helm's notes."""
+    notes = session.run(f"{INSTALL} {options}")
+    services.provide_backup_target(session)
+    return notes
+
+
+@contextlib.contextmanager
+def drained_under_writers(session, number):
+    """Drain a node whose programs save late, and yield their shared and exclusive claims."""
+    shared, exclusive = Claim(session), Claim(session, accessModes=["ReadWriteOnce"])
+    with shared.saving_late(number), exclusive.saving_late(number):
+        nodes.drain(session, f"node{number}")
+        session.cluster.node(number).kill()  # after a drain, the operator may switch the node off
+    yield shared, exclusive
+    session.cluster.add_nodes(number)
+    session.run(f"kubectl uncordon node{number}")
+    session.rollout(*SERVERS)
+
+
+def install_0_2(session, tree, tool):
     """Install the release in `tree` as its manual says, and return the directory of its keys."""
     session.cluster.load(images.dfs("dfs:0.1", tree))
     session.cluster.add_disks()
@@ -151,9 +384,22 @@ def install_release(session, tree, tool):
         session.run(f"helm install dfs {manifests}/chart --set image=dfs:0.1")
     else:
         session.run(f"kubectl apply -k {manifests}")
+    start_critical_pods(session)
     session.run("kubectl -n dfs wait --for=condition=complete job/bootstrap --timeout=10m")
     session.dfs("volume create default")
     return generated
+
+
+def start_critical_pods(session):
+    """COMPAT(0.3): lend an old release the quota that it lacks.  The upgrade must bring its own."""
+    spec = {"hard": {"pods": 100}, "scopeSelector": {"matchExpressions": [daemons.CRITICAL_PODS]}}
+    metadata = {"name": "by-hand", "namespace": "dfs"}
+    session.cluster.apply(
+        {"apiVersion": "v1", "kind": "ResourceQuota", "metadata": metadata, "spec": spec}
+    )
+    scheduled = "jsonpath={.status.currentNumberScheduled}=3"
+    session.run(f"kubectl -n dfs wait --for={scheduled} --timeout=3m ds --all")
+    session.run("kubectl -n dfs delete quota by-hand")
 
 
 def drain_for_the_last_time(session, database):
@@ -165,7 +411,7 @@ def drain_for_the_last_time(session, database):
 
     def drain(node):
         session.wait(f"a new mount pod on {node}", lambda: "dfs:one" in mount_images(node))
-        session.run(f"kubectl drain {node} --ignore-daemonsets --delete-emptydir-data --timeout=9m")
+        nodes.drain(session, node)
         session.wait("the old mount pod to end", lambda: mount_images(node) == {"dfs:one"})
         session.run(f"kubectl uncordon {node}")
         database.wait()
@@ -174,31 +420,18 @@ def drain_for_the_last_time(session, database):
         drain(database.node)
 
 
-def replace_first_node(session):
-    """Move the daemons of the lost node1 to a new node4, as the manual says."""
-    session.run("kubectl delete node node1")
-    session.cluster.add_nodes(4)
-    for pod in ("metadata-0", "chunkserver-0"):
-        session.run(f"kubectl delete pv dfs.data-{pod} --ignore-not-found --wait=false")
-        session.run(f"kubectl -n dfs delete pvc/data-{pod} pod/{pod}")
-    dfs = functools.partial(session.dfs, pod="metadata-1")
-    address, place = "tcp://metadata-0.metadata.dfs.svc:7401", "--host node4 --zone zone4"
-    dfs(f"cluster node replace metadata-0 metadata-0 --same-name --metadata {address} {place}")
-    epoch = re.search(r"--epoch (\d+)", dfs("cluster plan"))[1]
-    dfs(f"cluster apply --epoch {epoch} --wait 600")
-    session.rollout("sts/metadata", "sts/chunkserver")
-
-
-def has_three_copies(session):
+def has_three_copies(session, numbers="123"):
     """Whether the cluster keeps three copies, and both daemons are up in the zone of each node."""
-    status = session.status()
+    status = session.report("cluster status")
     up = {
         (role, node["host"], node["zone"])
         for node in status["nodes"]
         for role, daemon in node["roles"].items()
         if daemon["up"]
     }
-    wanted = {(role, f"node{n}", f"zone{n}") for role in ("metadata", "chunkserver") for n in "123"}
+    wanted = {
+        (role, f"node{n}", f"zone{n}") for role in ("metadata", "chunkserver") for n in numbers
+    }
     return status["copies"] == 3 and up == wanted
 
 

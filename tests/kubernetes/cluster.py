@@ -26,7 +26,7 @@ PROGRAMS = (
     *("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "kubelet"),
     *("kubectl", "helm", "coredns", "etcd", "containerd", "ctr", "runc", "/usr/lib/cni/bridge"),
     *("csi-provisioner", "csi-resizer", "csi-node-driver-registrar", "livenessprobe"),
-    *("busybox", "ip", "iptables", "mkfs.ext4", "mmdebstrap", "openssl", "pgrep", "tini"),
+    *("busybox", "curl", "ip", "iptables", "mkfs.ext4", "mmdebstrap", "openssl", "pgrep", "tini"),
 )
 
 

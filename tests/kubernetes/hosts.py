@@ -70,13 +70,13 @@ class Host:
         batch = "\n".join(commands).encode()
         subprocess.run([*self.enter("--net"), "ip", "-batch", "-"], input=batch, check=True)
 
-    def start(self, program, *arguments):
+    def start(self, program, *arguments, **environment):
         """Start a daemon, with none of the caller's environment but PATH."""
         join = 'for group in /sys/fs/cgroup/*; do echo $$ >"$group/cgroup.procs"; done; exec "$@"'
         with self.log(program).open("a") as log:
             subprocess.run(
                 [*self.enter(), "sh", "-ec", join, "sh", "setsid", "--fork", program, *arguments],
-                env={"PATH": os.environ["PATH"]},
+                env={"PATH": os.environ["PATH"], **environment},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

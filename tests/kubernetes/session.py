@@ -3,6 +3,8 @@
 import contextlib
 import json
 import shlex
+import shutil
+import subprocess
 import textwrap
 import time
 
@@ -10,12 +12,15 @@ from kubernetes.images import REPO
 
 from tests.support.waiting import wait_until
 
+TIMEOUT = 300  # seconds for one command or wait
+
 
 class Session:
-    """Runs commands against `cluster`, at the top of the checkout."""
+    """Runs commands against `cluster`, at the top of the checkout, until `watch` sees a fault."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, watch):
         self.cluster = cluster
+        self._watch = watch
         self._started = time.monotonic()
 
     def say(self, text):
@@ -25,51 +30,82 @@ class Session:
     def step(self, text):
         self.say(text)
         started = time.monotonic()
-        yield
-        self.say(f"  took {time.monotonic() - started:.1f} s")
+        try:
+            yield
+        except AssertionError as error:
+            error.add_note(self._look("pods"))
+            warnings = self._look("events", "--field-selector=type=Warning")
+            error.add_note("\n".join(warnings.splitlines()[-10:]))
+            raise
+        if (seconds := time.monotonic() - started) >= 2:
+            self.say(f"  took {seconds:.0f} s")
 
-    def run(self, line):
-        """Run a command that must succeed, and return its output."""
+    def run(self, line, *, status=0, timeout=TIMEOUT):
+        """Run a command that must exit with `status`.  Return its output, or else its errors."""
+        command, streams = self.cluster.command(*shlex.split(line)), []
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+
+        def has_ended():
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                streams.extend(process.communicate(timeout=1))
+            return bool(streams)
+
         with self.step(f"$ {line}"):
-            output = self.cluster.run(*shlex.split(line), cwd=REPO)
-            print(textwrap.indent(output, " " * 11), end="")
-        return output
+            process = subprocess.Popen(command, cwd=REPO, text=True, **pipes)
+            try:
+                self._poll(line, has_ended, timeout, interval=0.01)
+            finally:
+                process.kill()
+                output, errors = streams or process.communicate()
+                print(textwrap.indent(output + errors, " " * 11), end="")
+            assert process.returncode == status, f"{line}\n{output}{errors}"
+        return errors if status else output
 
-    def wait(self, what, condition):
+    def wait(self, what, condition, timeout=TIMEOUT):
         with self.step(f"wait for {what}"):
-            wait_until(condition, 600, what, interval=4)
+            self._poll(what, condition, timeout, interval=2)
+
+    def _poll(self, what, condition, timeout, interval):
+        wait_until(lambda: condition() or self._watch.faults, timeout, what, interval=interval)
+        assert not self._watch.faults, self._watch.faults[0]
 
     def rollout(self, *workloads, namespace="dfs"):
-        self.run(f"kubectl -n {namespace} rollout status --timeout=10m {' '.join(workloads)}")
+        self.run(f"kubectl -n {namespace} rollout status {' '.join(workloads)}")
 
     def dfs(self, line, pod="metadata-0"):
         return self.run(_in_pod(pod, line))
 
-    def status(self):
-        """The result of `dfs cluster status`, which also describes a degraded cluster."""
-        done = self.cluster.attempt(*_in_pod("metadata-0", "cluster status --json").split())
+    def report(self, line):
+        """The JSON result of a dfs command, even if its exit status tells of a degraded cluster."""
+        done = self.cluster.attempt(*_in_pod("metadata-0", f"{line} --json").split())
         assert done.stdout, done.stderr
         return json.loads(done.stdout)
 
     def containers(self, *selection):
-        """The ID of each container of some pods.  A restart changes the ID."""
+        """The ID of each running container of some pods.  A restart changes the ID."""
         return {
             (pod["metadata"]["name"], container["name"]): container["containerID"]
             for pod in self.cluster.get("pods", *selection)
-            for container in pod["status"]["containerStatuses"]
+            for container in pod["status"].get("containerStatuses", [])
+            if "running" in container["state"]
         }
 
     def save_evidence(self, directory):
-        """Save the pods, the events and the logs that the nodes still have."""
-        for kind in ("pods", "events"):
-            done = self.cluster.attempt("kubectl", "get", kind, "-A", "--output=wide")
-            (directory / f"{kind}.txt").write_text(done.stdout + done.stderr)
-        for pattern in ("*/*.log", "*/var/log/pods/*/*/*.log", "*/var/lib/dfs-mounts/log/*"):
-            for log in self.cluster.directory.glob(pattern):
-                name = "_".join(log.relative_to(self.cluster.directory).parts)
-                with contextlib.suppress(FileNotFoundError):  # its pod was deleted just now
-                    (directory / name).write_bytes(log.read_bytes())
+        """Save the pods, the events and the logs."""
+        for kind in ("pods", "events", "pdb"):
+            (directory / f"{kind}.txt").write_text(self._look(kind))
+        for log in self.cluster.directory.glob("*/*.log"):
+            shutil.copyfile(log, directory / f"{log.parent.name}_{log.name}")
+        for node in self.cluster.nodes:
+            for log in node.path("/var/lib/dfs-mounts/log").glob("*"):
+                with contextlib.suppress(FileNotFoundError):  # its mount ended just now
+                    shutil.copyfile(log, directory / f"{node.name}_{log.name}")
         self.say(f"the logs are in {directory}")
+
+    def _look(self, *words):
+        options = ("--all-namespaces", "--output=wide", "--sort-by=.metadata.creationTimestamp")
+        done = self.cluster.attempt("kubectl", "get", *words, *options)
+        return done.stdout + done.stderr
 
 
 def _in_pod(pod, line):

@@ -1,42 +1,105 @@
 """Applications on claims, which know what they wrote and can check that it is still there."""
 
 import contextlib
+import hashlib
 import re
+import secrets
+import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import yaml
-from kubernetes import images
+from kubernetes import images, services
 
 
-class SharedClaim:
-    """The claim of example/claim.yaml, with a pod on each node that is asked to use it."""
+def pod(name, app, spec):
+    metadata = {"name": name, "labels": {"app": app}}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
 
-    def __init__(self, session):
+
+def until_stopped(work="sleep inf", at_sigterm=":"):
+    return ["sh", "-c", f"trap '{at_sigterm}; exit' TERM; {work} & wait"]
+
+
+def empty_disk_caches(cluster):
+    """Keep the caches from hiding data that the cluster has lost."""
+    for node in cluster.nodes:
+        for directory in node.path(services.CACHE).glob("dfs-cache-0/*/"):
+            shutil.rmtree(directory)
+
+
+class Claim:
+    """A claim like that of example/claim.yaml, with a pod on each node that is asked to use it."""
+
+    def __init__(self, session, **spec):
         self._session = session
+        self.name = f"claim-{secrets.token_hex(3)}"
+        self.digests = {}
         example = (images.REPO / "deploy/k8s/example/claim.yaml").read_text()
-        claim, deployment = yaml.safe_load_all(example)
-        session.cluster.apply(claim)
-        self._spec = deployment["spec"]["template"]["spec"]
-        self._digests = {}
+        self._claim, self._deployment = yaml.safe_load_all(example.replace("shared", self.name))
+        self._claim["spec"] |= spec
+        self._spec = self._deployment["spec"]["template"]["spec"]
+        self.create()
 
-    def write(self, node, name):
-        store = f"dd of=/data/{name} bs=1M conv=fsync"
-        script = (
-            f"head -c 16777216 /dev/urandom >/dev/shm/f; {store} </dev/shm/f; sha256sum </dev/shm/f"
-        )
-        self._digests[name] = self._shell(node, script).split()[0]
+    def create(self):
+        self._session.cluster.apply(self._claim)
+
+    @property
+    def persistent_volume(self):
+        return self._session.cluster.get(f"pvc/{self.name}")[0]["spec"]["volumeName"]
+
+    @property
+    def volume(self):
+        (found,) = self._session.cluster.get(f"pv/{self.persistent_volume}")
+        return found["spec"]["csi"]["volumeHandle"].partition("@")[0]
+
+    def write(self, node, name, mebibytes=16):
+        store = f"dd of=/data/{name} bs=1M iflag=fullblock conv=fsync status=none"
+        data = f"head -c {mebibytes << 20} /dev/urandom"
+        script = f"{{ {data} | tee /dev/fd/3 | {store}; }} 3>&1 | sha256sum"
+        self.digests[name] = self.shell(node, script).split()[0]
 
     def verify(self, node):
-        output = self._shell(node, f"cd /data && sha256sum {' '.join(self._digests)}")
-        assert output.split()[::2] == list(self._digests.values())
+        empty_disk_caches(self._session.cluster)
+        output = self.shell(node, f"cd /data && sha256sum {' '.join(self.digests)}")
+        assert output.split()[::2] == list(self.digests.values())
 
-    def _shell(self, node, script):
-        name, spec = f"on-node{node}", {**self._spec, "nodeName": f"node{node}"}
-        pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
-        self._session.cluster.apply(pod)
-        self._session.run(f"kubectl wait --for=condition=Ready --timeout=10m pod/{name}")
-        return self._session.run(f"kubectl exec {name} -- sh -eo pipefail -c '{script}'")
+    def shell(self, node, script, **options):
+        name, appends = f"{self.name}-node{node}", self._spec["containers"][0]["command"][-1]
+        self._session.cluster.apply(pod(name, self.name, self._on(node, until_stopped(appends))))
+        self._session.run(f"kubectl wait --for=condition=Ready --timeout=3m pod/{name}")
+        return self._session.run(f"kubectl exec {name} -- sh -eo pipefail -c '{script}'", **options)
+
+    @contextlib.contextmanager
+    def saving_late(self, node):
+        """Run a program that writes a file 20 s after SIGTERM, and exits without syncing it."""
+        save = f"sleep 20; seq 300000 | sed s/^/{self.name}/ >/data/late"
+        text = "".join(f"{self.name}{line + 1}\n" for line in range(300000))
+        self._deployment["spec"]["replicas"] = 1
+        spec = self._on(node, until_stopped(at_sigterm=save))
+        self._deployment["spec"]["template"]["spec"] = spec
+        self._session.cluster.apply(self._deployment)
+        self._session.rollout(f"deploy/{self.name}", namespace="default")
+        yield
+        assert not self._session.containers("-l", f"app={self.name}"), "the program still runs"
+        self._session.run(f"kubectl delete deploy/{self.name} --cascade=foreground")
+        self.digests["late"] = hashlib.sha256(text.encode()).hexdigest()
+
+    def stop_pods(self):
+        self._session.run(f"kubectl delete pod -l app={self.name}")
+
+    def delete(self):
+        volume = self.persistent_volume
+        self.stop_pods()
+        self._session.run(f"kubectl delete pvc/{self.name}")
+        self._session.run(f"kubectl wait --for=delete --timeout=3m pv/{volume}")
+
+    def _on(self, node, command):
+        return {
+            **self._spec,
+            "nodeSelector": {"kubernetes.io/hostname": f"node{node}"},
+            "containers": [{**self._spec["containers"][0], "command": command}],
+        }
 
 
 class Database:
@@ -49,10 +112,11 @@ class Database:
         self._session = session
         self._committed = 0
         session.cluster.load(images.postgres())
-        session.run("kubectl create secret generic postgres --from-literal=password=unused")
+        secret = {"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "postgres"}}
+        session.cluster.apply({**secret, "stringData": {"password": "unused"}})
         session.run("kubectl apply -f deploy/k8s/example/postgres.yaml")
         self.wait()
-        session.run(f"{self.EXEC} pgbench --initialize --scale=2")
+        session.run(f"{self.EXEC} pgbench --initialize --quiet --scale=2")
 
     @property
     def node(self):
