@@ -38,7 +38,7 @@ def check(session):
 
 def _wait_for_none(session, what, find):
     with session.step(f"wait for {what}"):
-        wait_until(lambda: not find(), 300, lambda: f"{what}; missing: {find()}", interval=10)
+        wait_until(lambda: not find(), 300, lambda: f"{what}; missing: {find()}", interval=4)
 
 
 def _check_targets(session, query):
@@ -118,7 +118,7 @@ def _check_panels(session, query):
 
 
 def _check_mount_alerts(session, query):
-    """Suspend the mounts of both claims until the leader has ended their sessions."""
+    """Suspend the mounts of both claims until another writer has ended their sessions."""
     cluster = session.cluster
     node = cluster.get("-n", "dfs", "pod", NAME)[0]["spec"]["nodeName"]
     names = [claim["spec"]["volumeName"] for claim in cluster.get("-n", "dfs", "pvc", *CLAIMS)]
@@ -136,7 +136,9 @@ def _check_mount_alerts(session, query):
     try:
         cluster.run(*inside, "kill", "-STOP", *pids)
         session.wait("DfsMountDown", lambda: alerted("DfsMountDown") == len(CLAIMS))
-        session.wait("the sessions to end", partial(query, f"sum(dfs_volume_clients{ours}) == 0"))
+        for volume in volumes.split("|"):
+            write = f"kubectl -n dfs exec deploy/backup -- dfs put -f /etc/hostname {volume}:/file"
+            session.wait("another writer", partial(cluster.succeeds, *write.split()))
     finally:
         cluster.run(*inside, "kill", "-CONT", *pids)
     session.wait("DfsMountSessionLost", lambda: alerted("DfsMountSessionLost") == len(CLAIMS))

@@ -30,7 +30,7 @@ def running_prometheus(session):
         for rule in group["rules"]:
             rule.pop("for", None)
     config = {
-        "global": {"scrape_interval": "10s", "evaluation_interval": "2s"},
+        "global": {"scrape_interval": "5s", "evaluation_interval": "2s"},
         "rule_files": ["rules.yml"],
         "scrape_configs": [*_scrape_configs(cluster, monitor)],
     }
