@@ -33,7 +33,7 @@ if [ "${tier[*]:-}" != --quick ]; then
         dockerd:docker.io prometheus /usr/lib/postgresql/15/bin/pglogical_create_subscriber:postgresql-15-pglogical
     )
 fi
-[[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark mmdebstrap)
+[[ " $* " != *" --slow "* ]] || tools+=(dbench bonnie++ fs_mark:fsmark postmark qemu-system-x86_64:qemu-system-x86 mmdebstrap)
 (setup "$extra" "${tools[@]}") || exit 1
 require_fuse
 

@@ -1,0 +1,129 @@
+"""The life of one server.  The tests share it, and each fixture sets its part up once."""
+
+from pathlib import Path
+
+import pytest
+
+from dfs.version import VERSION
+from tests.guest import image, manual
+from tests.guest.machine import Guest
+from tests.guest.server import FSTAB_MOUNTS, HAND_MOUNT, UNIT_MOUNT, Server
+from tests.guest.writers import Writers
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def guest(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("server")
+    image.build_server(directory)
+    with Guest(directory) as guest:
+        yield guest
+
+
+@pytest.fixture(scope="module")
+def server(guest):
+    server = Server(guest)
+    server.create_cluster()
+    server.mount_with_unit()
+    return server
+
+
+def part(set_up):
+    return pytest.fixture(scope="module")(lambda server: set_up(server))
+
+
+disk = part(Server.add_disk)
+fstab = part(Server.mount_with_fstab)
+gateway = part(Server.start_gateway)
+dashboard = part(Server.start_dashboard)
+backups = part(Server.schedule_backups)
+
+
+def test_the_installation_gives_a_cluster_and_a_mount(guest, server):
+    assert f"version {VERSION}" in guest.run("dfs cluster status")
+    server.check_units()
+
+
+@pytest.mark.usefixtures("disk")
+def test_a_second_disk_takes_a_share_of_the_data(guest, server):
+    assert int(guest.run("du -sk /srv/disk1 | cut -f1")) > 256
+    server.follow(manual.CHECK_COPIES)
+
+
+@pytest.mark.usefixtures("fstab")
+def test_fstab_entries_mount_with_their_options(guest, server):
+    server.check_mounts()
+    assert "Read-only file system" in guest.attempt("touch /mnt/summer/new")[1]
+
+
+@pytest.mark.usefixtures("gateway")
+def test_the_gateway_stores_an_object(server):
+    server.check_gateway()
+
+
+@pytest.mark.usefixtures("dashboard")
+def test_the_dashboard_logs_in_and_serves_a_file(server):
+    server.check_dashboard()
+
+
+@pytest.mark.usefixtures("backups")
+def test_the_timer_makes_a_backup_that_restores(server):
+    server.check_backups()
+
+
+@pytest.mark.usefixtures("fstab", "gateway", "dashboard", "backups")
+def test_all_services_work_after_a_credential_rotation(server):
+    server.rotate_credential()
+    server.check_services()
+    server.check_backups()
+
+
+@pytest.mark.usefixtures("disk", "fstab", "gateway", "dashboard")
+def test_a_reboot_loses_no_unsynced_write(guest, server):
+    server.mount_by_hand()
+    writers = Writers(guest)
+    for mount in (UNIT_MOUNT, *FSTAB_MOUNTS, HAND_MOUNT):
+        writers.start_service(mount)
+        writers.start_in_session(mount)
+    guest.reboot()
+    server.check_units()
+    server.mount_by_hand()
+    writers.check_saved()
+    server.check_shutdown()
+    server.check_services()
+
+
+@pytest.mark.usefixtures("disk", "fstab", "gateway", "dashboard")
+def test_a_power_cut_loses_no_synced_write(guest, server):
+    writers = Writers(guest)
+    for mount in (UNIT_MOUNT, *FSTAB_MOUNTS):
+        writers.start_service(mount, "--sync")
+    guest.run("sleep 3; echo unsynced >control")
+    guest.cut_power()
+    guest.boot()
+    server.check_units()
+    guest.run("test ! -s control")  # the cut was real
+    writers.check_acknowledged()
+    server.follow(manual.CHECK_COPIES)
+    server.check_services()
+
+
+@pytest.mark.usefixtures("fstab")
+def test_failed_mounts_refuse_the_writes_of_root(guest, server):
+    server.follow(manual.STOP_MOUNT_UNITS)
+    server.follow(manual.UNMOUNT_ALL)
+    server.check_refuses_writes(UNIT_MOUNT, *FSTAB_MOUNTS)
+    # These have never been mounted, because their volume does not exist.
+    entry = manual.FSTAB.text().splitlines()[0].replace("photos", "missing")
+    guest.run(f"echo '{entry}' >>/etc/fstab; systemctl daemon-reload")
+    for unit, path in ("mnt-missing.mount", "/mnt"), ("dfs-mount@missing", "/mnt/dfs"):
+        guest.run(f"! systemctl start {unit}")
+        server.check_refuses_writes(f"{path}/missing")
+    server.follow(manual.RELEASE_MOUNT_POINT)
+
+
+def test_mounts_keep_the_memory_budget_and_survive_oom_kills(guest, server):
+    server.follow(manual.START_MOUNT_SERVICE)
+    steps = Path(__file__).with_name("memory_steps.py").relative_to(image.ROOT)
+    guest.run(f"python3 -u /opt/dfs/{steps}")

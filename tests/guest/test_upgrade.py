@@ -1,0 +1,79 @@
+"""A server that was set up by the manual of release 0.3 is upgraded by today's manual."""
+
+import pytest
+
+from dfs.version import VERSION
+from tests.guest import image, manual
+from tests.guest.machine import Guest
+from tests.guest.server import FSTAB_MOUNTS, UNIT_MOUNT, Server
+from tests.guest.writers import Writers
+
+pytestmark = pytest.mark.slow
+RELEASE = "c120a5b"
+
+
+@pytest.fixture(scope="module")
+def guest(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("upgrade")
+    image.build_server(directory, RELEASE)
+    with Guest(directory) as guest:
+        old = Server(guest, RELEASE)
+        assert guest.run("dfs --version").startswith("dfs 0.3.")
+        old.create_cluster()
+        guest.run("dfs cluster bootstrap")  # 0.3 needs this on a single machine
+        old.mount_with_unit()
+        old.add_disk()
+        old.mount_with_fstab()
+        old.start_gateway()
+        old.start_dashboard()
+        old.schedule_backups()
+        yield guest
+
+
+@pytest.fixture(scope="module")
+def writers(guest):
+    """They keep their files open from before the upgrade until the reboot."""
+    writers = Writers(guest)
+    writers.start_service(UNIT_MOUNT)
+    writers.start_service("/mnt/photos")
+    return writers
+
+
+@pytest.fixture(scope="module")
+def server(guest, writers):
+    server = Server(guest)
+    guest.run(f"mv /opt/dfs /opt/dfs.old; mv {image.NEW_CHECKOUT} /opt/dfs")
+    server.follow(manual.UPGRADE_PACKAGE)
+    server.follow(manual.RESTART_METADATA)
+    server.follow(manual.RESTART_CHUNKSERVER)
+    replaced = guest.run("pgrep -d, -x dfs-serves")
+    server.follow(manual.UPGRADE_UNIT_MOUNT)
+    server.follow(manual.UPGRADE_FSTAB_MOUNT)
+    guest.wait_for(f"! ps {replaced}")
+    guest.run("umount /mnt/summer /var/lib/postgresql; mount -a")  # these lack `survive`
+    server.follow(manual.UPGRADE_STORE)
+    server.follow(manual.RESTART_SERVICES)
+    return server
+
+
+def test_all_services_work_after_the_upgrade(guest, server):
+    status = guest.run("dfs cluster status")
+    assert f"version {VERSION}" in status
+    assert "version 0.3" not in status
+    server.check_services()
+    server.check_backups()
+
+
+def test_the_upgraded_units_follow_a_credential_rotation(server):
+    server.rotate_credential()
+    server.check_services()
+
+
+def test_the_upgrade_and_the_first_reboot_lose_no_unsynced_write(guest, server, writers):
+    for mount in (UNIT_MOUNT, *FSTAB_MOUNTS):
+        writers.start_in_session(mount)
+    guest.reboot()
+    server.check_units()
+    writers.check_saved()
+    server.check_shutdown()
+    server.check_services()
