@@ -5,7 +5,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -288,7 +288,7 @@ async def serve(
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a login session ends with this one
         expected.append(signal.SIGHUP)
-    with trio.open_signal_receiver(*expected) as signals:
+    with _last_signal_receiver(expected) as signals:
         async with (
             mounted(fs, options, recovery) as (transport, cache),
             trio.open_nursery() as nursery,
@@ -330,6 +330,26 @@ async def serve(
             raise FsError("written data could not be committed before the unmount", errno.EIO)
         if lost := fs.files.errors.report.summary():  # A program may have ignored its error.
             raise FsError(lost, errno.EIO)
+
+
+@contextlib.contextmanager
+def _last_signal_receiver(numbers: list[signal.Signals]) -> Iterator[AsyncIterator[int]]:
+    """Receive these signals, and ignore them afterwards, when the process is ending anyway.
+
+    Stop signals often come in pairs, and trio passes unread ones on to the previous handler. The
+    default handler would kill the process before it closes its session and reports lost writes.
+    """
+    early: list[int] = []
+    for number in numbers:
+        signal.signal(number, lambda received, _frame: early.append(received))
+    try:
+        with trio.open_signal_receiver(*numbers) as signals:
+            for received in early:
+                signal.raise_signal(received)
+            yield signals
+    finally:
+        for number in numbers:
+            signal.signal(number, signal.SIG_IGN)
 
 
 def _health_problem(fs: FileSystem) -> str:

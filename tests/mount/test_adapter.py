@@ -470,6 +470,15 @@ def test_sigterm_commits_written_data_and_unmounts(mount):
 
 
 @pytest.mark.full
+def test_further_stop_signals_do_not_cut_the_unmount_short(mount):
+    """systemd sends SIGTERM and SIGHUP to a session, and a supervisor adds its own SIGTERM."""
+    m = mount()
+    for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGHUP, signal.SIGCONT):
+        m.process.send_signal(number)
+    assert m.process.wait(20) == 0
+
+
+@pytest.mark.full
 @pytest.mark.both_transports
 def test_a_stop_request_during_mounting_leaves_no_dead_mount(tmp_path):
     command = [sys.executable, HERE / "fakemount.py", tmp_path, "unwanted"]
