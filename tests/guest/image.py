@@ -41,7 +41,7 @@ ETC = {
     "fstab": "/dev/nvme0n1 / ext4 defaults 0 0\n",
     "pip.conf": "[global]\nno-index = true\nfind-links = /wheels\n",
     "systemd/network/lan.netdev": "[NetDev]\nName=lan\nKind=dummy\n",
-    "systemd/network/lan.network": "[Match]\nName=lan\n[Network]\nAddress=10.0.0.1/24\n",
+    "systemd/network/lan.network": "[Match]\nName=lan\n[Network]\nAddress=10.0.0.1/24\nLinkLocalAddressing=no\n",
     "systemd/system/agent.service": AGENT_UNIT,
 }
 

@@ -143,7 +143,7 @@ class Server:
         self.check_dashboard()
 
     def check_shutdown(self):
-        """The last shutdown did not depend on a timeout."""
+        """The last shutdown needed no timeout, and no process crashed in it."""
         log = self.guest.run("journalctl -q --boot=-1 | sed -n '/System is rebooting/,$p'")
         assert "Stopped dfs-metadata@node1" in log
-        assert not re.findall(r".*(?:timed out|gave up|Traceback).*", log)
+        assert not re.findall(r".*(?:timed out|gave up|Traceback|starting a new one).*", log)
