@@ -55,7 +55,7 @@ for name in usr proc dev sys; do mount --rbind /$name $name; done
 for name in passwd group nsswitch.conf ld.so.cache fuse.conf hosts mtab; do
     if [ -e /etc/$name ]; then cp -P /etc/$name etc/; fi
 done
-mount -t tmpfs -o mode=1777 dfs tmp
+for name in tmp dev/shm; do mount -t tmpfs -o mode=1777 dfs $name; done
 chown {uid}:{uid} var/lib/dfs
 """
 
