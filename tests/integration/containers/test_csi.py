@@ -11,12 +11,10 @@ import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from random import Random
 
-import grpc
 import pytest
 
-from dfs.admin.mount_users import pids
-from dfs.admin.mounts import mount_point
 from dfs.csi.messages import SERVICES
 from dfs.csi.node import ZONE
 from dfs.kubernetes.exposure import read_exposure
@@ -524,36 +522,34 @@ def test_an_encrypted_volume_needs_its_key(driver):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize(
-    "capability",
-    [WRITER, mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])],
-    ids=["exclusive", "squashed"],
-)
-def test_unpublishing_makes_unsynced_writes_durable(driver, capability, request):
-    """The frozen mount stands for a machine that is switched off before kubelet unstages."""
-    name = f"drained-{request.node.callspec.id}"
+def test_unpublishing_makes_unsynced_writes_durable(driver):
+    """The machine may be switched off before kubelet unstages, so the call waits for the data."""
+    name, capability = "drained", mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])
     volume = driver.create(name).volume_id
     owner = Pod(driver, volume, name).stage()
     os.chown(owner.publish(), 1234, 1234)
-    owner.where.chmod(0o700)
+    owner.where.chmod(0o711)
     owner.end()
     pod = Pod(driver, volume, name, capability).stage()
-    where = pod.publish()
-    serving = [pid for pid in pids() if str(mount_point(pid)) == str(pod.staging)]
-    assert serving
-    script = "seq 500000 > large; echo saved > new; mv new state"
-    subprocess.run(["sh", "-ec", script], cwd=where, user=1234, check=True)
-    pod.unpublish()
-    try:
-        for pid in serving:
-            os.kill(pid, signal.SIGSTOP)
-        assert driver.cluster.dfs("cat", f"{name}:/state").stdout == "saved\n"
-        assert driver.cluster.dfs("cat", f"{name}:/large").stdout.endswith("\n500000\n")
-    finally:
-        for pid in serving:
-            os.kill(pid, signal.SIGCONT)
-        with contextlib.suppress(grpc.RpcError):  # It reports that the session has expired.
-            pod.unstage()
+    pod.publish()
+    servers = [driver.cluster.pid(f"node{n}", "chunkserver") for n in (1, 2, 3)]
+    data = Random(1).randbytes(300_000).hex()
+    with contextlib.ExitStack() as stack:
+        stack.callback(pod.unstage)
+        with contextlib.chdir(pod.staging), contextlib.ExitStack() as as_owner:
+            os.seteuid(1234)
+            as_owner.callback(os.seteuid, 0)
+            file = stack.enter_context(Path("state").open("wb", buffering=0))
+        with ThreadPoolExecutor() as pool, contextlib.ExitStack() as frozen:
+            for pid in servers:
+                os.kill(pid, signal.SIGSTOP)
+                frozen.callback(os.kill, pid, signal.SIGCONT)
+            file.write(data.encode())  # It stays open, because `close` would wait for the chunk.
+            call = pool.submit(pod.unpublish)
+            with pytest.raises(TimeoutError):
+                call.result(1)
+        call.result()
+        assert driver.cluster.dfs("cat", f"{name}:/state").stdout == data
 
 
 @pytest.mark.full
