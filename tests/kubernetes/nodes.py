@@ -23,7 +23,7 @@ def give_up_disks(session, pods):
     """Let the daemons of a deleted node start on another one, as the manual says."""
     for pod in pods:
         session.run(f"kubectl delete pv dfs.data-{pod} --ignore-not-found --wait=false")
-        session.run(f"kubectl -n dfs delete pvc/data-{pod} pod/{pod}")
+        session.run(f"kubectl -n dfs delete pvc/data-{pod} pod/{pod} --wait=false")
 
 
 @contextlib.contextmanager
