@@ -4,7 +4,7 @@
 # All nodes share one machine. To survive the failure of a machine, deploy with Kubernetes or systemd.
 name: dfs
 
-x-daemon: &daemon
+x-service: &service
   image: dfs:0.4
   restart: unless-stopped  # `docker compose ps` shows each daemon's health: the image checks /healthz
   stop_grace_period: 30s
@@ -16,6 +16,30 @@ x-daemon: &daemon
   security_opt: ["no-new-privileges:true"]
   depends_on:
     init: {condition: service_completed_successfully}
+
+# Compose orders only some stops, and skips services whose profile is not named. These entry points and the service
+# wait-for-mounts therefore keep the daemons running until the mounts have committed (dfs/compose/README.md).
+x-daemon: &daemon
+  <<: *service
+  entrypoint: [tini, --, python, -m, dfs.compose, daemon]
+  stop_grace_period: 220s
+
+x-client: &client
+  <<: *service
+  entrypoint: [tini, --, python, -m, dfs.compose, client]
+  restart: on-failure  # stays stopped after `down` and `stop`
+  # A plain `down` leaves the stopped container, which cannot start without its old network. This reference to
+  # another container makes the next `up` replace it.
+  volumes_from: ["wait-for-mounts:ro"]
+  depends_on:
+    wait-for-mounts: {condition: service_started}
+    # With `restart`, `up` stops a client before it replaces the daemons, and `restart` waits until they are back.
+    node1-metadata: {condition: service_healthy, restart: true}
+    node2-metadata: {condition: service_healthy, restart: true}
+    node3-metadata: {condition: service_healthy, restart: true}
+    node1-chunkserver: {condition: service_healthy, restart: true}
+    node2-chunkserver: {condition: service_healthy, restart: true}
+    node3-chunkserver: {condition: service_healthy, restart: true}
 
 services:
   init:
@@ -57,30 +81,39 @@ services:
   node2-chunkserver: {<<: *daemon, volumes: ["cluster:/cluster:ro", "node2:/data"], command: [python, -m, chunkserver, --data, /data/chunkserver, --map, /cluster/map, --insecure-listen-any, --metrics, "0.0.0.0:9100"]}
   node3-chunkserver: {<<: *daemon, volumes: ["cluster:/cluster:ro", "node3:/data"], command: [python, -m, chunkserver, --data, /data/chunkserver, --map, /cluster/map, --insecure-listen-any, --metrics, "0.0.0.0:9100"]}
 
+  # `down` and `stop` wait for this service. Its log names the mounts that are still in use.
+  wait-for-mounts:
+    <<: *service
+    stop_grace_period: 720h
+    depends_on: [node1-metadata, node2-metadata, node3-metadata, node1-chunkserver, node2-chunkserver, node3-chunkserver]
+    volumes: ["cluster:/cluster:ro"]
+    command: [python, -m, dfs.compose, coordinator]
+
   bootstrap:
-    <<: *daemon
+    <<: *service
     restart: on-failure
     volumes: ["cluster:/cluster:ro"]
     command: [dfs, cluster, bootstrap, --wait, "60"]
 
   # docker compose -f deploy/docker/compose.yaml run --rm cli dfs volume create default
   cli:
-    <<: *daemon
+    <<: *service
     profiles: [tools]
     restart: "no"
     volumes: ["cluster:/cluster"]  # writable, so that the operator's credential can be rotated
     command: [dfs, cluster, status]
 
   # Mounts the volume `default` at ${DFS_MOUNTS:-/mnt/dfs}/fs of the host:
+  #   mkdir -p /mnt/dfs
   #   docker compose -f deploy/docker/compose.yaml --profile mount up -d mount
   mount:
-    <<: *daemon
+    <<: *client
     profiles: [mount]
     user: "0:0"
     stop_grace_period: 130s  # dirty data gets up to two minutes to reach the cluster
     devices: [/dev/fuse]
     cap_drop: []
-    cap_add: [SYS_ADMIN]
+    cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]
     security_opt: ["apparmor:unconfined"]
     volumes:
       - cluster:/cluster:ro
@@ -95,14 +128,13 @@ services:
       - -ec
       - |
         while umount -l /dfs/fs 2>/dev/null; do :; done
-        mkdir -p /dfs/fs
-        chmod 0 /dfs/fs
-        exec dfs mount --foreground --survive default /dfs/fs
+        dfs mount-point protect /dfs/fs
+        exec dfs mount --foreground --survive --hard default /dfs/fs
 
   # Serves S3 at http://127.0.0.1:9000 of the host. It has no TLS, so do not publish the port on another address.
   #   docker compose -f deploy/docker/compose.yaml --profile s3 up -d s3
   s3:
-    <<: *daemon
+    <<: *client
     profiles: [s3]
     stop_grace_period: 40s
     networks: [storage, s3]
