@@ -230,3 +230,12 @@ def test_disks_are_set_up_from_the_node_list(tmp_path):
             ("node1-disk2", 16),
         ]
         one.sh("dfs cluster bootstrap; dfs volume create v; dfs put /bin/bash v:/; dfs fsck v")
+
+
+@pytest.mark.slow
+def test_a_cluster_of_two_machines_can_create_volumes(tmp_path):
+    with Machines(tmp_path, ["node1", "node2"]) as machines:
+        one, two = machines.values()
+        lines = pasted(one.sh(f"dfs cluster init --machines {one.address},{two.address}"))
+        assert "the cluster is complete" in two.sh(lines["node2"])
+        one.sh("dfs volume create photos")

@@ -446,9 +446,9 @@ def test_the_kubernetes_manifests_form_a_working_cluster(tmp_path, objects):
         assert "dfs_mount_sessions_total 1" in scrape.stdout, scrape.stderr
         machine.stop("consumer", sig=signal.SIGKILL)
         assert machine.stop("mount") == {"mount": 0}
-        # Only root can write to the directory while nothing is mounted on it.
-        bare = Container(["touch", "/data/fs/x"], consumer.volumes, uid=1000)
-        assert "denied" in machine.run(bare, check=False).stderr
+        # Not even root can write to the directory while nothing is mounted on it.
+        bare = Container(["touch", "/data/fs/x"], consumer.volumes, uid=0)
+        assert "not permitted" in machine.run(bare, check=False).stderr
 
         def shares():
             found = read_map(machine.base / "volumes/data-metadata-0/metadata/map")

@@ -415,3 +415,14 @@ def test_containers_share_a_volume_and_survive_process_kills(service, engine):
     assert not mounts_at(where)
     docker("volume", "rm", "data")
     assert "data" not in service.cluster.dfs("volume", "list").stdout
+
+
+@pytest.mark.full
+def test_a_target_refuses_local_writes_until_it_is_detached(service, mount):
+    target = Path(mount().target)
+    service.end()
+    service.cluster.dfs("umount", "--force", target)
+    with pytest.raises(PermissionError):
+        (target / "local").touch()
+    service.start().ask("detach", str(target))
+    target.rmdir()
