@@ -14,7 +14,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import yaml
 from kubernetes import daemons, images, monitoring, nodes, services
 from kubernetes.cluster import Kubernetes, require
 from kubernetes.session import Session
@@ -236,30 +235,32 @@ class TestExistingSecret:
         assert "dfs-authority" not in session.run("kubectl -n dfs get secrets")
         services.check(session)
 
-    def test_a_deleted_claim_is_restored_and_bound_again(self, session):
-        claim = Claim(session)
-        claim.write(1, "file")
-        volume, policy = claim.volume, claim.name
-        services.back_up(session, policy, "--all")
-        claim.delete()
-        assert volume not in session.dfs("volume list")
-        session.dfs(f"backup restore {policy} {volume} --volume {volume}", pod="deploy/backup")
-        session.cluster.apply(*yaml.safe_load_all(session.dfs(f"backup claims {volume}")))
-        claim.create()
-        claim.verify(2)
-        claim.stop_pods()
-
-    def test_uninstalling_is_refused_while_a_claim_is_used_and_keeps_the_data(self, session):
+    def test_uninstalling_is_refused_while_a_claim_is_used(self, session):
         claim = Claim(session)
         claim.write(1, "before")
         assert "check-volumes-unused" in session.run("helm uninstall dfs", status=1)
         assert claim.name in session.run("kubectl -n dfs logs check-volumes-unused")
         session.run("helm rollback dfs 1")
         claim.write(1, "after")
-        claim.stop_pods()
-        session.run("helm uninstall dfs --wait --cascade=foreground")
-        session.run(f"{INSTALL} --set existingSecret=dfs-identity")
-        session.rollout(*SERVERS)
+        claim.verify(2)
+        claim.delete()
+
+    def test_a_claim_is_restored_into_a_new_installation(self, session, tmp_path):
+        claim = Claim(session)
+        claim.write(1, "file")
+        services.back_up(session, "cluster", "--all")
+        claim.delete()
+        session.run("helm uninstall dfs")
+        session.run("kubectl delete namespace dfs")
+        session.run("kubectl delete pv -l app.kubernetes.io/part-of=dfs")
+        for node in session.cluster.nodes:
+            for directory in ("/var/lib/dfs/dfs", "/var/lib/dfs-mounts"):
+                shutil.rmtree(node.path(directory))
+
+        self.install(session, tmp_path)
+        session.dfs(f"backup restore cluster --all --from {services.TARGET}", pod="deploy/backup")
+        session.cluster.run("kubectl", "apply", "-f", "-", input=session.dfs("backup claims"))
+        claim.create()
         claim.verify(2)
         claim.stop_pods()
 

@@ -18,15 +18,16 @@ TARGET = "s3://backups/dfs"
 def provide_backup_target(session):
     """Start an object store outside Kubernetes, and give the namespace `dfs` its keys."""
     control, address = session.cluster.control, f"{CONTROL}:9000"
-    control.path("/srv/minio/backups").mkdir(parents=True)
-    control.start(
-        require_minio(),
-        *("server", f"--address={address}", "/srv/minio"),
-        HOME="/srv",
-        MINIO_ROOT_USER="dummy-key",
-        MINIO_ROOT_PASSWORD="dummy-secret",
-        **dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off"),
-    )
+    if not (bucket := control.path("/srv/minio/backups")).exists():
+        bucket.mkdir(parents=True)
+        control.start(
+            require_minio(),
+            *("server", f"--address={address}", "/srv/minio"),
+            HOME="/srv",
+            MINIO_ROOT_USER="dummy-key",
+            MINIO_ROOT_PASSWORD="dummy-secret",
+            **dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off"),
+        )
     session.run(
         "kubectl -n dfs create secret generic dfs-backup"
         f" --from-literal=AWS_ENDPOINT_URL=http://{address}"
@@ -79,7 +80,7 @@ def back_up(session, policy, subject):
         log = session.cluster.run("kubectl", "-n", "dfs", "logs", "deploy/backup")
         return f"{policy}: made and verified" in log
 
-    session.wait("the scheduled backup", is_logged, 120)
+    session.wait("the scheduled backup", is_logged, 90)
 
 
 def _curl(session, service, path, *options):

@@ -57,7 +57,8 @@ class Session:
             finally:
                 process.kill()
                 output, errors = streams or process.communicate()
-                print(textwrap.indent(output + errors, " " * 11), end="")
+                if text := (output + errors).rstrip():
+                    print(textwrap.indent(text, " " * 11))
             assert process.returncode == status, f"{line}\n{output}{errors}"
         return errors if status else output
 
