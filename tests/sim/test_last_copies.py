@@ -44,7 +44,7 @@ async def single_copy(directory):
             for other in others:
                 other.service.catch_up.resume()
             with trio.fail_after(120):
-                while room.map.transition:  # noqa: ASYNC110
+                while room.map.transition:  # noqa: ASYNC110 - the map has no event
                     await trio.sleep(1)
             async with user.open("v", mode="ro") as volume:
                 assert await volume.read_bytes("/file") == DATA
