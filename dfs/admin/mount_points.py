@@ -20,17 +20,18 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dfs.errors import ConfigError
-from dfs.system.mountinfo import KIND, canonical, mounts_at
+from dfs.system.mountinfo import KIND, canonical, mounts, mounts_at
 
 log = logging.getLogger(__name__)
 
 _GET_FLAGS, _SET_FLAGS, _IMMUTABLE = 0x80086601, 0x40086602, 0x10  # see ioctl_iflags(2)
 _OPEN_TREE, _OPEN_TREE_CLONE = 428, 1
 _UNSUPPORTED = (errno.ENOTTY, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS)
-_BY_USERS = {"user", "users", "owner", "group"}  # fusermount3 needs a writable mount point
+_SHARED = ("fuse", "nfs", "cifs", "smb", "ceph", "9p", "virtiofs", "lustre", "gfs", "ocfs")
+BY_USERS = {"user", "users", "owner", "group"}  # fusermount3 needs a writable mount point
 
 
-def protect(where: Path) -> bool:
+def protect(where: Path, *, only_if_empty: bool = False) -> bool:
     """Create and protect a mount point; return whether root is stopped too.
 
     A volume may be mounted there. Raises `ConfigError`.
@@ -38,6 +39,12 @@ def protect(where: Path) -> bool:
     path = canonical(where)
     with _local_directory(path, create=True) as directory:
         has_files = bool(os.listdir(directory))  # noqa: PTH208 - a descriptor
+        if has_files and only_if_empty:
+            log.warning(f"{path} is not protected, because it has local files: move them away")
+            return False
+        if kind := _shared_file_system(directory):
+            log.warning(f"{path} is not protected, because other machines may use it ({kind})")
+            return False
         try:
             _set_immutable(directory, immutable=True)
         except OSError as e:
@@ -77,9 +84,12 @@ def release(where: Path) -> None:
 
 
 def try_to_protect(where: Path) -> None:
-    """Like `protect`, but only warn of a failure, which must not keep a volume unmounted."""
+    """Like `protect`, but only warn of a failure, which must not keep a volume unmounted.
+
+    A directory with files is left alone, because a mistake in /etc/fstab can name /var or /home.
+    """
     try:
-        protect(where)
+        protect(where, only_if_empty=True)
     except ConfigError as e:
         log.warning(f"{e}")
 
@@ -92,8 +102,15 @@ def fstab_mount_points() -> list[Path]:
     return [
         canonical(Path(entry["target"]))
         for entry in (json.loads(os.fsdecode(output))["filesystems"] if output else ())
-        if _BY_USERS.isdisjoint((entry["options"] or "").split(","))
+        if BY_USERS.isdisjoint((entry["options"] or "").split(","))
     ]
+
+
+def _shared_file_system(directory: int) -> str:
+    """Return the type of a directory's file system, or "" if that is local."""
+    number = os.fstat(directory).st_dev
+    device = f"{os.major(number)}:{os.minor(number)}"
+    return next((m.kind for m in mounts() if m.device == device and m.kind.startswith(_SHARED)), "")
 
 
 def _set_immutable(directory: int, *, immutable: bool) -> None:

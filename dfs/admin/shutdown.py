@@ -15,6 +15,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterable
+from functools import cache
 from pathlib import Path
 
 from dfs.admin.mount_users import describe_process, pids, using_processes
@@ -63,8 +64,15 @@ def _stop_jobs() -> dict[str, str]:
 
 
 def wait_for_units() -> None:
-    """Wait until no other service or session is stopping, and none is about to."""
+    """Wait until no other unit that may write is stopping, and none is about to."""
     previous: dict[str, str] = {}
+    ours = (KIND, "dfs", "")  # the types of mount units; without an answer, a wait could deadlock
+
+    @cache
+    def is_awaited(unit: str) -> bool:
+        if unit.endswith(".mount"):  # Ours wait for this command. Others may be stored in ours.
+            return systemctl("show", "--value", "--property=Type", "--", unit) not in ours
+        return unit != UNIT and unit.endswith((".service", ".scope", ".socket"))
 
     def pending() -> list[str]:
         nonlocal previous
@@ -72,11 +80,7 @@ def wait_for_units() -> None:
         # No job runs between the end of one and the start of the next. A list without this unit
         # means that systemd has not answered.
         settled, previous = jobs == previous and UNIT in jobs, jobs
-        running = [
-            unit
-            for unit, state in jobs.items()
-            if state == "running" and unit != UNIT and unit.endswith((".service", ".scope"))
-        ]
+        running = [unit for unit, state in jobs.items() if state == "running" and is_awaited(unit)]
         return running or ([] if settled else ["systemd"])
 
     _wait(pending, UNITS_TIMEOUT)
@@ -130,7 +134,16 @@ def _terminate(processes: Iterable[int], timeout: float) -> None:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGTERM)
             os.kill(pid, signal.SIGCONT)
-    _wait(lambda: [name for pid, name in names.items() if any(command_line(pid))], timeout)
+
+    def pending() -> list[str]:
+        nonlocal names
+        names = {pid: name for pid, name in names.items() if any(command_line(pid))}
+        return [*names.values()]
+
+    _wait(pending, timeout)
+    for pid in names:  # systemd would wait for an adopted process for another TimeoutStopSec
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def _wait(pending: Callable[[], list[str]], timeout: float) -> None:

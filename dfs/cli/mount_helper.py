@@ -9,6 +9,7 @@ import contextlib
 import io
 import os
 import re
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -16,7 +17,7 @@ from pathlib import Path
 import click
 
 from dfs.admin.fstab import to_flags
-from dfs.admin.mount_points import fstab_mount_points, try_to_protect
+from dfs.admin.mount_points import BY_USERS, fstab_mount_points, try_to_protect
 from dfs.base.formatting import printable
 from dfs.cli.runner import run
 from dfs.cli.volumes.mount_cmd import mount
@@ -35,6 +36,7 @@ from dfs.system.shutdown_phase import (
 DONE, USAGE, INTERRUPTED, FAILED = 0, 1, 8, 32  # of mount(8)
 CLUSTER = Path("/etc/dfs/cluster.json")  # unless the option `cluster` or DFS_CLUSTER says another
 DAEMONS = Path("/etc/systemd/system/dfs-daemons.target")
+DAEMONS_TIMEOUT = 60.0  # seconds; systemd gives a mount 90
 PLAIN = re.compile(r"[A-Za-z0-9._:/-]+")  # sources that /proc/mounts shows unescaped
 
 
@@ -56,7 +58,7 @@ def _mount(argv: list[str]) -> int:
     try:
         (spec, where), flags, options = _parse(argv, 2)
         # This comes first, because a mistake in the options also leaves the directory unmounted.
-        if "f" not in flags and _is_permanent(Path(where)):
+        if "f" not in flags and BY_USERS.isdisjoint(options) and _is_permanent(Path(where)):
             try_to_protect(Path(where))
         options += [name for flag, name in (("r", "ro"), ("w", "rw")) if flag in flags]
         arguments = _arguments(options, sloppy="s" in flags)
@@ -75,9 +77,16 @@ def _mount(argv: list[str]) -> int:
         arguments.append(f"--source={spec}")
     if not any(a.startswith("--cluster=") for a in arguments) and "DFS_CLUSTER" not in os.environ:
         arguments.append(f"--cluster={CLUSTER}")
+    command = ["mount", *arguments, "--", spec, where]
     if _is_run_by_systemd() and DAEMONS.exists():
-        systemctl("start", DAEMONS.name)  # waits for the daemons that are starting, and starts none
-    return _run(["mount", *arguments, "--", spec, where], verbose="v" in flags)
+        try:  # This waits for the daemons that are starting, and starts none.
+            systemctl("start", DAEMONS.name, timeout=DAEMONS_TIMEOUT)
+        except subprocess.TimeoutExpired:  # Other nodes may be able to serve the volume.
+            systemctl("start", "--no-block", "--job-mode=ignore-dependencies", "dfs-shutdown")
+            if (status := _run(command, verbose="v" in flags)) != FAILED:
+                return status
+            systemctl("start", DAEMONS.name)
+    return _run(command, verbose="v" in flags)
 
 
 def _is_run_by_systemd() -> bool:

@@ -5,6 +5,7 @@ last writes, for which they may need new connections.
 """
 
 import socket
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any
 
@@ -13,6 +14,9 @@ import trio
 REFRESH_TIMEOUT = 0.5  # seconds for the name server, if there is an earlier answer
 
 _answers: dict[tuple[str, int], Sequence[Any]] = {}
+# One refresh per name at a time. Abandoned ones would otherwise use up trio's shared threads, which
+# commits need, and a late answer could replace a newer one.
+_limiters = trio.lowlevel.RunVar[dict[tuple[str, int], trio.CapacityLimiter]]("resolver")
 
 
 async def resolve_host(host: str, port: int) -> Sequence[Any]:
@@ -22,18 +26,21 @@ async def resolve_host(host: str, port: int) -> Sequence[Any]:
         if all(target[0] != host for *_, target in found):  # An IP address needs no name server.
             _answers[host, port] = found
         return found
+    if _limiters.get(None) is None:
+        _limiters.set(defaultdict(lambda: trio.CapacityLimiter(1)))
     with trio.move_on_after(REFRESH_TIMEOUT):
-        return await trio.to_thread.run_sync(_refresh, host, port, abandon_on_cancel=True) or known
-    return known
+        await trio.to_thread.run_sync(
+            _refresh, host, port, abandon_on_cancel=True, limiter=_limiters.get()[host, port]
+        )
+    return _answers.get((host, port), known)
 
 
-def _refresh(host: str, port: int) -> Sequence[Any]:
+def _refresh(host: str, port: int) -> None:
     """The thread stores the answer itself, so that a late one serves the next connection."""
     try:
-        found = _answers[host, port] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        _answers[host, port] = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as e:
         if e.errno == socket.EAI_AGAIN:
-            return ()
+            return
         _answers.pop((host, port), None)
         raise
-    return found

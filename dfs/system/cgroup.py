@@ -64,13 +64,18 @@ class MemoryCgroup:
 
         A limit reserves nothing: other programs use the same machine, and the same ancestors, such
         as the cgroup of all pods.  An ancestor that repeats our limit, as a pod does, is ignored.
+        So are counters that a sandbox hides.
         """
-        machine = _counters(self._proc.parent / "meminfo")
-        pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
+        try:
+            machine = _counters(self._proc.parent / "meminfo")
+            pools = [(machine["MemTotal:"] << 10, machine["MemAvailable:"] << 10)]
+        except (OSError, KeyError):
+            pools = [(machine_memory(), machine_memory())]
         limits = [(directory, _limit_of(directory)) for directory in self.directories()]
         for directory, limit in limits:
             if limit and limit != limits[0][1]:
-                pools.append((limit, limit - _unreclaimable(directory)))
+                with contextlib.suppress(OSError):
+                    pools.append((limit, limit - _unreclaimable(directory)))
         return min(free - min(size // 8, _RESERVE) for size, free in pools)
 
 

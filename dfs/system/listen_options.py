@@ -31,19 +31,20 @@ def load_tls(certificate: Path | None, key: Path | None) -> ssl.SSLContext | Non
         if key is not None:
             raise ConfigError("--tls-key needs its certificate: add --tls-cert")
         return None
-    seen = _version(certificate), _version(key or certificate)
+    seen = reported = _version(certificate), _version(key or certificate)
     newest = _load_context(certificate, key)
 
     def use_newest(
         connection: ssl.SSLSocket | ssl.SSLObject, _name: object, _first: object
     ) -> None:
-        nonlocal seen, newest
+        nonlocal seen, reported, newest
         if (now := (_version(certificate), _version(key or certificate))) != seen:
-            seen = now
             try:
-                newest = _load_context(certificate, key)
+                newest, seen = _load_context(certificate, key), now
             except ConfigError as e:  # for example, only one of the two files is new yet
-                log.warning("continuing with the previous certificate: %s", e)
+                if now != reported:
+                    log.warning("continuing with the previous certificate: %s", e)
+                reported = now
         connection.context = newest
 
     newest.sni_callback = use_newest  # OpenSSL also calls it for clients that send no name

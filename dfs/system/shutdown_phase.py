@@ -45,8 +45,11 @@ def publish_phase(phase: ShutdownPhase) -> None:
     new.replace(LINK)
 
 
-def systemctl(*arguments: str) -> str:
-    """Return the output of systemctl, or "" if it cannot run. Its errors go to stderr."""
+def systemctl(*arguments: str, timeout: float | None = None) -> str:
+    """Return the output of systemctl, or "" if it cannot run. Its errors go to stderr.
+
+    Raises `subprocess.TimeoutExpired` after `timeout` seconds.
+    """
     for _ in range(ATTEMPTS):
         try:
             done = subprocess.run(  # noqa: S603 - no shell
@@ -54,6 +57,7 @@ def systemctl(*arguments: str) -> str:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 check=False,
+                timeout=timeout,
             )
         except OSError as e:
             log.warning("cannot run systemctl: %s", e)

@@ -1,11 +1,16 @@
 """Who waits for whom at shutdown, against scripted answers of systemd."""
 
 import os
+import re
+import shlex
+import signal
+import subprocess
 from pathlib import PurePosixPath
 
 import pytest
 
 from dfs.admin import shutdown
+from dfs.admin.machine import template
 from dfs.system import shutdown_phase
 from dfs.system.shutdown_phase import ShutdownPhase, current_phase, publish_phase
 
@@ -24,6 +29,21 @@ def _no_real_machine(tmp_path, monkeypatch):
     monkeypatch.setattr(shutdown, "mounts", list)
 
 
+def script_jobs(monkeypatch, answers):
+    types = {"mnt-photos.mount": "fuse.dfs", "mnt-image.mount": "ext4"}
+    monkeypatch.setattr(
+        shutdown, "systemctl", lambda *words: types.get(words[-1]) or answers.pop(0)
+    )
+
+
+@pytest.mark.parametrize("unit", ["mnt-image.mount", "db.socket"])
+def test_the_wait_includes_stacked_mounts_and_what_delays_a_service(monkeypatch, unit):
+    answers = [BLOCKED + f"5 {unit} stop running"] * 2 + [BLOCKED] * 2
+    script_jobs(monkeypatch, answers)
+    shutdown.wait_for_units()
+    assert not answers
+
+
 def test_the_wait_outlasts_gaps_between_jobs_and_missing_answers(monkeypatch):
     answers = [
         *[BLOCKED + "5 session-1.scope stop running\n6 db.service stop waiting"] * 2,
@@ -32,7 +52,7 @@ def test_the_wait_outlasts_gaps_between_jobs_and_missing_answers(monkeypatch):
         *[BLOCKED + "6 db.service stop running"] * 2,
         *[BLOCKED] * 2,
     ]
-    monkeypatch.setattr(shutdown, "systemctl", lambda *_: answers.pop(0))
+    script_jobs(monkeypatch, answers)
     shutdown.wait_for_units()
     assert not answers
 
@@ -41,7 +61,7 @@ def test_the_wait_outlasts_gaps_between_jobs_and_missing_answers(monkeypatch):
 def test_mounts_end_only_when_the_machine_stops(monkeypatch, state, ended):
     seen = []
     monkeypatch.setattr(shutdown_phase, "systemctl", lambda *_: state)
-    monkeypatch.setattr(shutdown, "systemctl", lambda *_: BLOCKED)
+    script_jobs(monkeypatch, [BLOCKED] * 9)
     monkeypatch.setattr(shutdown, "_unmanaged_mounts", lambda: [7])
     monkeypatch.setattr(shutdown, "_adopt", lambda _: None)
     monkeypatch.setattr(
@@ -72,3 +92,21 @@ def test_when_a_mount_puts_off_sigterm(monkeypatch, phase, state, unit, waits):
     monkeypatch.setattr(shutdown_phase, "systemctl", lambda *words: answers[words[-1]])
     publish_phase(ShutdownPhase(phase))
     assert shutdown_phase.must_outlive_programs(PurePosixPath("/a.slice", unit)) == waits
+
+
+def test_a_process_that_outlasts_its_timeout_is_killed():
+    command = ["sh", "-c", "trap '' TERM; echo; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stuck:
+        stuck.stdout.readline()
+        shutdown._terminate([stuck.pid], 0)
+    assert stuck.returncode == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("phase", ["armed", "programs", "mounts", "done"])
+def test_nothing_keeps_waiting_for_a_stop_command_that_has_died(phase):
+    first, *others = re.findall(r"(?m)^ExecStop=(.*)", template(shutdown.UNIT))
+    publish_phase(ShutdownPhase(phase))
+    for line in others if first.startswith("-") else ():
+        command = line.replace("/run/dfs-shutdown", str(shutdown_phase.LINK))
+        subprocess.run(shlex.split(command), check=True)
+    assert current_phase() == ("done" if phase == "done" else "")

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from dfs.admin.mount_points import protect, release
+from dfs.admin.mount_points import protect, release, try_to_protect
 from dfs.errors import ConfigError
 from dfs.system.mountinfo import MountEntry
 
@@ -53,3 +53,26 @@ def test_another_file_system_is_left_alone(tmp_path, monkeypatch):
     with pytest.raises(ConfigError, match="is mounted there"):
         protect(tmp_path)
     (tmp_path / "file").touch()
+
+
+def test_a_mistake_in_fstab_does_not_freeze_a_directory_in_use(tmp_path, caplog):
+    (tmp_path / "passwd").touch()
+    try:
+        try_to_protect(tmp_path)
+        (tmp_path / "passwd").rename(tmp_path / "passwd-")
+    finally:
+        release(tmp_path)
+    assert "is not protected" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["fuse.dfs", "nfs4"])
+def test_a_directory_that_other_machines_share_is_left_alone(tmp_path, monkeypatch, kind):
+    def unsupported(*_):
+        raise OSError(errno.ENOTTY, "no such ioctl")
+
+    before = tmp_path.stat()
+    parent = MountEntry(f"{os.major(before.st_dev)}:{os.minor(before.st_dev)}", "/", kind, "home")
+    monkeypatch.setattr("dfs.system.mountinfo.parse", lambda _: [parent])
+    monkeypatch.setattr("fcntl.ioctl", unsupported)
+    assert not protect(tmp_path)
+    assert tmp_path.stat().st_mode == before.st_mode

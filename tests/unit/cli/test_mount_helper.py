@@ -102,3 +102,40 @@ def test_systemd_does_not_unmount_before_the_programs_have_stopped(called, monke
     monkeypatch.setattr(mount_helper, "current_phase", lambda: phases.pop(0))
     assert ends(umount_main, "/m") == 0
     assert phases == called == []
+
+
+@pytest.fixture
+def at_boot(monkeypatch, tmp_path):
+    """Makes systemd the caller, on a node. Returns the directories that were protected."""
+    protected = []
+    monkeypatch.setattr("os.geteuid", lambda: 0)
+    monkeypatch.setattr(mount_helper, "try_to_protect", lambda path: protected.append(str(path)))
+    monkeypatch.setattr(mount_helper, "_is_run_by_systemd", lambda: True)
+    monkeypatch.setattr(mount_helper, "DAEMONS", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    (tmp_path / "systemctl").write_text("#!/bin/sh\n")
+    (tmp_path / "systemctl").chmod(0o755)
+    return protected
+
+
+def test_a_boot_does_not_protect_what_users_may_mount(called, at_boot):
+    assert ends(mount_main, "v", "/a", "-o", "rw,users") == ends(mount_main, "v", "/b") == 0
+    assert at_boot == ["/b"]
+
+
+@pytest.mark.parametrize(("elsewhere", "attempts"), [(0, [False]), (1, [False, True])])
+def test_a_slow_daemon_delays_only_a_mount_that_needs_it(
+    at_boot, monkeypatch, tmp_path, elsewhere, attempts
+):
+    started, seen = tmp_path / "started", []
+    (tmp_path / "systemctl").write_text(
+        f"#!/bin/sh\ntest $2 = --no-block && exit\n/bin/sleep 1 >&-\n: >'{started}'\n"
+    )
+
+    def run(_):
+        seen.append(started.exists())
+        return 0 if seen[-1] else elsewhere
+
+    monkeypatch.setattr(mount_helper, "run", run)
+    monkeypatch.setattr(mount_helper, "DAEMONS_TIMEOUT", 0.01)
+    assert (ends(mount_main, "v", "/m"), seen) == (0, attempts)

@@ -4,6 +4,7 @@ import socket
 import threading
 
 import pytest
+import trio
 
 from dfs.rpc import resolver
 
@@ -35,5 +36,20 @@ async def test_the_last_answer_outlives_the_name_server_but_not_the_name(monkeyp
     monkeypatch.setattr(resolver, "REFRESH_TIMEOUT", 0.05)
     try:
         assert [await address() for _ in range(2)] == ["127.0.0.4"] * 2
+    finally:
+        silent.set()
+
+
+@pytest.mark.realtime
+async def test_a_silent_name_server_occupies_one_thread_and_no_shared_one(monkeypatch):
+    silent, asked = threading.Event(), []
+    monkeypatch.setattr(resolver, "_refresh", lambda *name: asked.append(name) or silent.wait())
+    monkeypatch.setattr(resolver, "_answers", {("daemon", 1): ["known"]})
+    monkeypatch.setattr(resolver, "REFRESH_TIMEOUT", 0.02)
+    try:
+        for _ in range(5):
+            assert await resolver.resolve_host("daemon", 1) == ["known"]
+        assert not trio.to_thread.current_default_thread_limiter().borrowed_tokens
+        assert len(asked) <= 1
     finally:
         silent.set()

@@ -1,5 +1,6 @@
 """The gateway and the dashboard serve a renewed certificate without a restart."""
 
+import errno
 import ssl
 import subprocess
 
@@ -36,3 +37,16 @@ async def test_a_new_certificate_is_served_once_its_key_is_there(tmp_path, name)
     assert await served(context, name) == old
     new_key.replace(key)
     assert await served(context, name) == new
+
+
+async def test_a_passing_failure_does_not_pin_the_old_certificate(tmp_path, monkeypatch, caplog):
+    def exhausted(*_, **__):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    files = tmp_path / "certificate", tmp_path / "key"
+    old, context, new = issue(*files), load_tls(*files), issue(*files)
+    with monkeypatch.context() as patch:
+        patch.setattr(ssl.SSLContext, "load_cert_chain", exhausted)
+        assert await served(context, None) == await served(context, None) == old
+    assert await served(context, None) == new
+    assert caplog.text.count("previous certificate") == 1

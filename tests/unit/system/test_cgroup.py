@@ -59,6 +59,12 @@ def test_spare_memory_is_the_least_of_the_machine_and_shared_ancestors(tmp_path,
         (tmp_path / "meminfo").write_text(f"MemTotal: 8388608 kB\nMemAvailable: {free << 10} kB\n")
         assert MemoryCgroup(proc).spare() == spare << 20
 
+    (tmp_path / "meminfo").write_text("MemTotal: 8388608 kB\n")  # as some sandboxes emulate it
+    assert MemoryCgroup(proc).spare() == 50 << 20
+    (tmp_path / "meminfo").unlink()
+    (tree / "memory.stat").unlink()
+    assert MemoryCgroup(proc).spare() > 400 << 20
+
 
 def test_a_kernel_without_cgroups_has_no_limit(tmp_path):
     assert MemoryCgroup(tmp_path).limit() is None
