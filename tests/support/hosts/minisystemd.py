@@ -61,7 +61,8 @@ def start(name):
     service = read(name)
     env = environment(service)
     for before in service.get("ExecStartPre", "").splitlines():
-        subprocess.run(arguments(before.removeprefix("-/bin/"), env), env=env, check=True)
+        line = before.removeprefix("-/bin/").removeprefix("-")
+        subprocess.run(arguments(line, env), env=env, check=True)
     notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     address = STATE / f"{name}.notify"
     address.unlink(missing_ok=True)
