@@ -17,6 +17,7 @@ from dfs.system.mountinfo import KIND, MountEntry, canonical, mounts, mounts_at
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
 KEPT = 2 | 4 | 8 | 1024 | 2048  # nosuid, nodev, noexec, noatime, nodiratime: as statvfs(3) has them
 MNT_DETACH, UMOUNT_NOFOLLOW = 2, 8
+NOBODY = 65534  # a user who is not squashed, and can therefore use the rights of a group
 _being_read: list[Path] = []  # the mounts in which a thread of this process waits for `statvfs`
 _being_synced: set[Path] = set()
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -117,7 +118,9 @@ def sync(target: str, volume: str) -> None:
         try:
             root = os.open(".", os.O_RDONLY, dir_fd=path)
         except PermissionError:  # with root-squash; the change affects only this thread
-            stack.callback(_libc.setfsuid, _libc.setfsuid(os.fstat(path).st_uid))
+            owner = os.fstat(path)
+            stack.callback(_libc.setfsgid, _libc.setfsgid(owner.st_gid))
+            stack.callback(_libc.setfsuid, _libc.setfsuid(owner.st_uid or NOBODY))
             root = os.open(".", os.O_RDONLY, dir_fd=path)
         stack.callback(os.close, root)
         os.fsync(root)

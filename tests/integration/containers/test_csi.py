@@ -522,13 +522,14 @@ def test_an_encrypted_volume_needs_its_key(driver):
 
 
 @pytest.mark.full
-def test_unpublishing_makes_unsynced_writes_durable(driver):
+@pytest.mark.parametrize(("uid", "permissions"), [(1234, 0o711), (0, 0o771)])
+def test_unpublishing_makes_unsynced_writes_durable(driver, uid, permissions):
     """The machine may be switched off before kubelet unstages, so the call waits for the data."""
-    name, capability = "drained", mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])
+    name, capability = f"drain{uid}", mode("MULTI_NODE_MULTI_WRITER", mount_flags=["root-squash"])
     volume = driver.create(name).volume_id
     owner = Pod(driver, volume, name).stage()
-    os.chown(owner.publish(), 1234, 1234)
-    owner.where.chmod(0o711)
+    os.chown(owner.publish(), uid, 1234)
+    owner.where.chmod(permissions)
     owner.end()
     pod = Pod(driver, volume, name, capability).stage()
     pod.publish()
@@ -537,6 +538,8 @@ def test_unpublishing_makes_unsynced_writes_durable(driver):
     with contextlib.ExitStack() as stack:
         stack.callback(pod.unstage)
         with contextlib.chdir(pod.staging), contextlib.ExitStack() as as_owner:
+            os.setegid(1234)
+            as_owner.callback(os.setegid, 0)
             os.seteuid(1234)
             as_owner.callback(os.seteuid, 0)
             file = stack.enter_context(Path("state").open("wb", buffering=0))
