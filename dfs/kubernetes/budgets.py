@@ -5,7 +5,7 @@ has no `maxUnavailable`, as the chart installs it, and Kubernetes then allows no
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from dfs.errors import DfsError
 from dfs.kubernetes.api import KubernetesApi, Resource, collection
@@ -18,12 +18,19 @@ log = logging.getLogger(__name__)
 DAEMONS = ("metadata", "chunkserver")
 SERVICES = ("s3", "csi-controller", "setup")  # `setup` is last, because it opens the others
 CLOSED, ONE, ALL = None, 1, "100%"  # values of maxUnavailable
+ALLOW_DRAIN = "csi.dfs/allow-drain"  # a node label by which the operator risks its only copies
 
 
 class DisruptionBudgets:
     """The budgets and the scheduled pods of dfs, as read at the start of one pass."""
 
-    def __init__(self, api: KubernetesApi, namespace: str, nodes: Sequence[KubernetesNode]) -> None:
+    def __init__(
+        self,
+        api: KubernetesApi,
+        namespace: str,
+        nodes: Sequence[KubernetesNode],
+        directory_hosts: Collection[str],
+    ) -> None:
         self._api, self._namespace, self._nodes = api, namespace, nodes
         self._path = collection(namespace, "poddisruptionbudgets")
         self._budgets = {budget["metadata"]["name"]: budget for budget in api.items(self._path)}
@@ -32,6 +39,11 @@ class DisruptionBudgets:
         ]
         self._storage_nodes = {spec["nodeName"] for spec in self._specs(*DAEMONS)}
         self._draining = {n.name for n in nodes if n.cordoned} & self._storage_nodes
+        self._endangered = self._draining & {
+            n.name
+            for n in nodes
+            if n.pooled and n.hostname in directory_hosts and n.labels.get(ALLOW_DRAIN) != "true"
+        }
 
     def update(self, exposure: Callable[[bool], EvictionExposure]) -> list[str]:
         """Set all budgets, and return warnings. `exposure(flush)` asks the dfs cluster."""
@@ -63,11 +75,19 @@ class DisruptionBudgets:
             return found.obstacle
         if not self._draining:
             return "some data has only one copy"
+        if self._endangered:
+            data = "all data" if found.narrow else f"volume {min(found.volumes)}"
+            return (
+                f"a node pool may delete a drained node, and with it the only copy of {data}: add"
+                " copies, or accept that with `kubectl label node"
+                f" {' '.join(sorted(self._endangered))} {ALLOW_DRAIN}=true`"
+            )
         pods = list(workload_pods(self._api, self._namespace, DAEMONS + SERVICES))
         if users := [pod for pod in pods if pod.volumes & found.volumes]:
-            return f"volumes with one copy are in use: stop {pod_names(users)}"
-        # Any of these may be a client of the gateway.
-        if left := [pod for pod in pods if pod.drainable and pod.node in self._draining]:
+            return f"damaged or single-copy volumes are in use: stop {pod_names(users)}"
+        # Any of these may be a client of the gateway. Tools cordon many nodes, and drain only one.
+        left = [pod for pod in pods if pod.drainable and pod.node in self._draining]
+        if {pod.node for pod in left} == self._draining:
             return f"other pods must leave first: {pod_names(left)}"
         return exposure(True).obstacle  # `mount-default` stays mounted
 

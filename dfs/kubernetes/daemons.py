@@ -109,13 +109,17 @@ class DaemonGroup:
                 f"{self.name} gets no new pods, because they would keep their data in dfs's own"
                 f' class {self._class}: see "Where the data is stored" in docs/kubernetes.md'
             )
-        hosts = set(map(_hostname, self._volumes.values()))
+        hosts = self.directory_hosts()
         return warnings + [
             f"kubelet's disk on {node.name} is nearly full, and {self.name} has a host directory on"
             ' that node: see "Full nodes" in docs/kubernetes-nodes.md'
             for node in self._nodes
             if node.hostname in hosts and node.has_taint(DISK_PRESSURE)
         ]
+
+    def directory_hosts(self) -> set[str]:
+        """Return the host names of the nodes that have a host directory of this role."""
+        return set(map(_hostname, self._volumes.values()))
 
     def orphaned_volumes(self) -> list[str]:
         """Return the names of the host volumes that have outlived their claims."""
@@ -172,7 +176,7 @@ class DaemonGroup:
     def _taken(self) -> set[str]:
         """Return the host names of the nodes that have a pod or a volume of this role."""
         running = {node.hostname for node in self.placement().values() if node}
-        return running | {_hostname(volume) for volume in self._volumes.values()}
+        return running | self.directory_hosts()
 
     def _skipped_nodes(self) -> list[str]:
         return [

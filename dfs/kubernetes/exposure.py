@@ -36,7 +36,13 @@ async def find_exposure(cluster: Cluster, *, flush: bool) -> EvictionExposure:
     narrow = min(map(seen.map.copies, ROLES)) < COPIES
     tracker = VolumeTracker(cluster)
     await tracker.update(best_replicas(seen))  # A volume that cannot be read has 0 copies.
-    exposed = [v for v in tracker.summaries() if v.state == CREATED and (narrow or v.copies < 2)]
+    # A mirror keeps the scheme of its source, even if this cluster has too few hosts for it.
+    crowded = {s["scheme"] for s in seen.status["erasure"] if "host" not in s["survives"]}
+    exposed = [
+        v
+        for v in tracker.summaries()
+        if v.state == CREATED and (narrow or v.copies < 2 or v.erasure in crowded)
+    ]
     for volume in exposed:
         if flush and volume.clients:
             silent = await flush_sessions(cluster, bytes.fromhex(volume.id), deadline=TIMEOUT)

@@ -16,6 +16,15 @@ _SPOT_LABELS = {
     ("kubernetes.azure.com/scalesetpriority", "spot"),
     ("node.kubernetes.io/lifecycle", "spot"),
 }
+_POOL_LABELS = {
+    "alpha.eksctl.io/nodegroup-name",
+    "cloud.google.com/gke-nodepool",
+    "doks.digitalocean.com/node-pool",
+    "eks.amazonaws.com/nodegroup",
+    "karpenter.sh/nodepool",
+    "kops.k8s.io/instancegroup",
+    "kubernetes.azure.com/agentpool",
+}
 DISK_PRESSURE = "node.kubernetes.io/disk-pressure"
 _UNFIT_TAINTS = {  # a daemon may tolerate these to return to its data, but not to start there
     DISK_PRESSURE,
@@ -69,6 +78,11 @@ class KubernetesNode:
     def unneeded(self) -> bool:
         """Whether the cluster autoscaler will remove this node unless it gets more pods."""
         return self.has_taint(_UNNEEDED_TAINT)
+
+    @property
+    def pooled(self) -> bool:
+        """Whether a platform upgrades this node by draining it and discarding its disks."""
+        return not _POOL_LABELS.isdisjoint(self.labels)
 
     def has_taint(self, key: str) -> bool:
         """Whether the node has a taint with this key."""

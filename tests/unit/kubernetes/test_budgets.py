@@ -1,21 +1,29 @@
 """The order of a drain, against a model of the eviction API, and the uninstall hook."""
 
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dfs.admin.schemes import scheme_states
+from dfs.base.ids import Scheme
+from dfs.client.registry import CREATED
+from dfs.cluster.map import ClusterMap
 from dfs.errors import InUse, Unreachable
 from dfs.kubernetes.api import collection
 from dfs.kubernetes.budgets import DAEMONS, SERVICES, DisruptionBudgets
 from dfs.kubernetes.daemons import VOLUMES
-from dfs.kubernetes.exposure import EvictionExposure
+from dfs.kubernetes.exposure import EvictionExposure, find_exposure
 from dfs.kubernetes.nodes import KubernetesNode
 from dfs.kubernetes.uninstall import require_unused
 from dfs.kubernetes.workloads import APP
+from dfs.monitor.report import VolumeSummary
+from dfs.testing.maps.scenario_growth import whole_machine
 from tests.support.services.kubernetes_api import MemoryApi
 
 BUDGETS = collection("dfs", "poddisruptionbudgets")
 CLAIM = {"name": "d", "persistentVolumeClaim": {"claimName": "writer-d"}}
+EXPOSURE = find_exposure.__module__
 ONE_COPY = EvictionExposure(narrow=True, volumes=frozenset({"v", "default"}))
 
 
@@ -26,6 +34,7 @@ class DrainModel(MemoryApi):
         super().__init__()
         self.exposure, self.nodes = exposure, nodes
         self.pods, self.events, self.cordoned = [], [], ""
+        self.labels, self.hosts = {}, set()
         for name in DAEMONS + SERVICES:
             self.create(BUDGETS, {"metadata": {"name": name}, "spec": {}})
             for node in storage if name in DAEMONS else "a" if name == "setup" else "a" + nodes[-1]:
@@ -56,9 +65,12 @@ class DrainModel(MemoryApi):
     def update(self):
         status = {"conditions": [{"type": "Ready", "status": "True"}]}
         specs = {name: {"unschedulable": name in self.cordoned} for name in self.nodes}
-        raw = ({"metadata": {"name": n}, "spec": s, "status": status} for n, s in specs.items())
+        raw = (
+            {"metadata": {"name": n, "labels": self.labels}, "spec": s, "status": status}
+            for n, s in specs.items()
+        )
         nodes = [KubernetesNode.parse(node, "zone") for node in raw]
-        self.warnings = DisruptionBudgets(self, "dfs", nodes).update(self.ask)
+        self.warnings = DisruptionBudgets(self, "dfs", nodes, self.hosts).update(self.ask)
 
     def evictable(self, name):
         budget = self.get(f"{BUDGETS}/{name}")
@@ -135,3 +147,48 @@ def test_uninstalling_refuses_running_users_and_waits_for_terminating_ones():
     writer["metadata"]["deletionTimestamp"] = "now"
     require_unused(model, "dfs", lambda _: model.pods.remove(writer))
     assert writer not in model.pods
+
+
+def test_nodes_that_are_cordoned_together_drain_in_turn():
+    model = DrainModel(ONE_COPY._replace(narrow=False), "abc", "abcd")
+    model.add("web", "b")
+    first = model.add("web", "a")
+    model.cordoned = "ab"
+    model.update()
+    assert not model.evictable("metadata")
+    model.pods.remove(first)
+    model.update()
+    assert model.evictable("metadata")
+
+
+@pytest.mark.parametrize("storage", ["a", "abc"])
+@pytest.mark.parametrize("change", ["consent", "copies", "network disk", "no pool"])
+def test_a_node_pool_upgrade_cannot_discard_the_only_copy(storage, change):
+    model = DrainModel(ONE_COPY._replace(narrow=storage == "a"), storage, "abcd")
+    model.labels = {"eks.amazonaws.com/nodegroup": "main"}
+    model.hosts = set(storage)
+    assert not model.drain("a")
+    assert not set(DAEMONS) & set(model.events)
+    assert "kubectl label node a csi.dfs/allow-drain=true" in model.warnings[0]
+    if change == "consent":
+        model.labels["csi.dfs/allow-drain"] = "true"
+    elif change == "copies":
+        model.exposure = EvictionExposure()
+    else:
+        (model.labels if change == "no pool" else model.hosts).clear()
+    assert model.drain("a")
+
+
+async def test_a_scheme_that_does_not_survive_a_host_is_exposed(monkeypatch):
+    nodes = map(whole_machine, (1, 2, 3))
+    m = ClusterMap.create(bytes(16), list(nodes))
+    volumes = []
+    for scheme in (Scheme(4, 2), Scheme(4, 1)):
+        m, name = m.with_scheme(scheme, force=True), str(scheme)
+        volumes.append(VolumeSummary(name, "00", state=CREATED, copies=scheme.m + 1, erasure=name))
+    status = {"erasure": scheme_states(m, {})}
+    tracker = Mock(update=AsyncMock(), summaries=lambda: volumes)
+    monkeypatch.setattr(f"{EXPOSURE}.ask_daemons", AsyncMock(return_value=(m, {}, status)))
+    monkeypatch.setattr(f"{EXPOSURE}.best_replicas", Mock())
+    monkeypatch.setattr(f"{EXPOSURE}.VolumeTracker", lambda _: tracker)
+    assert (await find_exposure(None, flush=False)).volumes == {"4+1"}
