@@ -21,6 +21,7 @@ from dfs.admin.local import ClusterDir
 from dfs.admin.mount_users import pids
 from dfs.admin.mounts import mount_point
 from dfs.errors import DfsError
+from dfs.mountservice.pod_weight import POD_UID, PodCpuWeight
 from dfs.system import linux
 from dfs.system.forks import fork, is_descendant
 from dfs.system.oom import NEVER_KILLED, GroupKillSwitch, set_oom_adjustment
@@ -84,6 +85,7 @@ class ServiceContainer:
         self._ready = self._stop_requested = False
         self._failures = 0
         self._group_kill = GroupKillSwitch(log.warning)
+        self._cpu_weight = PodCpuWeight(os.environ.get(POD_UID, ""))
         self._oom_adjustment: int | None = None  # the container's, if this process has another
         self._next_report = time.monotonic() + REPORT_INTERVAL
 
@@ -115,6 +117,7 @@ class ServiceContainer:
 
     def _step(self) -> None:
         self._group_kill.keep_off()
+        self._cpu_weight.keep_raised()
         if (status := self._reap()) is not None:
             log.warning("the mount service exited with status %d", status)
             self._failures += 1

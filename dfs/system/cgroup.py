@@ -26,7 +26,7 @@ def usable_cores(proc: Path = Path("/proc/self")) -> int:
         mounts = mountinfo.parse((proc / "mountinfo").read_bytes())
     except OSError:  # the kernel has no cgroups, or a sandbox hides them
         return cores
-    for directory in _locate("cpu", membership, mounts):
+    for directory in locate_cgroup("cpu", membership, mounts):
         for names in _QUOTA_FILES:
             with contextlib.suppress(OSError):  # no quota that we see
                 quota, period = b" ".join((directory / n).read_bytes() for n in names).split()
@@ -51,7 +51,7 @@ class MemoryCgroup:
             return []
         if membership != self._membership:
             mounts = mountinfo.parse((self._proc / "mountinfo").read_bytes())
-            self._directories = _locate("memory", os.fsdecode(membership), mounts)
+            self._directories = locate_cgroup("memory", os.fsdecode(membership), mounts)
             self._membership = membership
         return self._directories
 
@@ -101,7 +101,10 @@ def _counters(path: Path) -> dict[str, int]:
     return {name: int(value) for name, value, *_ in map(str.split, path.read_text().splitlines())}
 
 
-def _locate(controller: str, membership: str, mounts: list[mountinfo.MountEntry]) -> list[Path]:
+def locate_cgroup(
+    controller: str, membership: str, mounts: list[mountinfo.MountEntry]
+) -> list[Path]:
+    """Return the directories of a cgroup and its visible ancestors, innermost first."""
     lines = (line.split(":", 2) for line in membership.split("\n") if line)
     paths = {name: path for _, names, path in lines for name in names.split(",")}
     kind, path = (

@@ -29,6 +29,8 @@ spec:
             - {name: mount-metrics, containerPort: 9100}
           env:
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
+            - name: DFS_POD_UID  # the pod raises its own CPU weight, because a request would preempt pods in an upgrade
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
             - name: NODE_NAME  # lets a "volume is in use" error name the machine
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           securityContext: {privileged: true, runAsUser: 0}

@@ -15,6 +15,8 @@ spec:
         - name: mounts
           {{- include "dfs.container" (list . .Values.mounts) | nindent 10 }}
             - {name: TINI_SUBREAPER, value: "1"}  # with hostPID, tini is not PID 1
+            - name: DFS_POD_UID  # the pod raises its own CPU weight, because a request would preempt pods in an upgrade
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
           args: [dfs, --cluster, /etc/dfs/cluster.json, mount-service, --container, --ready-file, /tmp/ready
             {{- if .Values.mounts.metrics }}, --metrics, "*:9100"{{ end }}
             {{- if .Values.mounts.cacheDir }}, --cache-dir, /var/cache/dfs, --cache-size, {{ .Values.mounts.cacheSize }}{{ end }}]

@@ -1,0 +1,29 @@
+"""The mount service raises the CPU weight of its own pod, and of nothing else."""
+
+import pytest
+
+from dfs.mountservice.pod_weight import ONE_CPU, PodCpuWeight
+
+
+@pytest.mark.parametrize("pod", ["poda-1", "kubepods-burstable-poda_1.slice"])
+@pytest.mark.parametrize(
+    ("kind", "line", "name"),
+    [("cgroup", "1:cpu,cpuacct", "cpu.shares"), ("cgroup2", "0:", "cpu.weight")],
+)
+def test_only_the_own_pod_is_raised(tmp_path, caplog, pod, kind, line, name):
+    tree, groups = tmp_path / "1/root/cg", ("", "podb-2", pod, f"{pod}/c")
+    for group in groups:
+        (tree / group).mkdir(parents=True)
+        (tree / group / name).write_text("2\n")
+    (tree / "cpu.cfs_quota_us").touch()
+    (tmp_path / "1/mountinfo").write_text(f"2 1 0:2 / /cg rw - {kind} cgroup rw\n")
+    (tmp_path / "self").mkdir()
+    (tmp_path / "self/cgroup").write_text(f"{line}:/{pod}/c\n")
+    weights = [PodCpuWeight(uid, tmp_path) for uid in ("", "b-2", "a-1")]
+    for before, after in ((2, ONE_CPU[name]), (4096, 4096), (2, ONE_CPU[name])):
+        (tree / pod / name).write_text(f"{before}\n")
+        for weight in weights:
+            weight.keep_raised()
+        assert [int((tree / group / name).read_text()) for group in groups] == [2, 2, after, 2]
+    (warning,) = caplog.messages
+    assert "pod b-2" in warning
