@@ -18,6 +18,14 @@ OUTAGE_TIMEOUT = 30.0
 RETRY_DELAY = 2.0
 
 
+class PartialFlush(Exception):
+    """A volume is unavailable. `mounts` has the result for the other volumes."""
+
+    def __init__(self, cause: DfsError, mounts: dict[str, bool]) -> None:
+        super().__init__(", ".join([str(cause), *sorted(mounts)]))
+        self.mounts = mounts
+
+
 class StopCoordinator:
     """Decides when clients and daemons stop. README.md has the cases."""
 
@@ -81,12 +89,14 @@ class StopCoordinator:
     async def _flush_until(self, done: Callable[[], bool]) -> bool:
         """Flush repeatedly. Return False if the cluster is unavailable and has no known client."""
         give_up = trio.current_time() + OUTAGE_TIMEOUT
+        found: dict[str, bool] = {}
         while True:
             try:
                 self._mounts = await self._flush()
-            except DfsError as e:
+            except (DfsError, PartialFlush) as e:
+                found = e.mounts if isinstance(e, PartialFlush) else found
                 self._report(f"the cluster, to commit the writes of its mounts: {e}")
-                if trio.current_time() >= give_up and not self._in_use():
+                if trio.current_time() >= give_up and not (found or self._in_use()):
                     return False
             else:
                 if done():

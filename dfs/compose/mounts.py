@@ -10,7 +10,8 @@ from dfs.client.opening import registry
 from dfs.client.registry import CREATED
 from dfs.client.session.flushing import LEADER_WAIT, flush_sessions
 from dfs.client.session.router import VolumeRouter
-from dfs.errors import DfsError, from_wire
+from dfs.compose.coordinator import PartialFlush
+from dfs.errors import DfsError, NoQuorum, from_wire
 from dfs.monitor.replicas import TIMEOUT
 from dfs.monitor.volumes import SESSION_TIMEOUT
 
@@ -20,7 +21,7 @@ PARALLEL = 16  # volumes
 async def flush_mounts(cluster_file: Path) -> dict[str, bool]:
     """Return whether each live mount, by session name, has committed its earlier writes.
 
-    Raises `DfsError` if a volume is unavailable, after it has flushed the others.
+    Raises `PartialFlush` if a volume is unavailable, and `DfsError` if the cluster is.
     """
     mounts: dict[str, bool] = {}
     errors: list[DfsError] = []
@@ -41,21 +42,26 @@ async def flush_mounts(cluster_file: Path) -> dict[str, bool]:
                 if info.state == CREATED:
                     nursery.start_soon(flush, info.volume_id)
     if errors:
-        raise errors[0]
+        raise PartialFlush(errors[0], mounts)
     return mounts
 
 
 async def _flush_volume(cluster: Cluster, volume: bytes) -> dict[str, bool]:
     unconfirmed = await flush_sessions(cluster, volume, deadline=TIMEOUT)
-    # Only the leader knows which sessions are alive. A question about an old flush names it.
-    *_, leader = await VolumeRouter(cluster, volume).ask_any(
-        "vol.flush", (volume, 1), timeout=TIMEOUT, waits=LEADER_WAIT
-    )
+    router = VolumeRouter(cluster, volume)
+
+    async def find_leader() -> int:  # A question about an old flush names it.
+        reply = await router.ask_any("vol.flush", (volume, 1), timeout=TIMEOUT, waits=LEADER_WAIT)
+        return int(reply[-1])
+
+    leader = await find_leader()  # Only the leader knows the sessions. Other replicas report none.
     address = cluster.get_map().node(leader).metadata_addr
     (rows,), _ = await cluster.rpc.call(address, "vol.summaries", ((volume,),), timeout=TIMEOUT)
     ((_, sessions, error),) = rows
     if error:
         raise from_wire(*error)
+    if not sessions and await find_leader() != leader:
+        raise NoQuorum(f"the leader of volume {volume.hex()} has just changed")
     return {
         name: name not in unconfirmed
         for _, name, _, silent, *_ in sessions
