@@ -26,7 +26,7 @@ async def resolve_host(host: str, port: int) -> Sequence[Any]:
         if all(target[0] != host for *_, target in found):  # An IP address needs no name server.
             _answers[host, port] = found
         return found
-    if _limiters.get(None) is None:
+    if not _limiters.get({}):
         _limiters.set(defaultdict(lambda: trio.CapacityLimiter(1)))
     with trio.move_on_after(REFRESH_TIMEOUT):
         await trio.to_thread.run_sync(
