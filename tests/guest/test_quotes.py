@@ -16,7 +16,7 @@ def test_the_manual_has_the_quoted_code(name):
 @pytest.mark.parametrize(
     ("quote", "message"),
     [
-        (Quote("install.md#no-such-heading", "pipx"), "no section"),
+        (Quote("install.md" + "#no-such-heading", "pipx"), "no section"),
         (Quote("install.md#ports", "pipx"), "has 0 pieces"),
         (Quote("install.md#installing-the-package", "pipx"), "has [2-9] pieces"),
         (Quote("install.md#installing-the-package", "apt-get", {"yum": ""}), "no 'yum' to replace"),
