@@ -9,12 +9,11 @@ from datetime import UTC, datetime, timedelta
 from tests.support.waiting import wait_until
 
 TIMEOUT = 1800  # seconds on the host for one script, boot or shutdown
-# All options after the first line make emulation cheaper.  With norandmaps, for example, all
+# The options of the second line make emulation cheaper.  With norandmaps, for example, all
 # processes share the emulator's translations of their libraries.
 KERNEL_OPTIONS = (
     "root=/dev/nvme0n1 rootwait rw console=ttyS0 loglevel=5 panic=-1 "
-    "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests "
-    "transparent_hugepage=never clearcpuid=rep_good"
+    "mitigations=off norandmaps init_on_alloc=0 cryptomgr.notests"
 )
 
 
