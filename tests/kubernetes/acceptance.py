@@ -85,6 +85,12 @@ class TestOneNode:
             claim.verify(1)
             claim.stop_pods()
 
+    def test_the_mounts_pod_has_the_cpu_weight_of_one_core(self, session):
+        (pod,) = session.cluster.get("pods", "-n", "dfs", "-l", "app.kubernetes.io/name=mounts")
+        pods = session.cluster.node(1).path("/sys/fs/cgroup/cpu/kubepods/burstable")
+        weight = pods / f"pod{pod['metadata']['uid']}/cpu.shares"
+        assert int(weight.read_text()) == 1024
+
     def test_a_hard_mount_waits_out_an_outage(self, session):
         storage_class = session.cluster.get("storageclass/dfs")[0]
         storage_class |= {"metadata": {"name": "hard"}, "mountOptions": ["hard"]}
@@ -166,7 +172,14 @@ class TestThreeNodes:
         claim.stop_pods()
 
     def test_every_grafana_panel_has_data(self, session):
-        monitoring.check(session)
+        session.dfs("volume create default")
+        session.run(f"{UPGRADE} --set mountDefault.enabled=true")
+        try:
+            ready = "jsonpath={.status.numberReady}=3"
+            session.run(f"kubectl -n dfs wait --for={ready} --timeout=3m ds/mount-default")
+            monitoring.check(session)
+        finally:
+            session.run(f"{UPGRADE} --set mountDefault.enabled=false")
 
     def test_the_csi_conformance_suite_passes(self, session):
         require("csi-sanity")

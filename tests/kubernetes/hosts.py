@@ -26,6 +26,7 @@ class Host:
     def boot(self, inside=None):
         """Start the host.  It ends with the host `inside`, or else with the calling thread."""
         self.directory.mkdir(exist_ok=True)
+        self.remove_cgroups()  # of an earlier boot, whose containers kubelet would wait for
         cgroups = list(_make_cgroups(f"dfs-lab-{self.directory.parent.name}-{self.name}"))
         self._record.write_text(json.dumps({"cgroups": cgroups}))
         join = "".join(f"echo $$ >{shlex.quote(group)}/cgroup.procs; " for group in cgroups)
