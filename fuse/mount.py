@@ -35,7 +35,7 @@ from dfs.fuse.locking.barrier import LockBarrier
 from dfs.fuse.locking.mount_locks import MountLocks
 from dfs.fuse.metrics import measure
 from dfs.fuse.mountpoint import lock_mountpoint
-from dfs.fuse.processes.guard import guarded
+from dfs.fuse.processes.guard import abort_connection, guarded
 from dfs.fuse.processes.prober import StatProber
 from dfs.fuse.processes.visitor import run_visitor
 from dfs.fuse.survive.recovery import MountRecovery
@@ -257,6 +257,9 @@ async def mounted(
             log.warning(
                 "gave up releasing open inodes and committing access times after %g s", TIDY_TIMEOUT
             )
+        invalidator.stop()
+        if invalidator.is_running() and not is_disconnected(transport.device):
+            abort_connection(where)  # The thread would keep the device open, and wait for ever.
     finally:
         invalidator.stop()
         # Another mount may be at this path if ours was lazily detached; leave that one alone.
@@ -366,6 +369,21 @@ async def _collect_dirty_pages(mountpoint: str, transport: FuseTransport) -> Non
     await write_back(mountpoint, wait)
 
 
+async def _collect_last_pages(
+    fs: FileSystem, mountpoint: str, transport: FuseTransport, cache: KernelCache
+) -> None:
+    """Collect all of the kernel's dirty pages, and report their loss if the caller gives up."""
+    try:
+        while not await write_back(mountpoint, transport.wait_idle, cache.drop_open_pages):
+            if not cache.possibly_dirty():
+                break
+    except trio.Cancelled:
+        if not is_disconnected(transport.device):  # An unmount has written them.
+            why = "it was open, and the kernel may hold unsynced writes"
+            fs.files.errors.report_losses(cache.possibly_dirty(), why)
+        raise
+
+
 _LOST = (
     "the exclusive session was lost, together with changes that were not yet on stable storage:"
     " mount again, and let the programs recover as after a crash"
@@ -447,7 +465,7 @@ async def _until_signal(
     try:  # the mount must still be serving to receive the kernel's dirty pages
         with trio.move_on_after(FLUSH_TIMEOUT):
             if not options.read_only:
-                await write_back(options.mountpoint, transport.wait_idle, cache.drop_open_pages)
+                await _collect_last_pages(fs, options.mountpoint, transport, cache)
             await fs.shut_down()
     except DfsError as e:
         log.warning("not everything is committed: %s", e)

@@ -26,21 +26,21 @@ async def write_back(
     mountpoint: str,
     wait_idle: Callable[[], Awaitable[None]],
     drop_pages: Callable[[], Awaitable[None]] | None = None,
-) -> None:
+) -> bool:
     """Wait until the kernel has sent all earlier writes; the mount must still be serving.
 
     `wait_idle` returns when all requests so far are answered. `drop_pages` returns when the kernel
-    has dropped the pages of all open files.
+    has dropped the pages of all open files. Returns False after `IDLE_TIMEOUT`.
     """
     there = mounts_at(mountpoint)
-    if not there or there[-1].kind != KIND:
-        return  # the mount is detached, so no path leads to it
-    if why := await run_visitor("sync", "--file-system", "--", mountpoint):
+    attached = there and there[-1].kind == KIND  # otherwise no path leads to the mount
+    if attached and (why := await run_visitor("sync", "--file-system", "--", mountpoint)):
         log.warning("data written to open files may be lost: %s", why)
     with trio.move_on_after(IDLE_TIMEOUT):
         await wait_idle()
         if drop_pages is not None:
             await drop_pages()
             await wait_idle()
-        return
-    log.warning("programs are still writing: their last writes may be lost")
+        return True
+    log.warning("programs or the kernel are still writing: their last writes may be lost")
+    return False

@@ -231,6 +231,12 @@ class KernelCache:
         if ino in self._mappable.values():
             await self.invalidator.write_back(ino, MAPPED_WAIT)
 
+    def possibly_dirty(self) -> set[int]:
+        """Return the inodes for which the kernel may hold writes that it has acknowledged."""
+        if self._fs.session.exclusive:
+            return {handle.ino for handle in self._fs.handles.files() if handle.writable}
+        return set(self._mappable.values())
+
     async def drop_open_pages(self) -> None:
         """Make the kernel write and drop the pages of all open files."""
         for ino in self.open_inodes.all():

@@ -226,6 +226,10 @@ class Invalidator:
             self._condition.notify()
         self._thread.join(END)
 
+    def is_running(self) -> bool:
+        """Whether the thread exists. After `stop`, this means that it is blocked in the kernel."""
+        return self._thread.is_alive()
+
     def _put(self, key: Key, done: Callable[[], None] | None) -> None:
         with self._condition:
             if not key[1]:

@@ -34,11 +34,20 @@ while [ $left -gt 0 ]; do
     grep -qs '^State:.[^XZ]' "/proc/$3/status" || left=$((left - 1))
     sleep 0.1
 done
+"""
+_ABORT = """
 control=/sys/fs/fuse/connections
 [ -e "$control/$2" ] || exec unshare --mount sh -c \
     'mount -t fusectl none "$1" && echo 1 >"$1/$2/abort"' sh "$control" "$2"
 echo 1 >"$control/$2/abort"
 """
+
+
+def abort_connection(device: str) -> None:
+    """Fail all requests of a mount that is still connected, which frees a blocked invalidation."""
+    command = ["sh", "-c", _ABORT, "dfs-guard", "", device.partition(":")[2]]
+    if subprocess.run(command, cwd="/", check=False).returncode:  # noqa: S603 - our own script
+        log.warning("cannot abort the FUSE connection %s, so its programs may hang", device)
 
 
 @contextlib.contextmanager
@@ -50,7 +59,7 @@ def guarded(device: str, supervisor: int = 0) -> Iterator[None]:
     number = device.partition(":")[2]
     # A shell cannot trap what is ignored when it starts, and that is inherited.
     command = ["env", "--default-signal=USR1", "setpriv", "--pdeathsig", "USR1"]
-    command += ["sh", "-c", _SCRIPT, "dfs-guard"]
+    command += ["sh", "-c", _SCRIPT + _ABORT, "dfs-guard"]
     try:
         guard = subprocess.Popen(  # noqa: S603 - our own script
             [*command, str(os.getpid()), number, str(supervisor)],

@@ -7,6 +7,7 @@ With the flag `few`, the inode table has a budget of a few hundred entries. With
 lacks FUSE_NOTIFY_PRUNE. With `large`, directories count as large from 100 entries, and lookups are
 counted. `quota` sets a quota of 1 MiB. `user=UID` mounts as that user. `holder=PID` treats that
 process as the supervisor. `unwanted` requests a stop after mounting and before serving.
+With `stalled`, writes outlast the wait for idleness, and with `hurried` also the whole unmount.
 
 `xattrs`, `acls`, `relatime`, `uids=FROM:TO`, `gids=FROM:TO`, `group=GID`, `squash` and
 `folder=PATH` set mount options. The folder is created.
@@ -34,7 +35,7 @@ from dfs.client.posix import acl
 from dfs.client.registry import make_root
 from dfs.client.session.session import Session
 from dfs.errors import DfsError
-from dfs.fuse import mount
+from dfs.fuse import mount, writeback
 from dfs.fuse.cache import coherence, invalidator
 from dfs.fuse.cache.inodes import InodeTable
 from dfs.fuse.handlers import listing, operations
@@ -65,6 +66,17 @@ def counting(lookup):
         return await lookup(self, *args)
 
     return counted
+
+
+def stalled(write):
+    """WRITE, as with a full buffer during an outage."""
+
+    async def late(self, handle, offset, data, *args, **more):
+        data = bytes(data)
+        await trio.sleep(1)
+        return await write(self, handle, offset, data, *args, **more)
+
+    return late
 
 
 def deaf(_device, _inos):
@@ -208,6 +220,11 @@ async def main(mountpoint, *flags):
         # Only a mount with a lease lists attributes, and the fake leader grants none beside `other`.
         Session.lease_remaining = property(lambda _: 2.0)
         operations.Operations.lookup = counting(operations.Operations.lookup)
+    if "stalled" in flags:
+        writeback.IDLE_TIMEOUT = 0.1
+        FileSystem.write = stalled(FileSystem.write)
+    if "hurried" in flags:
+        mount.FLUSH_TIMEOUT = 0.5
     if "unwanted" in flags:
         for kind in (KernelTransport, LibfuseTransport):
             kind.mount = mount_and_end(kind.mount)
@@ -235,6 +252,8 @@ async def main(mountpoint, *flags):
         options = MountOptions(mountpoint, "fake", **wanted)
         await serve(mounted, options, lambda: print("ready", flush=True))
         await other.session.refresh()
+        if "stalled" in flags:
+            print(sum(await read_path(other, b"mapped")), "pages", flush=True)
         saved = (await other.statfs()).used
         print(f"saved {saved} open {len(mounted.handles)}", flush=True)
         nursery.cancel_scope.cancel()
