@@ -28,6 +28,13 @@ HELPERS = Path("/sbin")  # where mount(8) looks for them
 PROGRAMS = Path("/opt/dfs/.venv/bin")  # in the units as they are in the repository
 MOUNTS = Path("/mnt/dfs")
 TEMPLATES = Path(__file__).parent / "etc"
+# These get a drop-in, because After= cannot name all instances of a template. An order with the
+# daemons or the mount services could form a cycle at boot, for example through docker.service.
+VPNS = (
+    *("wg-quick@", "openvpn", "openvpn@", "openvpn-client@", "openvpn-server@", "tailscaled"),
+    *("zerotier-one", "strongswan", "strongswan-starter"),
+)
+VPN_ORDER = b"# Stop after the dfs mounts have committed.\n[Unit]\nBefore=dfs-shutdown.service\n"
 LOST = "lost+found"  # all that a new file system has
 
 
@@ -74,15 +81,16 @@ async def prepare(*, renew: bool = False) -> None:
     units = {
         UNITS / name: template(name).replace(str(PROGRAMS), str(ours)).encode()
         for name in sorted(file.name for file in TEMPLATES.glob("dfs-*"))
-    }
+    } | {UNITS / f"{name}.service.d/dfs.conf": VPN_ORDER for name in VPNS}
     stale = [u for u in units if not u.exists() or (renew and u.read_bytes() != units[u])]
     if stale:
         await _check_program()
         make_directory(UNITS)
         for unit in stale:
+            make_directory(unit.parent)
             replace_file(unit, units[unit])
             unit.chmod(0o644)
-            log.info(f"wrote {unit}")
+            log.log(logging.INFO if unit.parent == UNITS else logging.DEBUG, f"wrote {unit}")
         await call("systemctl", "daemon-reload")
     if stale or renew:
         await call("systemctl", "enable", "--now", "--no-block", "--quiet", "dfs-shutdown.service")

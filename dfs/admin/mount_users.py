@@ -53,6 +53,12 @@ def users(mount: MountEntry) -> list[str]:
         if other.parent == mount.number != other.number
     ]
     found += [f"process {describe_process(p)} {how}" for p, how in using_processes(mount).items()]
+    return found + loop_devices(mount)
+
+
+def loop_devices(mount: MountEntry) -> list[str]:
+    """Return a phrase for each loop device whose file is in a mount."""
+    found = []
     for device in Path("/sys/block").glob("loop*/loop/backing_file"):
         file = _read(device).removesuffix(b"\n")
         if _within(os.fsdecode(file), mount.point):

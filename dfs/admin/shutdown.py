@@ -13,12 +13,13 @@ import contextlib
 import logging
 import os
 import signal
+import subprocess
 import time
 from collections.abc import Callable, Iterable
 from functools import cache
 from pathlib import Path
 
-from dfs.admin.mount_users import describe_process, pids, using_processes
+from dfs.admin.mount_users import describe_process, loop_devices, pids, using_processes
 from dfs.admin.mounts import mount_point
 from dfs.system.command_line import command_line
 from dfs.system.mountinfo import KIND, mounts
@@ -38,7 +39,7 @@ UNIT = "dfs-shutdown.service"
 MOUNT_SERVICES = ("dfs-mount@", "dfs-mounts.")  # they end their own mounts afterwards
 HIERARCHIES = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 # Seconds. Their sum is below the unit's TimeoutStopSec.
-UNITS_TIMEOUT, PROCESSES_TIMEOUT, MOUNTS_TIMEOUT = 1200.0, 90.0, 130.0
+UNITS_TIMEOUT, PROCESSES_TIMEOUT, SYNC_TIMEOUT, MOUNTS_TIMEOUT = 1200.0, 90.0, 60.0, 130.0
 
 
 def main() -> None:
@@ -51,6 +52,7 @@ def main() -> None:
         _adopt(_with_descendants(_unmanaged_mounts()))
         wait_for_units()
         _terminate(_remaining_users(), PROCESSES_TIMEOUT)
+        sync_mounts()
     finally:
         publish_phase(ShutdownPhase.MOUNTS)
         _terminate(_unmanaged_mounts(), MOUNTS_TIMEOUT)
@@ -86,6 +88,24 @@ def wait_for_units() -> None:
     _wait(pending, UNITS_TIMEOUT)
 
 
+def sync_mounts() -> None:
+    """Commit now: disk images may be unmounted too late, and a VPN stops after this unit."""
+    ours = [m for m in mounts() if m.kind == KIND and "ro" not in m.options.split(",")]
+    commands = [["sync", "--", m.point] for m in ours]  # An fsync of the root commits all files.
+    if any(map(loop_devices, ours)):
+        commands.append(["sync"])  # An image's file system ends this with an fsync of the image.
+    children = {" ".join(c): subprocess.Popen(c) for c in commands}  # noqa: S603 - no shell
+
+    def pending() -> list[str]:
+        return [name for name, child in children.items() if child.poll() is None]
+
+    _wait(pending, SYNC_TIMEOUT)
+    # In a hard mount they can outlast SIGKILL, and systemd would wait for them in this unit.
+    _move([children[name].pid for name in pending()], "")
+    for child in children.values():
+        child.kill()
+
+
 def _mount_processes() -> list[int]:
     return [pid for pid in pids() if mount_point(pid) is not None]
 
@@ -111,7 +131,11 @@ def _with_descendants(parents: Iterable[int]) -> list[int]:
 
 def _adopt(processes: list[int]) -> None:
     """Move processes into this unit, so that their sessions neither wait for them nor kill them."""
-    files = [Path(f"{root}{control_group()}/cgroup.procs") for root in HIERARCHIES]
+    _move(processes, str(control_group()))
+
+
+def _move(processes: list[int], group: str) -> None:
+    files = [Path(f"{root}{group}/cgroup.procs") for root in HIERARCHIES]
     for file in filter(Path.exists, files):
         for pid in processes:
             try:

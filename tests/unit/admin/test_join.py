@@ -206,6 +206,12 @@ def test_custom_units_are_kept_unless_renewal_is_requested(machine, monkeypatch)
     assert "systemctl" not in machine.called.read_text(), "nothing has changed"
 
 
+def test_setup_makes_vpns_outlast_the_mounts(machine):
+    assert CliRunner().invoke(cli, ["node", "setup"]).exit_code == 0
+    drop_in = here.UNITS / "wg-quick@.service.d/dfs.conf"
+    assert drop_in.read_text().endswith("\n[Unit]\nBefore=dfs-shutdown.service\n")
+
+
 def test_setup_protects_the_mount_points_of_the_next_boot(machine, monkeypatch, tmp_path):
     protected = []
     monkeypatch.setattr(here, "try_to_protect", protected.append)

@@ -6,6 +6,7 @@ import shlex
 import signal
 import subprocess
 from pathlib import PurePosixPath
+from unittest.mock import Mock
 
 import pytest
 
@@ -110,3 +111,30 @@ def test_nothing_keeps_waiting_for_a_stop_command_that_has_died(phase):
         command = line.replace("/run/dfs-shutdown", str(shutdown_phase.LINK))
         subprocess.run(shlex.split(command), check=True)
     assert current_phase() == ("done" if phase == "done" else "")
+
+
+@pytest.mark.parametrize("images", [[], ["loop0"]])
+def test_mounts_and_their_images_are_synced_before_they_end(monkeypatch, tmp_path, images):
+    seen = tmp_path / "seen"
+    (tmp_path / "sync").write_text(f"#!/bin/sh\necho $(readlink {tmp_path}/phase) $* >>{seen}\n")
+    (tmp_path / "sync").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    table = [Mock(kind="fuse.dfs", point=f"/{mode}", options=mode) for mode in ("rw", "ro")]
+    monkeypatch.setattr(shutdown, "mounts", lambda: table)
+    monkeypatch.setattr(shutdown, "using_processes", lambda _: {})
+    monkeypatch.setattr(shutdown, "loop_devices", lambda _: images)
+    script_jobs(monkeypatch, [BLOCKED] * 9)
+    publish_phase(ShutdownPhase.PROGRAMS)
+    shutdown.main()
+    assert sorted(seen.read_text().splitlines()) == ["programs"] * len(images) + ["programs -- /rw"]
+
+
+def test_a_stuck_sync_does_not_hold_the_unit(monkeypatch):
+    child, move = Mock(pid=7, poll=lambda: None), Mock()
+    monkeypatch.setattr(shutdown, "mounts", lambda: [Mock(kind="fuse.dfs", point="/m", options="")])
+    monkeypatch.setattr(shutdown, "subprocess", Mock(Popen=lambda _: child))
+    monkeypatch.setattr(shutdown, "_move", move)
+    monkeypatch.setattr(shutdown, "SYNC_TIMEOUT", 0)
+    shutdown.sync_mounts()
+    move.assert_called_once_with([7], "")
+    child.kill.assert_called_once()
