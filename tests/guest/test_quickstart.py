@@ -27,5 +27,5 @@ def test_an_ordinary_user_runs_the_quickstart_and_removes_it(tmp_path):
 
         run(manual.QUICKSTART_DOWN.text())
         run("test ! -e .demo/cluster.json")
-        guest.run("! findmnt --types fuse.dfs")
+        assert "fuse.dfs" not in guest.run("cat /proc/mounts")
         guest.wait_for(f"! pgrep -a -u {image.USER} -f dfs")

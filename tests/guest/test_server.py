@@ -47,7 +47,7 @@ def test_the_installation_gives_a_cluster_and_a_mount(guest, server):
 
 @pytest.mark.usefixtures("disk")
 def test_a_second_disk_takes_a_share_of_the_data(guest, server):
-    assert int(guest.run("du -sk /srv/disk1 | cut -f1")) > 256
+    assert "node1-disk1" in guest.run("dfs where 'photos:/summer/*'")
     server.follow(manual.CHECK_COPIES)
 
 
