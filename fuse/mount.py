@@ -277,6 +277,8 @@ async def serve(
     governor: Callable[[FuseTransport, KernelCache], Awaitable[None]] | None = None,
     disk_cache: DiskCache | None = None,
     on_unmounted: Callable[[], None] = lambda: None,
+    *,
+    then_exits: bool = False,
 ) -> None:
     """Mount, call `ready`, and serve until a stop signal or an unmount; then commit dirty data.
 
@@ -284,6 +286,7 @@ async def serve(
     overwrite the later changes of other clients.
 
     `governor` runs beside the mount and limits its memory. `on_unmounted` precedes the last commit.
+    With `then_exits`, stop signals are ignored afterwards. Otherwise the caller's handlers return.
 
     Raises `ConfigError` if mounting fails, and `FsError` if any acknowledged change was lost.
     """
@@ -291,7 +294,8 @@ async def serve(
     expected = [signal.SIGTERM, signal.SIGINT, *([signal.SIGUSR1] if recovery is not None else [])]
     if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # a login session ends with this one
         expected.append(signal.SIGHUP)
-    with _last_signal_receiver(expected) as signals:
+    receiver = _last_signal_receiver if then_exits else trio.open_signal_receiver
+    with receiver(*expected) as signals:
         async with (
             mounted(fs, options, recovery) as (transport, cache),
             trio.open_nursery() as nursery,
@@ -336,7 +340,7 @@ async def serve(
 
 
 @contextlib.contextmanager
-def _last_signal_receiver(numbers: list[signal.Signals]) -> Iterator[AsyncIterator[int]]:
+def _last_signal_receiver(*numbers: int) -> Iterator[AsyncIterator[int]]:
     """Receive these signals, and ignore them afterwards, when the process is ending anyway.
 
     Stop signals often come in pairs, and trio passes unread ones on to the previous handler. The

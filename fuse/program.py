@@ -218,7 +218,14 @@ async def mount(
                     on_ready = partial(ready.report, "ready")
                     ending = partial(_publish_unfinished, volume.fs, None if recovery else outcome)
                     await serve(
-                        volume.fs, options, on_ready, recovery, governor, disk_cache, ending
+                        volume.fs,
+                        options,
+                        on_ready,
+                        recovery,
+                        governor,
+                        disk_cache,
+                        ending,
+                        then_exits=True,
                     )
                     if outcome is not None:
                         outcome.set("")

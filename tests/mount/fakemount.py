@@ -250,7 +250,7 @@ async def main(mountpoint, *flags):
         if "squash" in flags:
             wanted["anonymous"] = Caller(65534, 65534)
         options = MountOptions(mountpoint, "fake", **wanted)
-        await serve(mounted, options, lambda: print("ready", flush=True))
+        await serve(mounted, options, lambda: print("ready", flush=True), then_exits=True)
         await other.session.refresh()
         if "stalled" in flags:
             print(sum(await read_path(other, b"mapped")), "pages", flush=True)
