@@ -1,5 +1,6 @@
 """Hosts made of namespaces: each has its own processes, network, cgroups, /run and /var/lib."""
 
+import atexit
 import json
 import os
 import select
@@ -46,6 +47,7 @@ class Host:
                 stderr=log,
                 start_new_session=True,
             )
+        atexit.register(self._launcher.poll)  # a host may outlive this object, which is no leak
         with self._launcher.stdout as output:
             assert output.readline() == b"ready\n", self.log("boot").read_text()
         pid = self._launcher.pid
