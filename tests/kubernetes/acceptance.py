@@ -199,6 +199,10 @@ class TestThreeNodes:
             wait_for_image(session, "dfs:two")
         database.move()
         database.verify()
+        session.wait(
+            "every volume to have all its replicas",
+            lambda: {volume["health"] for volume in session.report("volume list")} == {"healthy"},
+        )
 
     def test_a_drain_keeps_what_programs_write_while_they_stop(self, session):
         with drained_under_writers(session, 1) as claims:
