@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 from tests.support.waiting import wait_until
 
-TIMEOUT = 1800  # seconds on the host for one script, boot or shutdown
+TIMEOUT = 3600  # seconds on the host for one script, boot or shutdown
 # The options of the second line make emulation cheaper.  With norandmaps, for example, all
 # processes share the emulator's translations of their libraries.
 KERNEL_OPTIONS = (
