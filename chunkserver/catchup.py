@@ -133,6 +133,8 @@ class CatchUp(TransferWorker):
             problems.append(str(e))
             self._unfinished.update(self._peers.numbers())
         self._unfinished.update(*(one.unfinished for one in passes))
+        # A rebuild needs its sources at the same time, so an earlier visit does not count.
+        self.visited.difference_update(*(one.unfinished for one in passes if one.unobtainable))
         self.stripe_completeness.note_pass({n for one in passes for n in one.unresponsive})
         self.pulled += sum(one.obtained for one in passes)
         self.unobtainable = sum(one.unobtainable for one in passes)

@@ -64,6 +64,7 @@ class ChunkReadiness:
                 self._catch_up.wake()
                 attempts += 1
             await trio.sleep(backoff(attempts // 4, MIN_PAUSE, MAX_PAUSE))
+        self._members.clear()  # Later passes may take a visit back.
         if self._refilling:
             self._record(refilling=False)
 

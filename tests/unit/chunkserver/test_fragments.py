@@ -7,6 +7,7 @@ from dfs.base.hashing import partition_of
 from dfs.base.ids import Scheme, fragment_id, stored_ids
 from dfs.chunks import format as chunks
 from dfs.chunks import fragments
+from dfs.chunkserver.readiness import ChunkReadiness
 from dfs.chunkserver.stripe_catchup import StripePass
 from dfs.cluster import lost_nodes
 from dfs.cluster.chunk_replicas import replicas_of
@@ -277,3 +278,30 @@ async def test_each_completeness_rule_holds_and_its_mutant_is_caught(
     monkeypatch.setattr(StripePass, rule, lambda *_: result)
     with violates(violation):
         await check(monkeypatch)
+
+
+@pytest.mark.full
+async def test_a_new_disk_is_not_ready_if_its_sources_have_only_answered_in_turns():
+    async with stripe_cluster(WIDE, 3) as cluster:
+        ids = await plant_many(cluster, 2)
+        await cluster.replace_disks([1])
+        cluster.crash(2)
+        node = cluster.nodes[1]
+        readiness = ChunkReadiness(node.peers, node.store.index, node.catch_up, cluster.disks[1])
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(readiness.run)
+            await trio.sleep(30)
+            cluster.crash(3)
+            await cluster.start(2)
+            await trio.sleep(60)
+            assert not len(node.store.index)
+            assert cluster.map.name_of(3) in readiness.obstacle()
+            await cluster.start(3)
+        assert not await cluster.misplaced(ids)
+
+        await cluster.plant([0])
+        await cluster.plant([1])
+        cluster.crash(3)
+        await node.catch_up.run_once()
+        assert node.catch_up.unobtainable
+        assert not readiness.obstacle(), "an abandoned write must not undo a finished refill"
