@@ -8,6 +8,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from pathlib import Path
 from urllib.parse import quote
 
@@ -58,10 +59,11 @@ log = logging.getLogger(__name__)
 
 READ_AHEAD_KB = 1024  # the kernel's default of 128 makes 128 KiB requests
 MAX_BACKGROUND, CONGESTION = 64, 48
-HAND_OVER = 2.0  # seconds for the kernel's write-back when all mounts are asked to flush
+HAND_OVER = 2.0  # seconds for the mount to become idle when all mounts are asked to flush
 DIRTY_PERCENT = 10  # of memory that may wait in the writeback cache; the kernel's default here is 1
 WARM_TIMEOUT = 0.2  # seconds that readiness waits for the warm-up to fetch tree nodes
 FLUSH_TIMEOUT = 60.0  # seconds that an unmount waits for dirty data
+COMMIT_PAUSE = 1.0  # seconds between the attempts of the last commit
 UNMOUNT_POLL = 1.0  # seconds between the checks whether a hard mount was unmounted
 SOURCE = 1000  # characters of a folder's path that /proc/mounts shows
 TIDY_TIMEOUT = 10.0  # seconds for cleanup that is optional or that other clients also do
@@ -302,7 +304,7 @@ async def serve(
         ):
             nursery.start_soon(_until_signal, signals, fs, options, transport, cache)
             fs.session.on_flush(
-                partial(_collect_dirty_pages, options.mountpoint, transport), first=True
+                partial(_collect_dirty_pages, options.mountpoint, transport, cache), first=True
             )
             tuned = (
                 None
@@ -327,16 +329,32 @@ async def serve(
                     nursery.start_soon(_end_hard_mount, fs, transport, serving)
                 await transport.serve()
             fs.outages.limit_waiting()
+            give_up = trio.current_time() + fs.session.deadline
             on_unmounted()
             nursery.cancel_scope.cancel()
         if options.exclusive and fs.session.over and not fs.session.gave_up:
             raise FsError(_LOST, errno.EIO)
         with trio.move_on_after(FLUSH_TIMEOUT) as limit:
-            await fs.shut_down()
+            await _commit_last_writes(fs, give_up)
         if limit.cancelled_caught:
             raise FsError("written data could not be committed before the unmount", errno.EIO)
         if lost := fs.files.errors.report.summary():  # A program may have ignored its error.
             raise FsError(lost, errno.EIO)
+
+
+async def _commit_last_writes(fs: FileSystem, give_up: float) -> None:
+    """Repeat the last commit of a soft mount, which fails at once while chunkservers restart."""
+    with trio.CancelScope() as retries:
+        while True:
+            try:
+                return await fs.shut_down()
+            except FsError as e:
+                final = e.errno != errno.EIO or fs.session.hard or fs.session.over
+                if final or not fs.files.errors.uncommitted():
+                    raise
+                error, retries.deadline = e, give_up
+            await trio.sleep(COMMIT_PAUSE)
+    raise error
 
 
 @contextlib.contextmanager
@@ -363,14 +381,19 @@ def _health_problem(fs: FileSystem) -> str:
     return "" if fs.session.in_touch else "the volume's leader does not answer"
 
 
-async def _collect_dirty_pages(mountpoint: str, transport: FuseTransport) -> None:
-    """Collect the kernel's dirty pages; the wait is short, because programs may keep writing."""
+async def _collect_dirty_pages(
+    mountpoint: str, transport: FuseTransport, cache: KernelCache
+) -> None:
+    """Collect the pages that are dirty now, even if programs keep the mount from becoming idle."""
+    limit = trio.move_on_after(HAND_OVER)
 
     async def wait() -> None:
-        with trio.move_on_after(HAND_OVER):
+        with limit:
             await transport.wait_idle()
 
-    await write_back(mountpoint, wait)
+    if not await write_back(mountpoint, wait) or limit.cancelled_caught:
+        for ino in cache.possibly_dirty():  # This is the last resort, as it drops clean pages too.
+            await cache.invalidator.wait_inode(ino, inf)
 
 
 async def _collect_last_pages(

@@ -638,10 +638,11 @@ class FileSystem:
             return None
         return self.files.reader.read_whole_nowait(file, limit)
 
-    async def write(self, handle: int, offset: int, data: Buffer) -> int:
+    async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Buffer all of `data` and return its length. The caller may then reuse the buffer.
 
-        Raises the error of an earlier write-back of the file, once.
+        Raises the error of an earlier write-back of the file, once. With `cached`, the error of an
+        outage stays pending instead: the data comes from a page cache, which would discard it.
         """
         h = self.handles.file(handle)
         if not h.writable:
@@ -653,7 +654,7 @@ class FileSystem:
         if self._copy_writes:
             data = immutable(data)
         try:
-            written = await self._writeback.write(h.file, offset, data)
+            written = await self._writeback.write(h.file, offset, data, cached)
         except FsError:
             h.loss_unreported = (
                 False  # this error also reports a loss that occurred during the write

@@ -88,14 +88,14 @@ class AppendTracker:
         self._invalidator.queue_inode(ino)
         self._sizes.changed(ino)
 
-    async def write(self, handle: int, offset: int, data: Buffer) -> int:
+    async def write(self, handle: int, offset: int, data: Buffer, *, cached: bool = False) -> int:
         """Append if `offset` may be the kernel's end of file; otherwise write at `offset`."""
         ino = self._inodes.inode(handle)
         ends, end = self._ends.get(ino), offset + len(data)
         if ends is None or handle not in self._handles or not (offset in ends or ANY in ends):
             if ends:
                 self._ends[ino] = {max(size, end) for size in ends}
-            return await self._fs.write(handle, offset, data)
+            return await self._fs.write(handle, offset, data, cached=cached)
         # The kernel may have taken in a larger size after it chose this offset.  It keeps that
         # size, so the next append starts there.
         self._ends[ino] = {end, *(size for size in ends if end < size < ANY)}

@@ -621,9 +621,11 @@ class Operations(binding.Operations):
         """WRITE, into the file's buffer; `ctx` is None with pyfuse3 and for page write-back."""
         if (ino := self.cache.open_inodes.inode(fh)) not in self._privileges.unprivileged:
             await self._privileges.before_write(ino, ctx, forced=kill_privileges)
+        # A shared mount without `locks` uses pyfuse3, which cannot tell pages from a write(2).
+        cached = ctx is None and (self._exclusive or self.locks is not None)
         if self._appends:
-            return await self._appends.write(fh, offset, data)
-        return await self._fs.write(fh, offset, data)
+            return await self._appends.write(fh, offset, data, cached=cached)
+        return await self._fs.write(fh, offset, data, cached=cached)
 
     @fuse_handler
     async def fallocate(self, fh: int, mode: int, start: int, length: int, ctx: Any) -> None:

@@ -108,7 +108,7 @@ class FakeFileSystem:
     async def read(self, handle, offset, length):
         return self.data
 
-    async def write(self, handle, offset, data):
+    async def write(self, handle, offset, data, cached=False):
         return len(data)
 
     async def flush(self, handle):

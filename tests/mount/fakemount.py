@@ -148,6 +148,11 @@ async def obey(line, leader, mounted, other):
         await other.unlink(1, names[0])
     elif command == "hear":
         await mounted.session.refresh()
+    elif command == "flush":
+        for step in mounted.session._state.hooks.flush_steps:
+            await step()
+    elif command == "sum":
+        return str(sum(await read_path(other, names[0])))
     elif command == "rmdir":
         await other.rmdir(1, names[0])
     elif command == "rename":
@@ -221,7 +226,7 @@ async def main(mountpoint, *flags):
         Session.lease_remaining = property(lambda _: 2.0)
         operations.Operations.lookup = counting(operations.Operations.lookup)
     if "stalled" in flags:
-        writeback.IDLE_TIMEOUT = 0.1
+        writeback.IDLE_TIMEOUT = mount.HAND_OVER = 0.1
         FileSystem.write = stalled(FileSystem.write)
     if "hurried" in flags:
         mount.FLUSH_TIMEOUT = 0.5

@@ -114,6 +114,11 @@ class WriteErrors:
         # A running truncation counts, because it restores the writes that it has cut if it fails.
         return file.ino in self._dirty.files or file.truncating_to >= 0
 
+    def is_only_delayed(self, file: OpenFile) -> bool:
+        """Whether the file's pending error is that of an outage, which has discarded no write."""
+        failed = file.error is not None and file.error.error.errno == errno.EIO
+        return failed and file.ino not in self.lost_inodes
+
     def raise_file_error(self, file: OpenFile) -> None:
         """Raise the file's pending error, if there is one."""
         if file.error is not None:

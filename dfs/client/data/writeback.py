@@ -62,9 +62,10 @@ class WriteBack:
         self._kernel_times = kernel_times
         self._clock = session.cluster.clock
 
-    async def write(self, file: OpenFile, offset: int, data: Buffer) -> int:
+    async def write(self, file: OpenFile, offset: int, data: Buffer, cached: bool = False) -> int:
         """Buffer a write and return its length. Normally this does not wait."""
-        self._errors.raise_file_error(file)
+        if file.error is not None and not (cached and self._errors.is_only_delayed(file)):
+            self._errors.raise_file_error(file)
         self._session.check()
         length = len(data)
         if offset < 0:

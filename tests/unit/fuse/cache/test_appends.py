@@ -25,7 +25,7 @@ class File:
         await self.write(handle, len(self.data), data)
         return len(self.data) - len(data)
 
-    async def write(self, _handle, offset, data):
+    async def write(self, _handle, offset, data, cached=False):
         self.data[offset : offset + len(data)] = data
         return len(data)
 
