@@ -76,7 +76,8 @@ def test_three_machines_become_a_cluster_move_and_are_replaced(tmp_path):
         one.sh("sed -i 's/^#metrics = 9101/metrics = 9101/' /etc/dfs/dfs.toml; dfs config check")
         one.sh("systemctl restart dfs-metadata@node1")
         ask = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9101/healthz').read())"
-        assert "ok" in one.sh(f'python3 -c "{ask}"')
+        probe = f'python3 -c "{ask}" 2>/dev/null || true'  # It answers 503 while it catches up.
+        wait_until(lambda: "ok" in one.sh(probe), 60, "the restarted daemon is ready")
 
         three.change_address("10.99.0.13")
         one.sh(change(one, "dfs cluster node address node3"))
