@@ -110,7 +110,7 @@ services:
     <<: *client
     profiles: [mount]
     user: "0:0"
-    stop_grace_period: 130s  # dirty data gets up to two minutes to reach the cluster
+    stop_grace_period: 140s  # dirty data gets up to two minutes to reach the cluster
     devices: [/dev/fuse]
     cap_drop: []
     cap_add: [SYS_ADMIN, LINUX_IMMUTABLE]

@@ -39,7 +39,7 @@ UNIT = "dfs-shutdown.service"
 MOUNT_SERVICES = ("dfs-mount@", "dfs-mounts.")  # they end their own mounts afterwards
 HIERARCHIES = ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd")
 # Seconds. Their sum is below the unit's TimeoutStopSec.
-UNITS_TIMEOUT, PROCESSES_TIMEOUT, SYNC_TIMEOUT, MOUNTS_TIMEOUT = 1200.0, 90.0, 60.0, 130.0
+UNITS_TIMEOUT, PROCESSES_TIMEOUT, SYNC_TIMEOUT, MOUNTS_TIMEOUT = 1200.0, 90.0, 60.0, 140.0
 
 
 def main() -> None:

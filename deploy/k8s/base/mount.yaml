@@ -16,7 +16,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: mount-default}
     spec:
-      terminationGracePeriodSeconds: 130  # dirty data gets up to two minutes to reach the cluster
+      terminationGracePeriodSeconds: 140  # dirty data gets up to two minutes to reach the cluster
       priorityClassName: system-node-critical
       automountServiceAccountToken: false
       enableServiceLinks: false

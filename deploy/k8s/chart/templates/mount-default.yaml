@@ -12,7 +12,7 @@ metadata: {{- include "dfs.metadata" (list . "mount-default") | nindent 2 }}
 spec:
   updateStrategy: {type: OnDelete}  # a restart interrupts open files: let the operator choose when
   {{- include "dfs.pods" (list . "mount-default" .Values.mountDefault) | nindent 2 }}
-      terminationGracePeriodSeconds: 130  # dirty data gets up to two minutes to reach the cluster
+      terminationGracePeriodSeconds: 140  # dirty data gets up to two minutes to reach the cluster
       containers:
         - name: mount
           {{- include "dfs.container" (list . .Values.mountDefault) | nindent 10 }}

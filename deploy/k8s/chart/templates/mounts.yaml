@@ -10,7 +10,7 @@ spec:
     rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   {{- include "dfs.pods" (list . "mounts" .Values.mounts) | nindent 2 }}
       hostPID: true  # needed for takeovers, and to replace a dead mount inside the containers that use it
-      terminationGracePeriodSeconds: 130  # a minute for another pod to take the mounts, and one for dirty data
+      terminationGracePeriodSeconds: 200  # a minute for another pod to take the mounts, and two for dirty data
       containers:
         - name: mounts
           {{- include "dfs.container" (list . .Values.mounts) | nindent 10 }}
