@@ -46,10 +46,11 @@ def server(guest, writers):
     server.follow(manual.UPGRADE_PACKAGE)
     server.follow(manual.RESTART_METADATA)
     server.follow(manual.RESTART_CHUNKSERVER)
-    replaced = guest.run("pgrep -d, -x dfs-serves")
+    replaced = guest.run("pgrep -x dfs-serves").split()
     server.follow(manual.UPGRADE_UNIT_MOUNT)
     server.follow(manual.UPGRADE_FSTAB_MOUNT)
-    guest.wait_for(f"! ps {replaced}")
+    for pid in replaced:
+        guest.wait_for(f"test ! -e /proc/{pid}")
     guest.run("umount /mnt/summer /var/lib/postgresql; mount -a")  # these lack `survive`
     server.follow(manual.UPGRADE_STORE)
     server.follow(manual.RESTART_SERVICES)
