@@ -281,7 +281,7 @@ class MetadataNode:
             nursery.start_soon(self.geo.run)
             nursery.start_soon(self._health_host.run)
         nursery.start_soon(presence.run)
-        readiness = MetadataReadiness(env.rpc, sync, self.journals)
+        readiness = MetadataReadiness(env.rpc, sync, self.journals, synchronising[0])
         self.health.catching_up = readiness.obstacle
         if self.metrics_address:  # where a probe may be waiting
             readiness.start(nursery)

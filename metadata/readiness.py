@@ -15,6 +15,7 @@ from dfs.errors import Busy, DfsError
 from dfs.metadata.digests import TABLES
 from dfs.metadata.journal.host import JournalHost
 from dfs.metadata.sync.synchronise import Synchroniser
+from dfs.metadata.sync.workers import AntiEntropyWorker
 
 MIN_PAUSE, MAX_PAUSE = 0.5, 10.0  # seconds between attempts
 TIMEOUT = 10.0  # seconds for a peer's status, and for its journal entries in one attempt
@@ -24,7 +25,10 @@ JOURNALS = 256  # requested at once
 class MetadataReadiness:
     """The readiness of one metadata process."""
 
-    def __init__(self, rpc: Rpc, sync: Synchroniser, journals: JournalHost) -> None:
+    def __init__(
+        self, rpc: Rpc, sync: Synchroniser, journals: JournalHost, worker: AntiEntropyWorker
+    ) -> None:
+        self._worker = worker  # shows the fetched rows to the operator
         self._rpc, self._sync, self._journals = rpc, sync, journals
         self._unvisited: dict[int, str] = {}  # peer -> the last error
 
@@ -86,5 +90,7 @@ class MetadataReadiness:
         if not all(map(sync.digests.built, TABLES)):
             raise Busy("the digests of this node are not complete yet")
         steps = sync.antientropy.exchange(peer, sync.now(), forced=True, push=False)
-        if errors := (await sync.run(steps)).errors:
-            raise Busy(errors[0])
+        outcome = await sync.run(steps)
+        self._worker.record(outcome)
+        if outcome.errors:
+            raise Busy(outcome.errors[0])

@@ -97,6 +97,12 @@ class AntiEntropyWorker(SyncWorker):
         """Exchange with all peers at once, as replicas may have changed."""
         self.wake()
 
+    def record(self, outcome: ExchangeResult) -> None:
+        """Add an exchange to this worker's statistics."""
+        self.total.add(outcome)
+        del self.total.errors[:-10]
+        self.did(outcome.pulled + outcome.pushed)
+
     async def run_once(self) -> int:
         """Exchange with all peers that are up, and return the number of rows moved."""
         sync = self.sync
@@ -117,8 +123,7 @@ class AntiEntropyWorker(SyncWorker):
             except DfsError as e:
                 problems.append(f"{name}: {e}")
                 continue
-            self.total.add(outcome)
-            del self.total.errors[:-10]
+            self.record(outcome)
             problems += [f"{name}: {e}" for e in outcome.errors[:3]]
             moved += outcome.pulled + outcome.pushed
             if outcome.fresh:
