@@ -99,6 +99,9 @@ LIMITS = {
     "metadata.sync.exchange:BATCH_ITEMS": (1, 8),
     "rpc.blobs:GET_COUNT": (1, 4),
     "rpc.blobs:PUT_COUNT": (1, 4),
+    "system.scratch:FAN_IN": (2, 4),
+    "system.scratch:IN_MEMORY": (2, 32),
+    "system.scratch:PAGE": (1, 8),
     "volume.extents:MANY": (1, 4),
     "volume.slices:SLICE": (64, 128),
 }
