@@ -138,6 +138,49 @@ def missing(get_node: GetNode, root: bytes, keys: Sequence[bytes]) -> tuple[byte
     return tuple(absent)
 
 
+def prune(
+    get_node: GetNode, root: bytes, ranges: Sequence[tuple[bytes, bytes]]
+) -> tuple[bytes, Nodes]:
+    """(root, new nodes) after dropping the subtrees inside ascending, disjoint [start, end) ranges.
+
+    Only inner nodes at the edges of a range are read, and only a few of its leaves remain. Every
+    node keeps its last child, which is its only boundary, and the root also keeps its first. The
+    result is therefore the canonical tree of the remaining items. Raises `Missing`.
+    """
+    nodes: Nodes = {}
+    absent: list[bytes] = []
+
+    def visit(name: bytes, low: bytes | None, own: Sequence[tuple[bytes, bytes]]) -> bytes:
+        """Return the new ID of a subtree whose keys are all above `low`."""
+        try:
+            node = get_node(name)
+        except Missing as e:
+            absent.extend(e.hashes)
+            return name
+        if not node.level:
+            return name
+        keys, last = node.keys, len(node.keys) - 1
+        children = dict(enumerate(node.values))
+        edges: dict[int, list[tuple[bytes, bytes]]] = {}
+        for start, end in own:
+            first, stop = bisect_left(keys, start), min(bisect_left(keys, end), last)
+            for i in range(first, stop + 1):
+                if i < stop and (i > first or (low is not None and low >= start)):
+                    del children[i]
+                elif node.level > 1:
+                    edges.setdefault(i, []).append((start, end))
+        for i, crossing in edges.items():
+            children[i] = visit(children[i], keys[i - 1] if i else low, crossing)
+        if (values := [*children.values()]) == [*node.values]:
+            return name
+        return _store(node.level, [keys[i] for i in children], values, nodes)
+
+    pruned = visit(root, None, ranges) if root and ranges else root
+    if absent:
+        raise Missing(*absent)
+    return pruned, nodes
+
+
 class _Cursor:
     """A position among the nodes of one tree level, which only moves forward."""
 

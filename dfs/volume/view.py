@@ -222,8 +222,19 @@ class View:
         self, start: bytes = b"", end: bytes | None = None, ahead: int = tree.PREFETCH_CHILDREN
     ) -> Iterator[Item]:
         """Items with start <= key < end in order; records nothing.  May raise `Missing`."""
-        base = tree.scan(self.nodes.get, self.root, start, end, ahead)
-        return self._overlay.merge(base, start, end)
+        return self._overlay.merge(self._scan_tree(start, end, ahead), start, end)
+
+    def _scan_tree(self, start: bytes, end: bytes | None, ahead: int) -> Iterator[Item]:
+        """Scan the tree, but jump over deleted ranges, which may hide millions of its items."""
+        overlay, root = self._overlay, self.root
+        while end is None or start < end:
+            for keys, values in tree.leaves(self.nodes.get, root, start, end, ahead):
+                yield from zip(keys, values, strict=True)
+                if overlay.ranges and keys and overlay.hides(keys[-1]):
+                    start = overlay.next_visible(keys[-1], end)
+                    break
+            else:
+                return
 
     def statistics(self) -> dict[str, int]:
         """Counters for status output and metrics."""

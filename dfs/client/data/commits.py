@@ -24,7 +24,7 @@ from typing import TypeVar
 import trio
 
 from dfs.client.data.compaction import Compactor
-from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents
+from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents, within_reach
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
@@ -226,7 +226,7 @@ class FileCommitter:
         position: int,
         then: _Then | None,
     ) -> tuple[list[DirtySegment], _Result]:
-        """Commit stored segments, in several transactions if they are too many for one.
+        """Commit stored segments, in several transactions if they are too many or too scattered.
 
         Returns the segments and the result of the last transaction, which the caller finishes. It
         contains all appended data, which must stay in one piece. Only that transaction tells the
@@ -237,8 +237,9 @@ class FileCommitter:
             fixed, appends = len(segments), file.append_start >= 0
             if appends:  # only the segments before the appended data may go ahead
                 fixed = bisect_right(segments, file.append_start, key=attrgetter("end"))
-            last = fixed == 0 or len(segments) <= limit
-            part = segments if last else segments[: min(limit, fixed)]
+            most = min(limit, within_reach(segments))
+            last = fixed == 0 or len(segments) <= most
+            part = segments if last else segments[: min(most, fixed)]
             record = partial(self._dirty.recorder.data_committing, file.ino, position, appends)
             attempt = CommitInDoubt(
                 CommitTrace(record) if last else CommitTrace(), part, last and appends
@@ -258,6 +259,8 @@ class FileCommitter:
             self._remove_segments(file, part)
             file.cached_extents, file.size, file.rewritten = None, done[0], True
             self._quota.committed(file, done[0])
+            if done[1]:
+                self._schedule_compaction(file, part)
             segments = segments[len(part) :]
             await trio.lowlevel.checkpoint()
 
@@ -407,9 +410,12 @@ class FileCommitter:
         self.count += 1
         file.cached_extents, file.size, file.rewritten = None, size, True
         if fragmented:
-            bulk = isinstance(done[0].source, ChunkUpload)
-            self._compactor.schedule(file, [(s.start, s.end) for s in done], bulk=bulk)
+            self._schedule_compaction(file, done)
         self._table.remove_if_unused(file)
+
+    def _schedule_compaction(self, file: OpenFile, written: list[DirtySegment]) -> None:
+        bulk = isinstance(written[0].source, ChunkUpload)
+        self._compactor.schedule(file, [(s.start, s.end) for s in written], bulk=bulk)
 
 
 def _run_both(first: Callable[[Txn], _Result], then: _Then, txn: Txn) -> _Result:

@@ -2,15 +2,15 @@
 
 import errno
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 
 from dfs.client.data.writebuffer import ChunkUpload, DirtySegment
 from dfs.client.posix.attributes import fs_error, get_inode, patch_inode, without_privileges
 from dfs.client.posix.namespace import Namespace
 from dfs.client.posix.privileges import drop_capabilities
 from dfs.volume import effects as fx
-from dfs.volume import extents, holes, items
+from dfs.volume import extents, holes, items, tree
 from dfs.volume.items import DIR, REG, Inode
-from dfs.volume.localtxn import LocalTxn
 from dfs.volume.predecessor import KeyRangeIndex, last_before
 from dfs.volume.view import Txn
 
@@ -22,7 +22,8 @@ INLINE_SHARE = 8
 MAX_CHUNK_ITEM = 128  # bytes; a longer extent item must be inline
 NEAR = 16 << 20  # extents up to so many bytes apart are looked up together
 MAX_COUNTED = 1000  # extents that a truncation reads to count the data that it removes
-STEP = 256  # extents (of up to 16 KiB each) that a copy or hole punch handles per transaction
+STEP = 256  # extents (of up to 16 KiB each) that a copy, punch or seek handles per transaction
+REACH = 512 << 20  # bytes around scattered writes whose extents one transaction looks up
 
 
 class FileContents:
@@ -48,7 +49,10 @@ class FileContents:
         all_inline = None not in [e.data for e in new]
         fragmented, gaps = False, holes.known(inode.flags, inode.dataver)
         data = 0 if gaps else extents.beyond(new, inode.size)
-        for run in nearby_runs(new) if len(new) > 1 else [new]:
+        runs = list(nearby_runs(new)) if len(new) > 1 else [new]
+        if len(runs) > 1 and inode.dataver:
+            _require_leaves(txn, ino, runs)
+        for run in runs:
             start, end = run[0].offset, run[-1].end
             if not inode.dataver:  # the file is empty, and a concurrent first write conflicts
                 txn.reads(items.group(ino, items.EXTENT))
@@ -190,9 +194,18 @@ class FileContents:
 
 
 def _punch(txn: Txn, ino: int, old: Sequence[extents.Extent], start: int, end: int) -> None:
-    if old and isinstance(txn, LocalTxn):  # Reintegration recognises a new hole by its range.
+    # Reintegration recognises a new hole by its range, and scans and checkpoints jump over it.
+    if old:
         txn.delete_range(items.extent_key(ino, start), items.extent_key(ino, end))
-    txn.extend(extents.plan_punch(ino, old, start, end))
+        across = [e for e in old if e.offset < start or e.end > end]
+        txn.extend(extents.plan_punch(ino, across, start, end))
+
+
+def _require_leaves(txn: Txn, ino: int, runs: Sequence[Sequence[extents.Extent]]) -> None:
+    """Raise one `Missing` for all runs, so that the operation does not start again for each."""
+    keys = [key for run in runs for key in extents.bounds(ino, run[0].offset, run[-1].end + 1)]
+    if absent := tree.missing(txn.view.nodes.get, txn.view.root, keys):
+        raise tree.Missing(*absent)
 
 
 def _regular(txn: Txn, ino: int) -> Inode:
@@ -229,19 +242,19 @@ def find_data(txn: Txn, ino: int, start: int) -> int:
     raise fs_error(errno.ENXIO)
 
 
-def find_hole(txn: Txn, ino: int, start: int) -> int:
-    """Return the first offset from `start` on that is in a hole, or the end of the file."""
+def find_hole(txn: Txn, ino: int, start: int, limit: int | None = None) -> int:
+    """Return the first offset from `start` on that is in a hole, or the end of the file.
+
+    The search also stops after `limit` extents. Only a result of `start` then proves a hole.
+    """
     size = get_inode(txn, ino).size
     if start >= size:
         raise fs_error(errno.ENXIO)
-    at = start
-    while at < size:
-        for extent in overlapping(scan_extents(txn, ino, at, at + NEAR), at, at + NEAR):
-            if extent.offset > at:
-                return at
-            at = extent.end
-        if not overlapping(find_extents(txn, ino, at, at + 1), at, at + 1):
+    at, end = start, size if limit is None else min(size, start + limit * items.MAX_EXTENT)
+    for extent in find_extents(txn, ino, start, end, limit):
+        if extent.offset > at:
             break
+        at = max(at, extent.end)
     return min(at, size)
 
 
@@ -251,7 +264,7 @@ def scan_extents(txn: Txn, ino: int, start: int, end: int) -> list[extents.Exten
 
 
 def chunks_of(txn: Txn, ino: int) -> list[bytes]:
-    """Return the IDs of a file's chunks, in the order of their first use."""
+    """COMPAT(0.3): the IDs of a small file's chunks, in the order of their first use."""
     found = (items.decode_extent(value) for _, value in txn.scan(items.group(ino, items.EXTENT)))
     return list(dict.fromkeys(extent[2] for extent in found if extent[1]))
 
@@ -362,6 +375,20 @@ def nearby_runs(new: Sequence[extents.Extent]) -> Iterator[list[extents.Extent]]
         run.append(extent)
     if run:
         yield run
+
+
+def within_reach(segments: Sequence[DirtySegment]) -> int:
+    """Return how many of the sorted segments one transaction may write.
+
+    The tree nodes around all of them must fit into the cache together.
+    """
+    left = REACH
+    if segments[-1].start - segments[0].start > left:
+        for count, (before, after) in enumerate(pairwise(segments), 1):
+            gap = after.start - before.end
+            if (left := left - (gap if gap <= NEAR else items.MAX_EXTENT)) < 0:
+                return count
+    return len(segments)
 
 
 def merge_inline(old: Sequence[extents.Extent], new: list[extents.Extent]) -> list[extents.Extent]:
