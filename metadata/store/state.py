@@ -206,10 +206,15 @@ class StoreState:
     def on_damage(self, run: SortedRun, table: SSTable, block: int | None, error: Corrupt) -> None:
         """Mark the keys of a bad block as lost. A block of None means the whole table."""
         meta = table.meta
-        first, last = (meta.first, meta.last + b"\0") if block is None else table.range_of(block)
+        first, last = meta.first, meta.last + b"\0"
+        if block is not None:
+            try:
+                first, last = table.range_of(block)
+            except Corrupt as e:  # without its index, the whole table is lost
+                self.note(str(e))
         lost = first, last, meta.name
         suspected = self.damaged.setdefault(meta.name, [])
-        if lost not in run.lost:
+        if first < last and lost not in run.lost:  # a merge may have passed the block already
             run.lost = (*run.lost, lost)
             suspected.append(lost)
             self.notify_losses([lost])
