@@ -138,6 +138,7 @@ class _Content:
         self._fs = fs
         self._ino = attr.ino
         self._dataver = attr.dataver
+        self._data = range(0)  # found last; a comparison asks again at each hole of the other file
         self.handle = handle
         self.size = attr.size
 
@@ -150,13 +151,14 @@ class _Content:
             return offset, self.size
         try:
             start = await self._fs.find_data(self.handle, offset)
-            end = await self._fs.find_hole(self.handle, start)
+            if start not in self._data:
+                self._data = range(start, await self._fs.find_hole(self.handle, start))
         except FsError as e:
             if e.errno != errno.ENXIO:
                 raise
             only_holes = (await self._fs.getattr(self._ino)).size >= self.size
             return self.size if only_holes else offset, self.size
-        return min(start, self.size), min(end, self.size)
+        return min(start, self.size), min(self._data.stop, self.size)
 
     async def read(self, offset: int, length: int) -> Buffer:
         return await self._fs.read(self.handle, offset, length)

@@ -9,6 +9,8 @@ import pytest
 import trio
 
 from dfs.client.data import contents
+from dfs.client.locations import first_chunks
+from dfs.client.transfer.remote import _Content
 from dfs.errors import FsError
 from dfs.metadata.leader.checkpoint import build_tree
 from dfs.volume import entries, extents, items, tree
@@ -67,6 +69,21 @@ async def test_seeking_a_hole_needs_no_room_for_the_whole_file():
         assert await fs.find_hole(handle, 5) == SIZE
         await fs.clear(handle, 600 * MAX_EXTENT + 1, 600 * MAX_EXTENT + 2)
         assert await fs.find_hole(handle, 5) == 600 * MAX_EXTENT + 1
+
+
+async def test_a_comparison_with_a_sparse_file_seeks_through_a_dense_one_once():
+    async with large_file() as (leader, fs, handle):
+        leader.blobs.stored.left = 2 * len(planted()[1])
+        content = _Content(fs, await fs.getattr(INO), handle)
+        for at in range(5):
+            assert await content.next_data(at) == (at, SIZE)
+
+
+async def test_the_search_for_a_few_chunks_stops_when_it_has_them():
+    async with large_file() as (leader, fs, _):
+        assert await first_chunks(fs.session, INO, 2) == [b"c" * 32]
+        leader.blobs.stored.left = 50
+        assert await first_chunks(fs.session, INO, 1) == [b"c" * 32]
 
 
 @pytest.mark.parametrize("size", [3, 9, SIZE // 20 + 1])
