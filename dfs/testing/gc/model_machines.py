@@ -71,10 +71,16 @@ class BlobRows(Rows):
     """The part of a metadata node's store that `BlobService` uses."""
 
     def scan(
-        self, prefix: bytes, after: bytes = b"", limit: int = 1000, *, skip_lost: bool = False
+        self,
+        prefix: bytes,
+        after: bytes = b"",
+        limit: int = 1000,
+        *,
+        skip_lost: bool = False,
+        **bounds: Any,
     ) -> list[tuple[bytes, bytes]]:
         del skip_lost
-        return super().scan(prefix, after, limit)
+        return super().scan(prefix, after, limit, **bounds)
 
     async def batch(self, ops: Sequence[Op], *, sync: bool = True, essential: bool = False) -> None:
         del sync, essential
