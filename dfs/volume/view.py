@@ -65,6 +65,10 @@ class View:
         other._overlay.absorb(self._overlay)
         return other
 
+    def copy_changes(self) -> Overlay:
+        """Return a copy of the changes since the tree."""
+        return self.copy()._overlay
+
     # ----------------------------------------------------------------------- following
 
     def apply_entry(self, seq: int, entry: Buffer) -> list[bytes]:
