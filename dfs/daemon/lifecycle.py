@@ -33,7 +33,7 @@ from dfs.cluster.disks import misplacement
 from dfs.cluster.eras import era_of
 from dfs.cluster.map import CHUNK, METADATA, ClusterMap
 from dfs.daemon import trends
-from dfs.daemon.arguments import metrics_address, parse_arguments
+from dfs.daemon.arguments import metrics_address, parse_arguments, service_options
 from dfs.daemon.datadir import (
     MARKER,
     PROGRAMS,
@@ -157,7 +157,7 @@ def _run(role: str, make: MakeService, args: argparse.Namespace) -> None:
         timeslice.set_timeslice(timeslice.SHORT)
         service = _Daemon(
             role,
-            make,
+            partial(make, **service_options(args)),
             marker.number,
             address,
             args.insecure_listen_any,

@@ -176,3 +176,38 @@ async def test_timers_of_a_volume_without_new_entries_still_fire(monkeypatch, ev
         assert core.sessions
         await trio.sleep(20)
         assert not core.sessions
+
+
+async def test_large_checkpoints_of_one_node_take_turns(monkeypatch):
+    monkeypatch.setattr(checkpointer, "CHECKPOINT_AGE", 2.0)
+    monkeypatch.setattr(checkpointer, "LARGE_BYTES", 0)
+    read, reading, counts = checkpointer.Checkpointer._next_entries, set(), []
+
+    async def slowly(self, core):
+        reading.add(self)
+        counts.append(len(reading))
+        await trio.sleep(2)
+        reading.remove(self)
+        return await read(self, core)
+
+    monkeypatch.setattr(checkpointer.Checkpointer, "_next_entries", slowly)
+    async with routing.cluster() as c:
+        replicas = []
+        for volume in VOLUMES[:5]:
+            await c.create(volume)
+            await trio.sleep(0.1)
+            replicas.append(c.nodes[1].node.homes.find(volume))
+            await replicas[-1].take_over()
+        await trio.sleep(15)
+        assert all(replica.term.core.covered for replica in replicas)
+        assert max(counts) == checkpointer.TURNS
+
+
+async def test_node_reports_the_index_memory_that_its_store_needs(monkeypatch):
+    monkeypatch.setattr("dfs.metadata.store.table.SSTable.memory_needed", lambda *_: 103 << 20)
+    async with routing.cluster() as c:
+        node = c.nodes[1].node
+        await node.store.batch([(b"key", b"value")])
+        await node.store.flush()
+        limits = node._limits(node.store.statistics())
+        assert ("MiB of index memory (option index-memory)", 103, 128) in limits
