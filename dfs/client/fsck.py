@@ -273,9 +273,7 @@ class _FsckJob:
         )
         if saved is not None and not self.repair:
             report = Report(self.info.name, saved.seq)
-            checker = VolumeChecker(self.info.params["salt"], Scratch(), LISTED)
-            checker.read(saved.outcome.content)
-            await run_steps(checker.finish())
+            checker = saved.checker
             _add_findings(report, checker.found)
             report.planned = saved.outcome.done
             _add_salvage(report, saved, repair=False)

@@ -33,6 +33,46 @@ def build(
     return root, nodes
 
 
+class TreeWriter:
+    """Builds the same tree as `build` from a stream of items, holding one node of each level."""
+
+    def __init__(
+        self, salt: bytes, emit: Callable[[bytes, bytes], None], target: int = TARGET
+    ) -> None:
+        """`emit` gets the ID and the bytes of each node."""
+        self._salt = salt
+        self._emit = emit
+        self._target = target
+        self._levels: list[tuple[Cut, list[bytes], list[bytes]]] = []
+
+    def extend(self, items: Iterable[tuple[bytes, bytes]], level: int = 0) -> None:
+        """Add the next items, whose keys must ascend strictly."""
+        for key, value in items:
+            if level == len(self._levels):
+                self._levels.append((cutter(self._salt, level, self._target), [], []))
+            cut, keys, values = self._levels[level]
+            if keys and cut(keys[-1], len(values[-1])):  # Only a second node needs a level above.
+                self.extend([self._close(level)], level + 1)
+            keys.append(key)
+            values.append(value)
+
+    def finish(self) -> bytes:
+        """Emit the remaining nodes, and return the root."""
+        level = 0
+        while level + 1 < len(self._levels):
+            self.extend([self._close(level)], level + 1)
+            level += 1
+        return self._close(level)[1] if self._levels else b""
+
+    def _close(self, level: int) -> tuple[bytes, bytes]:
+        _, keys, values = self._levels[level]
+        last, data = keys[-1], encode(level, keys, values)
+        self._emit(name := node_id(data), data)
+        keys.clear()
+        values.clear()
+        return last, name
+
+
 def _grow(
     items: Sequence[tuple[bytes, bytes]], level: int, salt: bytes, target: int, nodes: Nodes
 ) -> tuple[bytes, int]:
