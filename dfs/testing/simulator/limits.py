@@ -63,6 +63,7 @@ LIMITS = {
     "volume.nodecache:NodeCache.budget": (256 * KIB, 1024 * KIB),
     # Windows and backlogs
     "client.chunks.client:KEEP": (16 * KIB, 256 * KIB),
+    "client.data.compaction:MAX_SCHEDULED": (1, 2),
     "client.data.dirty:MAX_DIRTY": (256 * KIB, 1024 * KIB),
     "client.data.orphans:MAX_TRACKED": (4, 32),
     "client.session.write_lease:MAX_PENDING": (2 * KIB, 64 * KIB),
@@ -77,9 +78,13 @@ LIMITS = {
     "chunkserver.handover:BATCH": (1, 8),
     "chunkserver.peers:PAGE": (1, 8),
     "client.data.contents:FRAGMENTED": (2, 8),
+    "client.data.contents:REACH": (KIB, 64 * KIB),
     "client.data.contents:STEP": (2, 8),
     "client.data.orphans:BATCH": (1, 4),
     "client.data.recopy:BATCH": (1, 4),
+    "client.data.spill:MAX_SHARED": (64, 8 * KIB),
+    "client.data.spill:MIN_PAGE": (1, 16),
+    "client.data.spill:MIN_RUN": (16, 4 * KIB),
     "client.data.writeback:PARALLEL": (1, 4),
     "client.geo.merge.applier:BATCH": (2, 8),
     "client.geo.trees:PAGE": (2, 16),
@@ -103,6 +108,7 @@ LIMITS = {
     "system.scratch:IN_MEMORY": (2, 32),
     "system.scratch:PAGE": (1, 8),
     "volume.extents:MANY": (1, 4),
+    "volume.overlay:FEW_UNSORTED": (1, 4),
     "volume.slices:SLICE": (64, 128),
 }
 
