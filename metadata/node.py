@@ -43,6 +43,7 @@ from dfs.metadata.metrics import measure
 from dfs.metadata.presence import MetadataPresence
 from dfs.metadata.readiness import MetadataReadiness
 from dfs.metadata.recode_host import RecodeHost
+from dfs.metadata.space_survey import SpaceSurvey
 from dfs.metadata.store.engine import DEFAULTS, Store
 from dfs.metadata.store.options import LsmOptions
 from dfs.metadata.sync.discard import Discard
@@ -61,7 +62,7 @@ from dfs.version import VERSION
 
 # Served before a majority has recorded this start, because the other nodes may still have to join.
 EARLY = (
-    "ping", "map.get", "node.status", "node.space", "node.boot", "node.lineage",
+    "ping", "map.get", "node.status", "node.space", "node.survey", "node.boot", "node.lineage",
     "auth.authority", "auth.invite", "auth.join",
 )  # fmt: skip
 LEAST_RESERVE = 8 << 20  # bytes
@@ -182,6 +183,7 @@ class MetadataNode:
             "map.get": self._map_get,
             "node.status": self._status,
             "node.space": self._space,
+            "node.survey": SpaceSurvey(env.rpc, self._get_map).on_space,
             "node.lsm": self._lsm,
             **worker_handlers(lambda: self.workers),
             **credential_rollout.handlers(env.disk, env.rpc),
@@ -399,7 +401,7 @@ class MetadataNode:
         return False
 
     def _space_fields(self) -> dict[str, Any]:
-        """The fields of `node.space`. Every mount polls them, so none may visit all volumes."""
+        """The fields of `node.space`. They are polled often, so none may visit all volumes."""
         total, free = self._env.disk.usage()
         return {
             "disk_total": total,

@@ -19,6 +19,7 @@ from dfs.testing.clusters.whole_cluster import make_whole_cluster
 from dfs.testing.simulator.network import SimNetwork
 from tests.unit.metadata.leader import routed_cluster as routing
 
+SPACE_METHODS = ("node.survey", "node.space", "node.status")
 VOLUMES = [bytes([n]) * 16 for n in range(1, 9)]
 
 
@@ -61,8 +62,10 @@ async def test_the_replies_to_an_idle_mount_do_not_grow_with_the_number_of_volum
         assert 0 < many["node.space"] < 256
 
 
-@pytest.mark.parametrize("unknown", [(), ("node.space",)], ids=["current", "older"])
-async def test_daemons_of_both_releases_report_their_free_space(unknown):
+@pytest.mark.parametrize(
+    "unknown", [SPACE_METHODS[:n] for n in range(3)], ids=["current", "0.3", "0.2"]
+)
+async def test_daemons_of_all_releases_report_their_free_space(unknown):
     async with make_whole_cluster(Random(2)) as world, trio.open_nursery() as nursery:
         cluster = world.connect("mount")
         sizes, watch = record_replies(cluster, unknown=unknown), ClusterWatch(cluster)
@@ -71,7 +74,7 @@ async def test_daemons_of_both_releases_report_their_free_space(unknown):
         nursery.cancel_scope.cancel()
         rooms = [node.status()["disk_room"] for node in world.nodes("chunk")]
         assert watch.capacity()[1] == sum(rooms) // 3 > 0
-        assert set(sizes) == {"node.status" if unknown else "node.space"}
+        assert set(sizes) == {SPACE_METHODS[len(unknown)]}
 
 
 @pytest.fixture

@@ -1,16 +1,15 @@
 """Fast, small substitutes for the clocks, disks and stores of `scenario_sweep`."""
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar, cast
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
-from dfs.base.hashing import PARTITIONS, partition_of
-from dfs.chunkserver.index import SUMMARY, ChunkEntry, ChunkIndex
+from dfs.chunkserver.index import ChunkIndex
 from dfs.testing.gc.fast_loop import Loop
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.sync.model_nodes import Op, Rows
 
 T = TypeVar("T")
+SmallIndex = ChunkIndex
 EPOCH = 1_800_000_000 * 10**9  # ns of wall time when a run begins
 
 
@@ -40,31 +39,6 @@ class QuickDisk(SimDisk):
     async def sync(self, fdatasync: Callable[[], None], *, turn: bool = True) -> None:
         del turn
         fdatasync()
-
-
-class _Parts(defaultdict[int, dict[bytes, ChunkEntry]]):
-    """The partitions of an index, most of which are empty."""
-
-    def __init__(self) -> None:
-        super().__init__(dict)
-
-
-class SmallIndex(ChunkIndex):
-    """A chunk index that is cheap to create while it has few chunks."""
-
-    def __init__(self) -> None:
-        self._parts = cast("Any", _Parts())
-        self._summaries = {0: bytearray(SUMMARY.size * PARTITIONS)}
-        self._count = self._bytes = 0
-
-    def after(self, chunk_id: bytes, limit: int, last: int = 0) -> list[tuple[bytes, ChunkEntry]]:
-        del last
-        found = [i for i in self if i > chunk_id][:limit]
-        return [(i, self._parts[partition_of(i)][i]) for i in found]
-
-    def __iter__(self) -> Iterator[bytes]:
-        parts = cast("Any", self._parts)
-        return iter(sorted([i for part in parts.values() for i in part]))
 
 
 class BlobRows(Rows):
