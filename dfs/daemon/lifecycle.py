@@ -53,6 +53,7 @@ from dfs.daemon.metrics import (
     measure_rpc,
     metrics_handler,
 )
+from dfs.daemon.resources import ProcessResources
 from dfs.disk.real import RealDisk
 from dfs.disk.reserving import ReservingDisk
 from dfs.env import Disk, Env
@@ -299,6 +300,7 @@ class _Daemon:
         service: DaemonService,
     ) -> None:
         service.health.exit_reason = read_exit_reason(disk, env.clock)
+        service.health.resources = ProcessResources().measure
         if self.misplaced:
             log.warning("%s", self.misplaced)
             service.health.warnings.append(("DISK_MISPLACED", self.misplaced))
