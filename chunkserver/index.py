@@ -31,6 +31,7 @@ _CLASS_AT = 23  # The rest of an ID has the mark of its class, if any. Each mark
 _ONE_CHUNK = 1 << 160  # A running sum holds the count above the sum of the IDs.
 _ITERATION_PAGE = 1000  # chunks
 _MASK = (1 << 128) - 1
+_number = int.from_bytes  # Looking up a class method costs as much as this call.
 
 
 class ChunkEntry(NamedTuple):
@@ -74,7 +75,7 @@ class ChunkIndex:
     def put(self, chunk_id: bytes, entry: tuple[int, int, int, int, int, int]) -> ChunkEntry | None:
         """Store a `ChunkEntry` or its fields, and return the entry that it replaces."""
         # A start calls this for every chunk, so it avoids further calls.
-        head = int.from_bytes(chunk_id[:16])
+        head = _number(chunk_id[:16])
         p = head >> (128 - PARTITION_BITS)
         part = self._parts.get(p)
         if part is None:
@@ -101,7 +102,7 @@ class ChunkIndex:
         self._bytes -= old.stored
         self._count -= 1
         sums = self._sums[redundancy_of(chunk_id)]
-        sums[p] -= _ONE_CHUNK + int.from_bytes(chunk_id[:16])
+        sums[p] -= _ONE_CHUNK + _number(chunk_id[:16])
         if not sums[p]:
             del sums[p]
         return old

@@ -55,7 +55,8 @@ class SegmentLedger:
         kind, offset, chunk_id, size, extra, stamp = record
         usage = self.segments[number]
         if kind == PUT:  # A start spends its time here, so a new chunk costs only one search.
-            self.dead.pop(chunk_id, None)
+            if self.dead:
+                self.dead.pop(chunk_id, None)
             if self.quarantined_stamps:
                 stamp = max(stamp, self.quarantined_stamps.pop(chunk_id, 0))
             payload = offset + RECORD_HEADER

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 KEY_SIZE = 32  # bytes at the start of each row
 ROW_SIZE = 60
-BLOCK_ROWS = 64  # at which a block is split
+BLOCK_ROWS = 96  # at which a block is split
 
 _TAG = 15  # its position in a key; neighbours share the first bytes, and fragments the last
 _SPLITTERS = [struct.Struct(f"{ROW_SIZE}s" * rows) for rows in range(BLOCK_ROWS + 1)]
@@ -24,7 +24,7 @@ class SortedRows:
 
     def __init__(self) -> None:
         self._blocks = [bytearray()]
-        self._tags = [b""]
+        self._tags = [bytearray()]
         self._bounds: list[bytes] = []  # the smallest possible key of each block but the first
 
     def get(self, key: bytes) -> bytes:
@@ -41,7 +41,7 @@ class SortedRows:
             old, block[at : at + ROW_SIZE] = block[at : at + ROW_SIZE], row
             return bytes(old)
         block += row
-        self._tags[number] = tags = tags + key[_TAG : _TAG + 1]
+        tags.append(key[_TAG])
         if len(tags) >= BLOCK_ROWS:
             rows = _sorted(block)
             half = len(rows) // 2
@@ -81,7 +81,7 @@ class SortedRows:
 
     def _replace(self, first: int, count: int, *blocks: bytes) -> None:
         self._blocks[first : first + count] = map(bytearray, blocks)
-        self._tags[first : first + count] = [block[_TAG::ROW_SIZE] for block in blocks]
+        self._tags[first : first + count] = [bytearray(block[_TAG::ROW_SIZE]) for block in blocks]
 
 
 def _sorted(block: bytearray) -> list[bytes]:
