@@ -52,6 +52,7 @@ LIMITS = {
     "metadata.store.options:LsmOptions.fanout": (2, 3),
     "metadata.store.options:LsmOptions.max_frozen": (1, 2),
     # Caches
+    "chunkserver.open_segments:MAX_OPEN": (1, 4),
     "client.data.cache:ChunkCache.budget": (64 * KIB, 1024 * KIB),
     "client.data.reader:MAX_CACHED": (1, 8),
     "client.posix.namespace:COOKIES": (1, 8),
@@ -77,6 +78,9 @@ LIMITS = {
     "chunkserver.compaction:BATCH": (KIB, 64 * KIB),
     "chunkserver.handover:BATCH": (1, 8),
     "chunkserver.peers:PAGE": (1, 8),
+    "chunkserver.recovery:STEP": (1, 4),
+    "chunkserver.sorted_rows:BLOCK_ROWS": (2, 4),
+    "chunkserver.stripe_catchup:SURVEY_STRIPES": (1, 2),
     "client.data.contents:FRAGMENTED": (2, 8),
     "client.data.contents:REACH": (KIB, 64 * KIB),
     "client.data.contents:STEP": (2, 8),
