@@ -30,7 +30,7 @@ Key = TypeVar("Key", int, bytes)
 CACHE_KIB = 4096
 IN_MEMORY = 16384  # elements that a collection holds before it writes them to the database
 PAGE = 128  # elements that a collection reads at a time
-FAN_IN = 128  # sorted runs that are merged at a time
+FAN_IN = 256  # sorted runs of one length that are merged into a longer one
 NONCE_SIZE = 12
 
 
@@ -140,12 +140,15 @@ class ScratchSorter(Generic[T]):
     """Collects comparable values, and yields them in order. They are sealed on disk.
 
     It is an external merge sort, which costs much less for each value than a table with an index.
+    The merging is spread over the calls of `add`, so that no call blocks for long.
     """
 
     def __init__(self, scratch: Scratch) -> None:
         self._scratch = scratch
         self._recent: list[Any] = []
-        self._runs: list[range] = []  # of page numbers
+        self._runs: dict[int, list[range]] = {0: []}  # of page numbers, by level
+        # The unfinished merge of each level: the new run, its unwritten pages, and their values.
+        self._merges: dict[int, tuple[range, Iterator[int], Iterator[T]]] = {}
         self._pages = self._written = 0
 
     @cached_property
@@ -160,30 +163,51 @@ class ScratchSorter(Generic[T]):
         self._recent.append(value)
         if len(self._recent) >= IN_MEMORY:
             self._recent.sort()
-            self._write(iter(self._recent))
+            run, values = self._reserve(-(-len(self._recent) // PAGE)), iter(self._recent)
+            for number in run:
+                self._write(number, values)
+            self._runs[0].append(run)
             self._written += len(self._recent)
             self._recent = []
+            for level in range(len(self._runs)):
+                self._merge_some(level, 2 * len(run))  # faster than the level grows
 
     def __iter__(self) -> Iterator[T]:
-        while len(self._runs) > FAN_IN:
-            count = min(FAN_IN, len(self._runs) - FAN_IN + 1)
-            runs, self._runs = self._runs[:count], self._runs[count:]
-            self._write(iter(heapq.merge(*map(self._read, runs))))
-            self._scratch.execute(f"DELETE FROM {self._table} WHERE number < ?", runs[-1].stop)
         self._recent.sort()
-        return iter(heapq.merge(*map(self._read, self._runs), self._recent))
+        return self._merged(itertools.chain(*self._runs.values()), self._recent)
 
-    def _write(self, values: Iterator[T]) -> None:
-        first, sql = self._pages, f"INSERT INTO {self._table} VALUES (?, ?)"
-        while page := list(itertools.islice(values, PAGE)):
-            self._scratch.execute(sql, self._pages, self._scratch.seal(page))
-            self._pages += 1
-        self._runs.append(range(first, self._pages))
+    def _merge_some(self, level: int, pages: int) -> None:
+        runs = self._runs[level][:FAN_IN]
+        if len(runs) < FAN_IN:
+            return
+        if level not in self._merges:
+            target = self._reserve(sum(map(len, runs)))
+            self._merges[level] = target, iter(target), self._merged(runs, [])
+        target, numbers, values = self._merges[level]
+        for number in itertools.islice(numbers, pages):
+            self._write(number, values)
+            if number == target[-1]:
+                del self._merges[level], self._runs[level][:FAN_IN]
+                self._runs.setdefault(level + 1, []).append(target)
+                sql = f"DELETE FROM {self._table} WHERE number BETWEEN ? AND ?"
+                self._scratch.execute_many(sql, ((run[0], run[-1]) for run in runs))
 
-    def _read(self, run: range) -> Iterator[Any]:
-        sql = f"SELECT page FROM {self._table} WHERE number = ?"
-        for number in run:
-            yield from self._scratch.unseal(self._scratch.row(sql, number)[0])
+    def _reserve(self, pages: int) -> range:
+        self._pages += pages
+        return range(self._pages - pages, self._pages)
+
+    def _write(self, number: int, values: Iterator[T]) -> None:
+        page = self._scratch.seal(list(itertools.islice(values, PAGE)))
+        self._scratch.execute(f"INSERT INTO {self._table} VALUES (?, ?)", number, page)
+
+    def _merged(self, runs: Iterable[range], more: list[Any]) -> Iterator[T]:
+        return iter(heapq.merge(*(_read_run(self._scratch, self._table, r) for r in runs), more))
+
+
+def _read_run(scratch: Scratch, table: str, run: range) -> Iterator[Any]:
+    sql = f"SELECT page FROM {table} WHERE number = ?"
+    for number in run:
+        yield from scratch.unseal(scratch.row(sql, number)[0])
 
 
 class ScratchMap(Generic[Key, T]):

@@ -74,3 +74,14 @@ def test_a_full_disk_is_explained(scratch):
     scratch.execute("PRAGMA max_page_count = 4")
     with pytest.raises(DiskFull, match=r"temporary data in /.*set TMPDIR"):
         ScratchSet(scratch).update(range(10_000))
+
+
+def test_no_call_of_a_sorter_handles_many_pages(scratch, monkeypatch):
+    sorter, calls, unseal = ScratchSorter(scratch), [], scratch.unseal
+    monkeypatch.setattr(scratch, "unseal", lambda page: calls.append(page) or unseal(page))
+    for value in range(2000):  # about 850 pages
+        sorter.add(-value)
+        assert len(calls) < 60
+        calls.clear()
+    assert next(iter(sorter)) == -1999
+    assert len(calls) < 30
