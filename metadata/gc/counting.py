@@ -13,7 +13,7 @@ The work can stop after any step, because the nodes that remain to be read are i
 """
 
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 
 from dfs.errors import Corrupt, DfsError, NoQuorum, NotFound
 from dfs.metadata.gc.budget import PhaseBudget
@@ -60,8 +60,11 @@ class RootCounter:
         self._counts.drop_root(root)
         self._unref(root, family, {root: 1})
 
-    async def count(self, budget: PhaseBudget) -> bool:
-        """Count the added trees, and return whether only those in `unreadable` remain."""
+    async def count(self, budget: PhaseBudget, obsolete: Container[bytes] = ()) -> bool:
+        """Count the added trees, and return whether only those in `unreadable` remain.
+
+        Raises `NoQuorum`, except for the `obsolete` roots, for the reason that `release` gives.
+        """
         counts = self._counts
         for root, family in counts.queued_roots(COUNT).items():
             while root not in self.unreadable and (names := counts.queued(COUNT, root, AT_ONCE)):
@@ -71,6 +74,10 @@ class RootCounter:
                     children, found = await self._read_children(root, names)
                 except Unreadable as e:
                     self.unreadable[root] = e
+                except NoQuorum as e:
+                    if root not in obsolete:
+                        raise
+                    self.unreadable[root] = _unreadable(root, e)
                 else:
                     counts.dequeue(COUNT, names)
                     counts.ref_chunks(found, family)

@@ -59,7 +59,7 @@ MAX_SCALE = 32  # times the usual time limits, while trees change faster than th
 
 # Notes
 USERS = "volumes that users may write"
-SCALE = "scale of the time limits"  # 0 after a cycle that finished its work
+SCALE = "scale of the time limits"  # 0 acts as 1, so a single overrun changes no limit
 BEHIND = "garbage is left over"  # by the last cycle, for lack of time
 
 # Values of `GcReport.unfinished`
@@ -173,7 +173,7 @@ class GcCycle:
         behind = not {COUNTING, RELEASING, DELETING}.isdisjoint(report.unfinished)
         self._counts.put_note(BEHIND, behind)
         if not behind:
-            self._counts.put_note(SCALE, 0)
+            self._counts.put_note(SCALE, self._counts.note(SCALE) // 2)
         stays = {head: roots.named.get(head, b"") for head, _ in roots.heads.values()} | listed
         report.reclaimable = await reclaimable.reclaimable(self._cluster, self._counts, stays)
         report.totals = self._counts.totals()
@@ -443,7 +443,8 @@ class GcCycle:
         Deletion needs a cycle that counts all its new roots, so repeated failures raise the limit.
         """
         counts, budget = self._counts, self._budget()
-        if not await tally.count(budget):
+        obsolete = counts.queued_roots(table.COUNT).keys() - roots.named.keys()
+        if not await tally.count(budget, obsolete):
             return False
         for root in sorted(roots.named.keys() - counts.roots().keys()):
             tally.add_root(root, roots.named[root])

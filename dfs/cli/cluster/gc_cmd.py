@@ -111,6 +111,7 @@ def _lines(found: dict[str, Any]) -> list[str]:
             lines.append(
                 "a disk is filling up: restore points are being expired early to free space"
             )
+        lines += [f"ongoing   {work}" for work in last.get("unfinished", ())]
         lines += [f"held up   {why}" for why in last["held_up"]]
         lines += [f"closed    {why}" for why in last.get("closed", ())]
     if found["next_in"] is not None and not found["paused"]:

@@ -341,6 +341,7 @@ class SweepCluster:
             await self._pull(server)
         for server in self.chunkservers:
             node = server.chunks
+            server.hand_over._unavailable.clear()  # as at the start of each of its passes
             parts = {partition_of(i) for i in server.names() if self._foreign(server, i)}
             for partition in sorted(parts) if server.up else ():
                 if server.number not in self.map.old_replicas(CHUNK, partition):

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dfs.errors import NotFound
+from dfs.errors import NoQuorum, NotFound
 from dfs.metadata.gc import budget, counting, cycle, quotas, sizes
 from dfs.metadata.gc.budget import PhaseBudget
 from dfs.metadata.gc.counting import RootCounter, references
@@ -31,6 +31,8 @@ def steps(number):
 class Forest:
     """Trees that share most of their nodes."""
 
+    error = NotFound
+
     def __init__(self, random):
         self.blobs, self.reach, self.hidden, content = {}, {}, set(), {}
         for changes in (200, 3, 3, 10, 3):
@@ -47,7 +49,7 @@ class Forest:
 
     async def fetch(self, names):
         if self.hidden.intersection(names):
-            raise NotFound("lost")
+            raise self.error("lost")
         return {name: self.blobs[name] for name in names}
 
     def objects(self, kind, roots):
@@ -85,12 +87,14 @@ async def test_counts_are_exact_after_any_order_of_partial_counts_and_releases(s
     assert totals["waiting_bytes"] == sum(row.size for row in waiting)
 
 
-async def test_an_unreadable_tree_leaves_nothing_behind_once_it_is_removed():
+@pytest.mark.parametrize("error", [NotFound, NoQuorum])
+async def test_an_unreadable_tree_leaves_nothing_behind_once_it_is_removed(error):
     forest, counts = Forest(Random(1)), RefCounts(":memory:")
     tally, root = RootCounter(counts, forest.fetch), next(iter(forest.reach))
     forest.hidden = {decode(forest.blobs[root]).values[1]}
+    forest.error = error
     tally.add_root(root, SALT)
-    assert await tally.count(steps(999))
+    assert await tally.count(steps(999), obsolete={root})
     assert [*tally.unreadable] == [*counts.queued_roots(COUNT)] == [root]
     tally.remove_root(root, SALT)
     assert await tally.release(steps(999))
@@ -147,6 +151,7 @@ async def test_a_long_count_adds_restore_points_and_neither_deletes_nor_expires_
         assert gc.chunks() == [3, 3, 3]
 
 
+@pytest.mark.full
 async def test_listing_and_deletion_advance_past_garbage_that_is_not_due():
     async with gc_cluster() as gc, gc.world.filesystem(gc.world.connect("c"), "v") as fs:
         for number in range(8):
@@ -157,8 +162,9 @@ async def test_listing_and_deletion_advance_past_garbage_that_is_not_due():
             if number == 8:
                 assert gc.chunks() == [16] * 3
                 await gc.remove(fs, *gc.data)
+            pages = gc.counts.note(cycle.SCALE) or 1
             report = await gc.round()
             unfinished.update(report.unfinished)
-            assert report.deleted + report.young <= 2 * cycle.PAGE
+            assert report.deleted + report.young <= pages * cycle.PAGE
         assert min(unfinished[cycle.LISTING], unfinished[cycle.DELETING]) > 1
         assert (gc.chunks(), report.judged) == ([8] * 3, 0)
