@@ -123,7 +123,8 @@ class SweepWorld:
         self.tasks = [loop.start(writer.run()) for writer in writers]
         self.tasks += [loop.start(self.keep()), loop.start(self.weather())]
         collectors = [loop.start(self.collect(i)) for i in range(random.choice((1, 1, 2)))]
-        while self.rounds < ROUNDS and not self.found:
+        rounds = ROUNDS if budget.MILLISECONDS else 3 * ROUNDS  # Most short cycles only count.
+        while self.rounds < rounds and not self.found:
             await sleep(every)
         for task in (*collectors, *self.tasks):
             task.kill()
