@@ -11,7 +11,7 @@ from dfs.base.codec import Buffer
 from dfs.client.chunks.client import ChunkClient
 from dfs.client.filesystem import FileSystem
 from dfs.client.history.restore import LiveCopy, RestoreProgress
-from dfs.client.paths import list_directory, real_path, resolve
+from dfs.client.paths import real_path, resolve, visit_directory
 from dfs.client.posix import acl
 from dfs.client.posix.attributes import Attr, fs_error
 from dfs.client.posix.namespace import Caller
@@ -21,12 +21,14 @@ from dfs.client.transfer.tree import (
     TEMPORARY,
     FileTree,
     TreeEntry,
+    TreeListing,
     TreeSlot,
     Xattrs,
     source_changed,
     target_exists,
 )
 from dfs.errors import FsError
+from dfs.system.scratch import Scratch
 
 log = logging.getLogger(__name__)
 
@@ -65,10 +67,15 @@ class VolumeTree:
     async def refresh(self, entry: TreeEntry) -> TreeEntry:
         return _entry(entry.path, await self.fs.getattr(entry.ino))
 
-    async def list(self, directory: TreeEntry) -> dict[bytes, TreeEntry]:
-        prefix = os.path.join(directory.path, b"")
-        entries = list_directory(self.fs, directory.ino)
-        return {name: _entry(prefix + name, attr) async for name, attr in entries}
+    async def list(self, directory: TreeEntry) -> TreeListing:
+        prefix, entries = os.path.join(directory.path, b""), TreeListing(Scratch())
+
+        def add(entry: tuple[bytes, Attr]) -> None:
+            name, attr = entry
+            entries.add((name, _entry(prefix + name, attr)))
+
+        await visit_directory(self.fs, directory.ino, directory.size, add)
+        return entries
 
     async def readlink(self, entry: TreeEntry) -> bytes:
         return await self.fs.readlink(entry.ino)
