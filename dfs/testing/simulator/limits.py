@@ -98,6 +98,8 @@ LIMITS = {
     "client.geo.trees:PAGE": (2, 16),
     "client.geo.trees:SPILL_ITEMS": (8, 64),
     "client.history.tree_scan:FETCH": (1, 4),
+    "client.paths:LARGE_DIRECTORY": (1, 8),
+    "client.paths:PAGE": (1, 8),
     "client.session.feed:LOOK_AHEAD": (1, 4),
     "client.session.intents:MAX_INTENT_BYTES": (KIB, 32 * KIB),
     "client.session.submission:MAX_BATCH": (1, 4),
