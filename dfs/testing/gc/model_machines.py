@@ -3,13 +3,11 @@
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from dfs.chunkserver.index import ChunkIndex
 from dfs.testing.gc.fast_loop import Loop
 from dfs.testing.simulator.disk import SimDisk
 from dfs.testing.sync.model_nodes import Op, Rows
 
 T = TypeVar("T")
-SmallIndex = ChunkIndex
 EPOCH = 1_800_000_000 * 10**9  # ns of wall time when a run begins
 
 

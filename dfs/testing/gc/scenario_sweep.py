@@ -22,7 +22,7 @@ from typing import Any
 
 from dfs.base.gc_epochs import gc_cycle_of
 from dfs.base.ids import SYSTEM_VOLUME
-from dfs.chunkserver import ledger, segmentfiles, segments, transfers, writes
+from dfs.chunkserver import segmentfiles, segments, transfers, writes
 from dfs.chunkserver.handlers import ChunkHandlers
 from dfs.chunkserver.records import TOUCH
 from dfs.client import diagnosis, registry, rollback, snapshots, states
@@ -51,7 +51,6 @@ from dfs.testing.gc import fast_loop
 from dfs.testing.gc.fast_loop import Loop, Task, sleep
 from dfs.testing.gc.model_cluster import MAX_LATE_DELAY, SweepCluster, SweepServer, maps
 from dfs.testing.gc.model_leaders import SweepLeaders, SweepSnapshotSession
-from dfs.testing.gc.model_machines import SmallIndex
 from dfs.testing.gc.workload import SALT, SweepProgram, SweepWriter, payloads
 
 NAME = "sweep"
@@ -334,7 +333,6 @@ def play(seed: int, *, mutant: str | None = None) -> SweepWorld:
     Odd seeds use the `_PATIENT` clients, and every fifth seed uses `_SHORT` cycles.
     """
     changes = [
-        (ledger, "ChunkIndex", SmallIndex),
         *_broken(mutant),
         *(_PATIENT if seed % 2 else ()),
         *(_SHORT if seed % 5 == 3 else ()),
