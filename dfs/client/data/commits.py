@@ -24,7 +24,13 @@ from typing import TypeVar
 import trio
 
 from dfs.client.data.compaction import Compactor
-from dfs.client.data.contents import INLINE, FileContents, extents_of, shift_extents, within_reach
+from dfs.client.data.contents import (
+    INLINE,
+    FileContents,
+    ScatteredLookup,
+    extents_of,
+    shift_extents,
+)
 from dfs.client.data.dirty import DirtyFiles
 from dfs.client.data.file_table import FileTable
 from dfs.client.data.openfile import CommitInDoubt, OpenFile, append_offset
@@ -226,7 +232,7 @@ class FileCommitter:
         position: int,
         then: _Then | None,
     ) -> tuple[list[DirtySegment], _Result]:
-        """Commit stored segments, in several transactions if they are too many or too scattered.
+        """Commit stored segments, in several transactions if they are too many for one.
 
         Returns the segments and the result of the last transaction, which the caller finishes. It
         contains all appended data, which must stay in one piece. Only that transaction tells the
@@ -237,9 +243,8 @@ class FileCommitter:
             fixed, appends = len(segments), file.append_start >= 0
             if appends:  # only the segments before the appended data may go ahead
                 fixed = bisect_right(segments, file.append_start, key=attrgetter("end"))
-            most = min(limit, within_reach(segments))
-            last = fixed == 0 or len(segments) <= most
-            part = segments if last else segments[: min(most, fixed)]
+            last = fixed == 0 or len(segments) <= limit
+            part = segments if last else segments[: min(limit, fixed)]
             record = partial(self._dirty.recorder.data_committing, file.ino, position, appends)
             attempt = CommitInDoubt(
                 CommitTrace(record) if last else CommitTrace(), part, last and appends
@@ -284,6 +289,7 @@ class FileCommitter:
         before = [s for s in segments if s.start < start][-1:] if segments[0].start < start else []
         file.commit_count += 1
         scan = not leased or file.commit_count % SCAN_EVERY == 0
+        lookup = ScatteredLookup(ino) if len(new) > 1 else None
 
         def op(txn: Txn) -> _Result:
             if file.buffer is not buffer:  # the transaction may have waited for a new session
@@ -294,7 +300,7 @@ class FileCommitter:
                 file.replaced_path = items.decode_xattr(mark) if mark else b""
             if start >= 0 and (shift := append_offset(inode.size, start, before) - start):
                 placed = shift_extents(new, start, shift)
-            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan)
+            done = self._contents.write(txn, ino, inode, placed, mtime, scan=scan, lookup=lookup)
             if start >= 0 and isinstance(txn, LocalTxn) and self._session.has_write_lease(ino):
                 self._dirty.recorder.append_placing(ino, position)
             return done

@@ -15,6 +15,7 @@ from dfs.errors import FsError
 from dfs.metadata.leader.checkpoint import build_tree
 from dfs.volume import entries, extents, items, tree
 from dfs.volume.items import MAX_EXTENT
+from dfs.volume.view import NodeCache, View
 from tests.unit.client.support import PARAMS, VOLUME, filesystem, new_leader
 
 INO, COUNT, SALT = 77, 20_000, PARAMS["salt"]
@@ -125,7 +126,7 @@ async def test_neither_a_seek_nor_a_checkpoint_reads_removed_extents(how, leased
 
 
 @pytest.mark.parametrize("leased", [False, True])
-async def test_scattered_writes_commit_in_steps_that_fit_the_cache(leased, monkeypatch):
+async def test_scattered_writes_are_one_transaction_however_small_the_cache(leased, monkeypatch):
     monkeypatch.setattr(contents, "REACH", 16 * MAX_EXTENT)
     places = [n * MAX_EXTENT + 5 for n in sorted(Random(1).sample(range(COUNT), 200))]
     async with large_file(leased=leased) as (leader, fs, handle):
@@ -134,8 +135,33 @@ async def test_scattered_writes_commit_in_steps_that_fit_the_cache(leased, monke
         leader.blobs.gets = 0
         await fs.fsync(handle)
         assert leader.blobs.gets < 30
+        assert (await fs.getattr(INO)).dataver == 2
         for at in places:
             found = await fs.session.read(
                 lambda t, at=at: contents.find_extents(t, INO, at, at + 1)
             )
+            assert found[0].end == at
             assert found[-1] == extents.inline(at, b"%20d" % at)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_lookup_that_is_repeated_sees_later_changes_and_trees(seed, monkeypatch):
+    monkeypatch.setattr(contents, "REACH", 100)
+    random, view = Random(seed), View(NodeCache(), b"", 0, SALT)
+
+    def writes():
+        ends = iter(sorted(random.sample(range(1000), 2 * random.randrange(2, 30))))
+        return [extents.inline(at, random.randbytes(next(ends) - at)) for at in ends]
+
+    lookup, new = contents.ScatteredLookup(INO), writes()
+    for seq in range(1, 20):
+        old, txn = extents.decode(view.scan()), view.begin()
+        found, _ = lookup.find(txn, new)
+        assert extents.plan_write(INO, found, new) == extents.plan_write(INO, old, new)
+        assert items.group(INO, items.EXTENT) in txn.groups
+        cut = extents.plan_truncate(INO, old, random.randrange(1000))
+        view.apply_effects(seq, extents.plan_write(INO, old, writes()) if seq % 3 else cut)
+        if not seq % 4:
+            root, nodes = tree.build(view.scan(), SALT, 256)
+            view.nodes.add(nodes)
+            view.rebase(root, seq)
