@@ -101,6 +101,7 @@ class VolumeChecker:
         self._suspects = ScratchSet[int](scratch)
         self._misplaced: set[Link] = set()
         self._lost_found: set[int] = set()
+        self._inode: tuple[int, ...]  # the fields of the inode that is being read, if it exists
         self._begin(items.ADMIN_INO)
 
     def _problem(self, ino: int, invariant: str, text: str) -> None:
@@ -139,7 +140,7 @@ class VolumeChecker:
 
     def _begin(self, ino: int) -> None:
         self._ino = ino
-        self._inode: tuple[int, ...] = ()
+        self._inode = ()
         self._entries = self._subdirs = 0
         self._extent_end = -1
         self._attached = self._has_target = False
