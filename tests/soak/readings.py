@@ -9,11 +9,13 @@ from pathlib import Path
 
 from dfs.metadata.journal.log import SEGMENT_BYTES
 from dfs.metadata.store.options import LsmOptions
+from dfs.metadata.store.state import LOG_SHARE
 from tests.soak.levels import Reading
 from tests.support.plugins.watchdog import family
 from tests.support.waiting import wait_until
 
 STORE = LsmOptions()
+WAL_BYTES = LOG_SHARE * STORE.memtable_bytes
 GONE = (FileNotFoundError, ProcessLookupError)
 
 
@@ -57,7 +59,7 @@ def read_directory(name, top, kept_logs=0):
                 kind = "journal" if path.parent.name == "journals" else path.suffix
                 sizes[kind] += path.lstat().st_blocks * 512
                 files[kind] += 1
-    filling = min(sizes["journal"], SEGMENT_BYTES) + min(sizes[".wal"], 2 * STORE.memtable_bytes)
+    filling = min(sizes["journal"], SEGMENT_BYTES) + min(sizes[".wal"], WAL_BYTES)
     return {
         (name, "disk"): Reading(sizes.total() - filling),
         (name, "files"): Reading(files.total(), files[".log"], kept_logs),

@@ -14,6 +14,8 @@ COLLECTIONS = (dict, list, set, deque)
 # Caches and windows that take longer to fill than a test runs, each with what limits it.
 BOUNDED = {
     "ChunkCache._parts": "the budget in bytes",
+    "ChunkIndex._*": "the number of partitions",
+    "SortedRows*": "the number of partitions, and the stored chunks",
     "ClusterMap._preferences": "the number of partitions",
     "ConflictWindow._*": "its limit, and checkpoints",
     "JournalLog.deleted": "MAX_DELETED",
@@ -42,6 +44,7 @@ BOUNDED = {
     "PagePrefill._known": "MAX_FILES",
     "InodeTable._*": "the budget in bytes",
     "HistoryInode*": "the inodes of snapshots in InodeTable",
+    "State": "HistoryInode",
     "InodeRecords._numbers": "the inodes of snapshots in InodeTable",
     "HandoffLog._index": "SPACE_SIZE; it has a record for each of InodeRecords._numbers",
     "LoadSample": "the longest span of the charts",
