@@ -2,6 +2,7 @@
 
 from collections import Counter
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -168,3 +169,20 @@ async def test_listing_and_deletion_advance_past_garbage_that_is_not_due():
             assert report.deleted + report.young <= pages * cycle.PAGE
         assert min(unfinished[cycle.LISTING], unfinished[cycle.DELETING]) > 1
         assert (gc.chunks(), report.judged) == ([8] * 3, 0)
+
+
+async def test_a_family_is_blocked_for_as_long_as_it_retains_an_unreadable_node(monkeypatch):
+    monkeypatch.setattr(budget, "MILLISECONDS", 1)
+    forest, counts = Forest(Random(1)), RefCounts(":memory:")
+    first, second, *_ = forest.reach
+    forest.hidden = {min(forest.reach[first][NODE] & forest.reach[second][NODE])}
+    cluster = SimpleNamespace(
+        clock=SimpleNamespace(monotonic=lambda: 0.0),
+        blobs=SimpleNamespace(get_many=lambda names, timeout: forest.fetch(names)),
+    )
+    for roots in ({first: SALT}, {second: SALT}, {second: SALT}, {}):
+        one = cycle.GcCycle(cluster, counts)
+        await one._count(cycle.GcRoots(roots, {}))
+        assert one._due(Garbage(CHUNK, b"", 1, SALT, 0, 0)) == (not roots)
+        assert one._due(Garbage(CHUNK, b"", 1, b"another", 0, 0))
+        assert len(one.report.held_up) == len(roots)
