@@ -93,18 +93,15 @@ class MetadataNode:
         ring: int = RING_SIZE,
         hosts_jobs: bool = False,
         index_bytes: int = DEFAULTS.index_bytes,
-        max_files: int = 20_000,
     ) -> None:
         """Nothing is opened before `run`.
 
         `builder` and `collect` override how checkpoints and GC cycles are run. `reserve` limits the
         bytes set aside for work on a full disk. `ring` is the size of a new intent log. Only a node
         that `hosts_jobs` starts the processes for geo-replication, the health log and erasure
-        conversion, and negotiates the format of KV entries. `index_bytes` is that of `LsmOptions`,
-        and `max_files` is the process's limit of open files.
+        conversion, and negotiates the format of KV entries. `index_bytes` is that of `LsmOptions`.
         """
         self._index_bytes = index_bytes
-        self._max_files = max_files
         self._hosts_jobs = hosts_jobs
         self._ring = ring
         self._reserve = reserve
@@ -424,7 +421,6 @@ class MetadataNode:
         return (
             *self.homes.limits(),
             ("MiB of index memory (option index-memory)", needed, budget),
-            ("open files for the store's tables", store["tables"], self._max_files),
             ("tree nodes held for other nodes", len(self.blobs.hints), MAX_HINTS),
         )
 
