@@ -117,7 +117,8 @@ class NameIndexes:
             for key in keys:
                 if index := self._cached.get(key[: items.GROUP_SIZE]):
                     index.changed[key] = None
-                    if len(index.changed) > MAX_CHANGES:
+                    # The budget counts only names, so changes must stay in proportion to them.
+                    if len(index.changed) > min(MAX_CHANGES, SMALL + index.size // NAME_OVERHEAD):
                         del self._cached[key[: items.GROUP_SIZE]]
 
     async def get(self, ino: int) -> NameIndex:

@@ -137,3 +137,15 @@ async def test_an_index_survives_cancellations_and_a_full_disk_and_holds_few_nam
                 index = await bucket._indexes.get(ROOT_INO)
         assert (await listed(bucket), len(scans)) == (keys, 12)
         assert sum(map(len, index._names._resident.values())) < 4
+
+
+async def test_an_unused_index_does_not_collect_more_changes_than_it_has_names(monkeypatch):
+    monkeypatch.setattr(name_index, "SMALL", 2)
+    async with open_bucket(new_leader()) as bucket:
+        indexes = name_index.NameIndexes(bucket.fs.session)
+        for n in range(12):
+            await bucket.fs.mkdir(ROOT_INO, b"%d" % n, 0o755)
+            if n == 2:
+                await indexes.get(ROOT_INO)
+                assert indexes._cached
+        assert not indexes._cached
