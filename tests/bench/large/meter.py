@@ -11,7 +11,7 @@ from pathlib import Path
 
 PR_SET_CHILD_SUBREAPER = 36
 TICKS = os.sysconf("SC_CLK_TCK")
-INTERVAL = 0.5  # seconds between readings of the kernel's high-water marks
+INTERVAL = 1.0  # seconds between readings of the kernel's high-water marks
 
 
 def adopt_orphans():

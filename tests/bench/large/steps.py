@@ -113,9 +113,11 @@ class Run:
         def finished():
             nonlocal asked_at
             report = self.collector()[1]
-            swept = report and report["began"] > began and report["swept"] and not report["held_up"]
-            if swept and not report["totals"]["waiting"] and done(report["totals"]):
-                return report["totals"]
+            swept = report and report["began"] > began and report["swept"]
+            if swept and not report["held_up"] and not report["unfinished"]:
+                totals = report["totals"]
+                if not totals["waiting"] and done(totals):
+                    return totals
             if asked_at is None or report.get("round", 0) >= asked_at + 3:
                 asked_at = report.get("round", 0)
                 self.dfs("gc", "run")
@@ -212,6 +214,14 @@ def ls(run):
 
 
 @step
+def du(run):
+    """Measure /wide with `dfs du`."""
+    (usage,) = run.dfs("du", "--json", f"{VOLUME}:/wide")
+    assert usage["files"] == len(run.contents.wide)
+    return usage["files"]
+
+
+@step
 def seek(run):
     """Read /huge in 100 places, and search it for a hole."""
     size = run.contents.huge
@@ -278,7 +288,7 @@ def replace(run):
     run.dfs("cluster", "node", "replace", old, new, *addresses, "--host", f"host-{new}")
     epoch = run.dfs("cluster", "plan", "--json")["epoch"]
     run.dfs("cluster", "apply", "--epoch", epoch, "--wait", TIMEOUT)
-    assert disk_usage(cluster.dir / new / "metadata") > run.contents.files * 150
+    assert disk_usage(cluster.dir / new / "metadata") > run.contents.files * SMALL
     assert run.collect()["nodes"] > run.contents.files // 100
     (other, *_) = set(cluster.nodes) - {old, run.collector()[0]}
     run.dfs("cluster", "down", other)  # every quorum now needs the new node
