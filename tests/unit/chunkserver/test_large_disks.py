@@ -31,7 +31,7 @@ from dfs.errors import Busy, NotFound, RemoteProtocolError, StoreFailed, Unknown
 from dfs.testing.chunks.stripe_cluster import stripe_cluster
 from dfs.testing.clusters.chunk_cluster import SALT
 from tests.bench.chunk_index import fill
-from tests.unit.chunkserver.test_segments import FIRST, SMALL, Kit, environment
+from tests.unit.chunkserver.store_kit import FIRST, SMALL, Kit, environment
 
 SCHEME = Scheme(2, 1)
 
