@@ -14,7 +14,7 @@ from functools import lru_cache
 from itertools import compress, islice
 from typing import NamedTuple
 
-from dfs.base.hashing import PARTITION_BITS, PARTITIONS, partition_of
+from dfs.base.hashing import PARTITIONS, partition_of
 from dfs.base.ids import (
     Redundancy,
     redundancy_of,
@@ -74,9 +74,7 @@ class ChunkIndex:
 
     def put(self, chunk_id: bytes, entry: tuple[int, int, int, int, int, int]) -> ChunkEntry | None:
         """Store a `ChunkEntry` or its fields, and return the entry that it replaces."""
-        # A start calls this for every chunk, so it avoids further calls.
-        head = _number(chunk_id[:16])
-        p = head >> (128 - PARTITION_BITS)
+        p = partition_of(chunk_id)
         part = self._parts.get(p)
         if part is None:
             part = self._parts[p] = SortedRows()
@@ -87,7 +85,7 @@ class ChunkIndex:
             self._count += 1
             tail = chunk_id[_CLASS_AT:]
             sums = self._sums[_class_in(tail) if 0 in tail else 0]
-            sums[p] = sums.get(p, 0) + _ONE_CHUNK + head
+            sums[p] = sums.get(p, 0) + _ONE_CHUNK + _number(chunk_id[:16])
             return None
         old = _entry(row)
         self._bytes -= old.stored

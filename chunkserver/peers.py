@@ -25,7 +25,6 @@ from dfs.errors import (
 TIMEOUT = 10.0
 PAGE = 1000  # chunks per `chunk.list` request
 BACKOFF = 60.0  # seconds for which a server that timed out is not asked for chunks
-_IDS_PER_PARTITION = 256**DIGEST_SIZE // PARTITIONS
 
 
 def id_ranges(partition: int, least: int = 1) -> list[range]:
@@ -33,8 +32,9 @@ def id_ranges(partition: int, least: int = 1) -> list[range]:
 
     Their number is a power of two, so the fragments of a stripe are in the same range.
     """
-    first, size = partition * _IDS_PER_PARTITION, _IDS_PER_PARTITION >> (least - 1).bit_length()
-    return [range(at, at + size) for at in range(first, first + _IDS_PER_PARTITION, size)]
+    width = (1 << 8 * DIGEST_SIZE) // PARTITIONS
+    first, size = partition * width, width >> (least - 1).bit_length()
+    return [range(at, at + size) for at in range(first, first + width, size)]
 
 
 class FetchedChunk(NamedTuple):
@@ -163,7 +163,7 @@ class ChunkPeers:
     async def list_page(self, number: int, ids: range) -> tuple[list[ListedChunk], range]:
         """Return a peer's first chunks in one of the `id_ranges`, and the rest of that range."""
         after = (ids.start - 1).to_bytes(DIGEST_SIZE) if ids.start else b""
-        args = (after, PAGE, ids.start // _IDS_PER_PARTITION)
+        args = (after, PAGE, partition_of(ids.start.to_bytes(DIGEST_SIZE)))
         (page,), _ = await self.call(number, "chunk.list", args)
         found = [c for c in map(ListedChunk._make, page) if int.from_bytes(c.chunk_id) < ids.stop]
         start = int.from_bytes(found[-1].chunk_id) + 1 if len(found) >= PAGE else ids.stop
