@@ -25,7 +25,7 @@ from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.recovery import table_number
-from dfs.metadata.store.sorted_run import SortedRun
+from dfs.metadata.store.sorted_run import SortedRun, shares_of
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
@@ -43,18 +43,9 @@ class _Size:
 
     def __init__(self, run: SortedRun, expired: int) -> None:
         self.level = run.level
-        shares = [s for t in run.tables for s in _shares(t.meta, expired)]
+        shares = [s for t in run.tables for s in shares_of(t.meta, expired)]
         self.shares = policy.add_up(shares)
         self.deletions = sum(s.deletions for s in shares)
-
-
-def _shares(meta: TableMeta, expired: int) -> Iterator[policy.KeyShare]:
-    """Return a table's statistics by kind of key, or as a single kind if it has none."""
-    kind = meta.first[0] if meta.first[:1] == meta.last[:1] != b"" else -1
-    whole = (kind, meta.entries - meta.tombstones, meta.plain, meta.tombstones)
-    yield from (policy.KeyShare(*s) for s in meta.shares or (whole,))
-    if meta.expiring and meta.expires <= expired:
-        yield policy.KeyShare(kind, 0, 0, meta.expiring)
 
 
 class Maintenance:

@@ -15,7 +15,7 @@ from pathlib import Path
 from dfs.admin.local import ClusterDir
 from tests.bench.large.contents import Contents
 from tests.bench.large.meter import Meter, adopt_orphans
-from tests.bench.large.steps import STEPS, Run, disk_usage
+from tests.bench.large.steps import STEPS, TABLES, Run, disk_usage
 from tests.support.clusters.localcluster import LocalCluster, end_in_order, free_ports
 
 RESULTS = "results.json"
@@ -32,6 +32,7 @@ def measure(cluster, contents, name):
         "cpu_seconds": {name: round(seconds, 2) for name, seconds in sorted(meter.cpu.items())},
         "peak_mib": dict(sorted(meter.peaks.items())),
         "disk_mib": {f"{path.parent.name} {path.name}": disk_usage(path) >> 20 for path in stores},
+        "tables_mib": disk_usage(cluster.dir, f"node*/{TABLES}") >> 20,
     }
 
 

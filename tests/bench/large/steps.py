@@ -17,7 +17,8 @@ from tests.support.clusters.localcluster import free_ports
 
 SAMPLES = 5000  # random accesses, at any size
 TIMEOUT = 3600  # seconds to wait for the cluster's background work
-RESIDUE = 160 << 20  # bytes that an empty node may occupy: logs, reserves and open segments
+RESIDUE = 32 << 20  # bytes of tables, and of chunks, that an empty node may keep
+TABLES = "metadata/lsm/*.sst"
 STEPS = {}
 
 
@@ -26,9 +27,9 @@ def step(function):
     return function
 
 
-def disk_usage(directory):
+def disk_usage(directory, pattern="**/*"):
     total = 0
-    for path in directory.rglob("*"):
+    for path in directory.glob(pattern):
         with contextlib.suppress(FileNotFoundError):
             total += path.stat().st_blocks * 512
     return total
@@ -346,5 +347,6 @@ def delete(run):
         run.dfs("volume", "delete", VOLUME, "--yes", "--force")
     run.collect(lambda totals: totals["nodes"] < 20 and not totals["chunks"])
     nodes = [run.cluster.dir / name for name in run.cluster.nodes]
-    until(lambda: max(map(disk_usage, nodes)) < RESIDUE, "the space returns")
+    places = list(itertools.product(nodes, (TABLES, "chunks/**/*")))
+    until(lambda: all(disk_usage(*place) < RESIDUE for place in places), "the space returns")
     return run.contents.files
