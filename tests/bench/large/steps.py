@@ -11,6 +11,8 @@ import sys
 import time
 from random import Random
 
+from dfs.base.codec import unpack
+from dfs.monitor.observation import AuditResult
 from tests.bench.large import contents as programs
 from tests.bench.large.contents import EACH, SMALL, VOLUME
 from tests.support.clusters.localcluster import free_ports
@@ -156,14 +158,6 @@ def extend(run):
 
 
 @step
-def idle(run):
-    """Do nothing for a minute, which includes a GC cycle."""
-    time.sleep(60)
-    assert not run.collector()[1]["held_up"]
-    return 1
-
-
-@step
 def mount(run):
     """Mount, read a file, and wait for the prefetch."""
     with run.mounted() as top:
@@ -289,7 +283,15 @@ def replace(run):
     run.dfs("cluster", "node", "replace", old, new, *addresses, "--host", f"host-{new}")
     epoch = run.dfs("cluster", "plan", "--json")["epoch"]
     run.dfs("cluster", "apply", "--epoch", epoch, "--wait", TIMEOUT)
-    assert disk_usage(cluster.dir / new / "metadata") > run.contents.files * SMALL
+
+    async def filled(c):  # The change needs only a quorum. `audit` counts all copies.
+        for node in c.get_map().nodes:
+            (workers,), _ = await c.rpc.call(node.metadata_addr, "node.workers", timeout=60)
+            if any(w["name"] == "anti-entropy" and w["state"] != "waiting" for w in workers):
+                return False
+        return disk_usage(cluster.dir / new / "metadata/lsm") > run.contents.files * SMALL
+
+    until(lambda: cluster.ask(filled), "the new node has its copies")
     assert run.collect()["nodes"] > run.contents.files // 100
     (other, *_) = set(cluster.nodes) - {old, run.collector()[0]}
     run.dfs("cluster", "down", other)  # every quorum now needs the new node
@@ -297,6 +299,33 @@ def replace(run):
         run.read_files(top, 200)
     run.dfs("cluster", "up")
     return run.contents.files
+
+
+@step
+def audit(run):
+    """Restart, and wait until the health worker has searched the volume for lost data."""
+    run.dfs("cluster", "down")
+    run.dfs("cluster", "up")
+
+    async def results(c):  # `dfs health` would begin an audit of its own
+        for node in c.get_map().nodes:
+            _, data = await c.rpc.call(node.metadata_addr, "health.audits", timeout=60)
+            if data and (rows := unpack(data)[1]):
+                return [AuditResult(*fields) for _, *fields in rows]
+        return []
+
+    (result,) = until(lambda: run.cluster.ask(results), "the audit ends")
+    assert result.clean, result
+    run.collect()  # which checks all objects of restarted servers
+    return run.contents.files
+
+
+@step
+def idle(run):
+    """Do nothing for a minute, which includes a GC cycle."""
+    time.sleep(60)
+    assert not run.collector()[1]["held_up"]
+    return 1
 
 
 def remove(run, path):
