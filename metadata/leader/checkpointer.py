@@ -142,9 +142,17 @@ class Checkpointer:
 
     def unthrottled(self, core: LeaderCore) -> bool:
         """Whether commits may proceed without a delay."""
-        return self._throttle.unthrottled(
-            self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
-        )
+        return self._throttle.unthrottled(*self._backlog(core))
+
+    def _backlog(self, core: LeaderCore) -> tuple[int, int]:
+        """Return (uncovered bytes, the bytes of such entries that trigger a checkpoint).
+
+        Deletions take little journal but much memory, so for them `WINDOW_NAMES` is the trigger.
+        """
+        uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(core)
+        if self._building and (names := core.window_names) > WINDOW_NAMES:
+            limit = min(limit, 1 + uncovered * WINDOW_NAMES // names)
+        return uncovered, limit
 
     async def throttle(self, size: int) -> None:
         """Delay a commit of `size` bytes for a bounded time, so that checkpoints can catch up.
@@ -154,7 +162,7 @@ class Checkpointer:
         """
         began, throttle = self._clock.monotonic(), self._throttle
         while (term := self._replica.term) is not None:
-            uncovered, limit = self._replica.tail.uncovered_bytes, checkpoint_bytes(term.core)
+            uncovered, limit = self._backlog(term.core)
             waited = self._clock.monotonic() - began
             wanted = (
                 MAX_DELAY
