@@ -26,7 +26,6 @@ _UNRESTRICTED = frozenset(
         "map.get",
         "node.status",
         "node.space",
-        "node.survey",
         "gc.wanted",
         "auth.volumes",
         "auth.ticket",

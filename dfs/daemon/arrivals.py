@@ -63,10 +63,9 @@ class ArrivalLog:
         self._forget(min(number, upto))
         for found in sorted(self._cycles):
             if number <= found <= upto:
-                start = at if found == number else 0
-                names = self._cycles[found][start : start + limit]
+                names = self._cycles[found][at if found == number else 0 :][:limit]
                 if names:
-                    at = start + len(names)
+                    at = len(names) + (at if found == number else 0)
                     return pack((self._run, None, found, at)), names
         return pack((self._run, None, number, at)), []
 

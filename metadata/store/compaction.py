@@ -181,13 +181,13 @@ def salvage_table(
     whole = ((meta.first, meta.last + b"\0", meta.name),)
     try:
         source = open_table(disk, prefix, meta, 0)
-        blocks = source.used_blocks()
+        count = len(source.load().first_keys)
     except Corrupt:
         return None, whole
     lost: list[Loss] = []
 
     def intact() -> Iterator[tuple[bytes, Value]]:
-        for i in blocks:
+        for i in range(source.first_block(meta.first), count):
             try:
                 block = source.block(i)
             except Corrupt:
@@ -216,12 +216,11 @@ def check_table(root: str, prefix: str, table: tuple[Any, ...]) -> tuple[tuple[i
     meta = TableMeta(*table)
     try:
         source: SSTable = open_table(disk_at(root), prefix, meta, 0)
-        source.load_filter()
-        blocks = source.used_blocks()
+        count = len(source.load().first_keys)
     except Corrupt as e:
         return ((-1, str(e)),)
     bad: list[tuple[int, str]] = []
-    for i in blocks:
+    for i in range(source.first_block(meta.first), count):
         try:
             source.block(i)
         except Corrupt as e:

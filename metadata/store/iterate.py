@@ -87,12 +87,14 @@ def _blocks(
         if table.meta.last < start:
             continue
         try:
-            index = table.load()
+            first_keys = table.load().first_keys
         except Corrupt as e:
             report(run, table, e)
             continue
         begin = max(start, table.meta.first)
-        for i in index.blocks(begin, end):
+        for i in range(max(0, bisect_right(first_keys, begin) - 1), len(first_keys)):
+            if end and first_keys[i] >= end:
+                return
             try:
                 block = fetch(table, i)
             except Corrupt as e:

@@ -5,8 +5,7 @@ becomes durable, the manifest lists it, and then the replaced files are removed.
 changes nothing, leaves no file and is retried after a pause. `StoreFailed` stops the store.
 
 A merge commits after each output table, and the inputs then keep only the remaining keys. It thus
-needs disk space for only a few tables, and an interruption loses little work. Between two tables,
-it merges the runs that were flushed meanwhile, so that writers never wait for a large merge to end.
+needs disk space for only a few tables, and an interruption loses little work.
 """
 
 import contextlib
@@ -25,14 +24,13 @@ from dfs.metadata.store.compaction import TableSpec
 from dfs.metadata.store.losses import clip, union, without
 from dfs.metadata.store.memtable import Memtable
 from dfs.metadata.store.recovery import table_number
-from dfs.metadata.store.sorted_run import SortedRun, shares_of
+from dfs.metadata.store.sorted_run import SortedRun
 from dfs.metadata.store.state import StoreState
 from dfs.metadata.store.table import SSTable, TableMeta, open_table
 
 JOBS = "dfs.metadata.store.compaction:"
 MAX_PAUSE = 60.0  # seconds between attempts of a job that fails
 POLL_INTERVAL = 600.0  # seconds after which to look whether time alone has made work
-STALL = 0.02  # seconds between the checks of a writer that waits for merges
 MIN_TABLE = 1 << 20  # bytes: smaller tables save no disk space worth having
 LIMITS = DiskLimits()  # from the first level on less may be dead
 FILTER_SHARE = 4  # filters may have one part in so many of `index_bytes`, twice that in memory
@@ -43,9 +41,18 @@ class _Size:
 
     def __init__(self, run: SortedRun, expired: int) -> None:
         self.level = run.level
-        shares = [s for t in run.tables for s in shares_of(t.meta, expired)]
+        shares = [s for t in run.tables for s in _shares(t.meta, expired)]
         self.shares = policy.add_up(shares)
         self.deletions = sum(s.deletions for s in shares)
+
+
+def _shares(meta: TableMeta, expired: int) -> Iterator[policy.KeyShare]:
+    """Return a table's statistics by kind of key, or as a single kind if it has none."""
+    kind = meta.first[0] if meta.first[:1] == meta.last[:1] != b"" else -1
+    whole = (kind, meta.entries - meta.tombstones, meta.plain, meta.tombstones)
+    yield from (policy.KeyShare(*s) for s in meta.shares or (whole,))
+    if meta.expiring and meta.expires <= expired:
+        yield policy.KeyShare(kind, 0, 0, meta.expiring)
 
 
 class Maintenance:
@@ -55,20 +62,15 @@ class Maintenance:
         self._s = state
         self._flushing = trio.Lock()
         self._merging = trio.Lock()
-        self._working: set[str] = set()  # the loops that run, and whose last step did not fail
-        self._older = 0  # runs from the newest input of the current merge on; 0 without a merge
         self.flushes = 0
         self.merges = 0
         self.verify_cursor = ""  # name of the table that `verify_step` checked last
 
     async def run(self) -> None:
         """Work until cancelled; raises `StoreFailed` when the disk cannot be trusted."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._loop, "flush", self.flush_oldest)
-                nursery.start_soon(self._loop, "compaction", self.step)
-        finally:
-            self._working.clear()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._loop, "flush", self.flush_oldest)
+            nursery.start_soon(self._loop, "compaction", self.step)
 
     async def _loop(self, name: str, step: Callable[[], Awaitable[bool]]) -> None:
         pause = 0.0
@@ -76,7 +78,6 @@ class Maintenance:
             # Keep only the error's text. Its frames may hold removed tables open, and with them the
             # space that a full disk needs.
             failure, full, busy = "", False, False
-            self._working.add(name)
             try:
                 busy = await step()
             except StoreFailed as e:
@@ -85,7 +86,6 @@ class Maintenance:
             except DfsError as e:
                 failure, full = f"{name}: {e}", isinstance(e, DiskFull)
             if failure:
-                self._working.discard(name)
                 if full and await self._s.reserve.release():
                     self._s.note(f"{failure}; the reserve is released")
                     continue
@@ -219,25 +219,6 @@ class Maintenance:
             await self._merge(plan)
             return True
 
-    async def catch_up(self) -> bool:
-        """Hold a writer back for a moment; False if no merge could reduce the runs soon.
-
-        The writer merges by itself, and gets the errors, only if the background loop does not work.
-        """
-        if "compaction" not in self._working and not self._merging.locked():
-            return await self.step()
-        if self._newer_merge() is None:
-            return False
-        self._s.wake()
-        await trio.sleep(STALL)
-        return True
-
-    def _newer_merge(self) -> policy.MergePlan | None:
-        """The merge that is due among the runs that are newer than the current merge."""
-        s = self._s
-        newer = s.runs[: max(0, len(s.runs) - self._older)]
-        return policy.full_level([run.level for run in newer], s.options.fanout)
-
     def pending(self) -> policy.MergePlan | None:
         """The merge that is due, if any."""
         s = self._s
@@ -272,13 +253,6 @@ class Maintenance:
                         raise
 
     async def _merge(self, plan: policy.MergePlan) -> None:
-        outer, self._older = self._older, len(self._s.runs) - plan.start
-        try:
-            await self._merge_runs(plan, nested=bool(outer))
-        finally:
-            self._older = outer
-
-    async def _merge_runs(self, plan: policy.MergePlan, *, nested: bool) -> None:
         s = self._s
         inputs = s.runs[plan.start : plan.end]
         drop = plan.end == len(s.runs)
@@ -293,18 +267,11 @@ class Maintenance:
             left = [r for r in left if r.tables or r.lost]
             lost = clip(union(x for r in merged for x in r.lost), b"", rest)
             done = SortedRun(plan.level, tables, lost)
-            join = rest is None and not nested  # the next run may be an input of the outer merge
             with self._or_remove(meta):
-                await s.commit(partial(_replace, merged, left, done, join=join))
-            await self._drop(inputs, left)
+                await s.commit(partial(_replace, merged, left, done, last=rest is None))
+            kept = {t.meta.name for r in left for t in r.tables}
+            await self._drop([t for r in inputs for t in r.tables if t.meta.name not in kept])
             inputs, start = left, rest
-            if inputs:
-                del merged  # It keeps the replaced tables open, and so their disk space.
-                self._older = len(s.runs) - s.runs.index(inputs[0])
-                newer = self._newer_merge()
-                # Only a much smaller merge goes first, which bounds the nesting and the runs.
-                if newer and 2 * _bytes(s.runs[newer.start : newer.end]) < _bytes(inputs):
-                    await self._merge(newer)
         self.merges += 1
 
     async def _merge_step(
@@ -334,15 +301,11 @@ class Maintenance:
             raise
         return self._count(result), rest
 
-    async def _drop(self, inputs: list[SortedRun], left: list[SortedRun]) -> None:
-        """Release the tables of `inputs` that a merge step has used up or cut."""
-        kept = {t.meta.name: t for r in left for t in r.tables}
-        replaced = [t for r in inputs for t in r.tables if kept.get(t.meta.name) is not t]
-        for table in replaced:
+    async def _drop(self, tables: list[SSTable]) -> None:
+        for table in tables:
             self._s.indexes.forget(table)
-        used_up = [t for t in replaced if t.meta.name not in kept]
-        self._s.retired.update(used_up)
-        await self._s.remove([t.meta.name for t in used_up])
+            self._s.retired.add(table)
+        await self._s.remove([t.meta.name for t in tables])
 
     def _found_damaged(self, name: str, why: str) -> None:
         self._s.quarantine(name, why)
@@ -452,10 +415,6 @@ class Maintenance:
         return True
 
 
-def _bytes(runs: Sequence[SortedRun]) -> int:
-    return sum(t.meta.size for r in runs for t in r.tables)
-
-
 def _from(run: SortedRun, start: bytes) -> SortedRun:
     tables = [
         t if t.meta.first >= start else t.cut(start) for t in run.tables if t.meta.last >= start
@@ -469,7 +428,7 @@ def _replace(
     done: SortedRun,
     runs: list[SortedRun],
     *,
-    join: bool,
+    last: bool,
 ) -> list[SortedRun]:
     """Replace a merge's inputs by their unmerged remainders, followed by its output.
 
@@ -481,7 +440,7 @@ def _replace(
     i = runs.index(merged[0])
     older = runs[i + len(merged) :]
     new = [done] if done.tables or done.lost else []
-    if join and new and older and older[0].level == done.level:
+    if last and new and older and older[0].level == done.level:
         joined = sorted((*done.tables, *older[0].tables), key=_first)
         apart = all(a.meta.last < b.meta.first for a, b in pairwise(joined))
         if apart and not done.lost and not older[0].lost:

@@ -40,11 +40,10 @@ class StoreSnapshot:
         *,
         end: bytes = b"",
         skip_lost: bool = False,
-        max_bytes: int = 0,
     ) -> list[Item]:
         """See `Store.scan`."""
         start, stop = bounds(prefix, after, end)
-        return self._open().scan(start, stop, limit, skip_lost=skip_lost, max_bytes=max_bytes)
+        return self._open().scan(start, stop, limit, skip_lost=skip_lost)
 
     def iterate(
         self,

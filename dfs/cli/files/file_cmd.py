@@ -21,7 +21,6 @@ from dfs.cli.common.invocation import (
     run_async,
 )
 from dfs.cli.common.location import LOCATION, VolumeLocation
-from dfs.cli.display.json_array import echo_json_items
 from dfs.cli.display.progress_line import ProgressLine
 from dfs.errors import AlreadyExists, FsError, InvalidArgument
 
@@ -130,26 +129,19 @@ def ls(
 
     from dfs.cli.common.lookup import expand_location, lstat_location, prefix_errors, stat_location
     from dfs.client.paths import walk
-    from dfs.system.scratch import Scratch, ScratchSet
-    from dfs.system.scratch_list import ScratchList
 
-    entries: ScratchList[tuple[bytes, Attr]] = ScratchList()
-
-    async def work(fs: "FileSystem") -> None:
-        line = ProgressLine(f"listing {place}", lambda: count(len(entries), "name"))
-        with prefix_errors(place), line:
-            matches = await expand_location(fs, place)
-            if len(matches) > 1 or matches[0] != place:
+    async def work(fs: "FileSystem") -> "list[tuple[bytes, Attr]]":
+        with prefix_errors(place):
+            if (matches := await expand_location(fs, place)) != [place]:
+                found: dict[bytes, Attr] = {}
                 depth = None if recursive and not directory else 0
-                walked = ScratchSet[bytes](scratch := Scratch())
                 for match in matches:
-                    if scratch.tag(match.path) not in walked:
-                        attr = await lstat_location(fs, match)
-                        async for entry in walk(fs, match.path, attr, max_depth=depth):
-                            entries.append(entry)
-                            if depth is None:  # A later match may be below this one.
-                                walked.add(scratch.tag(entry[0]))
-                return
+                    if match.path not in found:
+                        below = walk(
+                            fs, match.path, await lstat_location(fs, match), max_depth=depth
+                        )
+                        found |= {path: attr async for path, attr in below}
+                return list(found.items())
             try:
                 attr = await stat_location(fs, place, follow=not directory)
             except FsError as e:
@@ -157,25 +149,24 @@ def ls(
                     raise
                 attr = await lstat_location(fs, place)  # a dangling link
             if directory or not attr.is_dir:
-                entries.append((place.name or b"/", attr))
-                return
-            async for entry in walk(fs, b"", attr, max_depth=None if recursive else 1):
-                if entry[0]:
-                    entries.append(entry)
+                return [(place.name or b"/", attr)]
+            below = walk(fs, b"", attr, max_depth=None if recursive else 1)
+            return [entry async for entry in below][1:]
 
-    def size(attr: "Attr") -> str:
-        return human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
-
-    _on_volume(cluster_path, place.volume, work, at=at)
+    entries = _on_volume(cluster_path, place.volume, work, at=at)
     if as_json:
-        echo_json_items({"name": os.fsdecode(name), **attributes_json(a)} for name, a in entries)
+        echo_json([{"name": os.fsdecode(name), **attributes_json(attr)} for name, attr in entries])
         return
-    width = max((len(size(attr)) for _, attr in entries), default=0) if long else 0
-    for name, attr in entries:
+    sizes = [
+        human_size(attr.size) if human_readable and not attr.is_dir else str(attr.size)
+        for _, attr in entries
+    ]
+    width = max(map(len, sizes), default=0)
+    for (name, attr), size in zip(entries, sizes, strict=True):
         if long:
             click.echo(
                 f"{stat_bits.filemode(attr.st_mode)} {attr.nlink:3} {attr.uid:5} {attr.gid:5} "
-                f"{size(attr):>{width}} {local_time(attr.mtime)} ",
+                f"{size:>{width}} {local_time(attr.mtime)} ",
                 nl=False,
             )
         print_name(name)
@@ -410,16 +401,14 @@ def du(
       dfs du photos:/docs
     """
     from dfs.cli.common.lookup import stat_location
-    from dfs.client.paths import directory_usages
-    from dfs.system.pacing import Paced
-    from dfs.system.scratch_list import ScratchList
+    from dfs.client.paths import usage_by_directory
 
-    sums = ScratchList[dict[str, Any]]()
+    sums = []
 
     async def work(fs: "FileSystem", place: VolumeLocation, problems: "ErrorReporter") -> None:
         attr = await stat_location(fs, place, follow=False)
         with ProgressLine(f"measuring {place}") as line:
-            usage = await directory_usages(
+            usage = await usage_by_directory(
                 fs,
                 place.path,
                 attr,
@@ -427,19 +416,18 @@ def du(
                 problems.below(place),
                 partial(line.update, "files"),
             )
-        async for path, (size, files, directories) in Paced(usage):
+        for path, (size, files, directories) in usage.items():
             top = place._replace(path=path)
-            if as_json:
-                sums.append(
-                    {"path": top.text, "bytes": size, "files": files, "directories": directories}
-                )
-            else:
+            sums.append(
+                {"path": top.text, "bytes": size, "files": files, "directories": directories}
+            )
+            if not as_json:
                 counts = f"{count(files, 'file')}, {count(directories, 'directory')}"
                 click.echo(f"{human_size(size):>10}  {counts}  {top}")
 
     problems = on_each(cluster_path, places, work, at=at)
     if as_json:
-        echo_json_items(sums)
+        echo_json(sums)
     problems.finish()
 
 

@@ -17,7 +17,6 @@ from dfs.metadata.digests import (
     bucket_row,
     recompute,
 )
-from dfs.testing.kv.store import cut_page
 
 pytestmark = pytest.mark.full
 
@@ -34,11 +33,11 @@ class DictStore(dict):
             raise Corrupt(f"{key!r} is lost")
         return super().get(key)
 
-    def scan(self, prefix, after=b"", limit=1000, **bounds):
+    def scan(self, prefix, after=b"", limit=1000):
         keys = sorted(k for k in self if k.startswith(prefix) and k > after)[:limit]
         if any(k in self.lost for k in keys):
             raise Corrupt("a key of the range is lost")
-        return cut_page([(k, self[k]) for k in keys], **bounds)
+        return [(k, self[k]) for k in keys]
 
     def apply(self, ops):
         for key, value in ops:
