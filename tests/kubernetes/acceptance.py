@@ -382,10 +382,12 @@ def drained_under_writers(session, number):
     with shared.saving_late(number), exclusive.saving_late(number):
         nodes.drain(session, f"node{number}")
         session.cluster.node(number).kill()  # after a drain, the operator may switch the node off
-    yield shared, exclusive
-    session.cluster.add_nodes(number)
-    session.run(f"kubectl uncordon node{number}")
-    session.rollout(*SERVERS)
+    try:
+        yield shared, exclusive
+    finally:  # the next scenario needs the node
+        session.cluster.add_nodes(number)
+        session.run(f"kubectl uncordon node{number}")
+        session.rollout(*SERVERS)
 
 
 def install_0_2(session, tree, tool):
